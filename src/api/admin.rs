@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{AccessCommand, Permission, RequiredAccess};
+use coterie_core::cluster::access::{AccessCommand, Permission, RequiredAccess};
+use coterie_core::cluster::system::backups::BackupSchedule;
+use coterie_core::cluster::system::feed::FeedOptions;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions};
+use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::Guarantee;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::backups::BackupSchedule;
-use coterie_core::system::feed::FeedOptions;
-use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::regions::{RegionOptions, RegionReplicas};
-use coterie_core::system::replication::Replication;
-use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::load::limits::LimitOptions;
+use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
 use coterie_node::config::running::SettingView;
 use coterie_node::raft::report::GroupStatus;
@@ -599,11 +599,11 @@ fn group_to_proto(name: String, status: GroupStatus) -> v1::Group {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::cluster::system::feed::FeedSettings;
+    use coterie_core::cluster::system::keyspace::SystemLogEntryRef;
+    use coterie_core::cluster::system::regions::RegionSettings;
+    use coterie_core::load::limits::KeyspaceLimits;
     use coterie_core::raft::Role;
-    use coterie_core::system::feed::FeedSettings;
-    use coterie_core::system::keyspace::SystemLogEntryRef;
-    use coterie_core::system::limits::KeyspaceLimits;
-    use coterie_core::system::regions::RegionSettings;
     use coterie_core::types::{KeyspaceId, LogIndex, Term};
 
     use super::*;

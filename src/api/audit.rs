@@ -159,7 +159,7 @@ fn outcome_from_headers(headers: &HeaderMap) -> &'static str {
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
-    use coterie_core::access::Permission;
+    use coterie_core::cluster::access::Permission;
     use coterie_core::kv::RequestError;
     use coterie_core::types::tampering::any_tampered_copy;
     use proptest::prelude::*;

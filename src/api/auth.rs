@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, header};
-use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
 use coterie_node::service::Node;
 
 use crate::codec::Result;

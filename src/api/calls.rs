@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
-use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
+use coterie_core::shard::command::Action;
+use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::types::{Key, NodeId};
 use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::config::Limits;

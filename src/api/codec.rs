@@ -10,20 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::Caller;
-use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
-use coterie_core::group::integer::{Comparison, IntegerBounds};
-use coterie_core::group::reply::TxnOpResult;
-use coterie_core::group::stored::StoredValue;
-use coterie_core::group::stored::ValueKind;
+use coterie_core::cluster::access::Caller;
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
-use coterie_core::quorum::level::Level;
 use coterie_core::raft::Role;
-use coterie_core::ttl::MAX_TTL;
+use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
+use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::shard::integer::{Comparison, IntegerBounds};
+use coterie_core::shard::reply::TxnOpResult;
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::time::ttl::MAX_TTL;
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::level::Level;
 use coterie_core::types::{
     ClientId, Epoch, Expiry, Key, LogIndex, NodeId, PartitionId, ReplicaId, ReplicaList, Revision,
     Term, Token, Version,
@@ -428,7 +427,8 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
             Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
         }
         Some(ProtoAction::TtlMs(ttl_ms)) => {
-            let ttl_ms = coterie_core::ttl::ttl_to_ms(std::time::Duration::from_millis(ttl_ms));
+            let ttl_ms =
+                coterie_core::time::ttl::ttl_to_ms(std::time::Duration::from_millis(ttl_ms));
             Action::SetTtl(ttl_ms.map_err(|error| invalid("ttl_ms", error.to_string()))?)
         }
         None => {

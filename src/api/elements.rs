@@ -1,9 +1,9 @@
 //! The `ListElements` and `PutElements` calls, and the conversion of elements to and from protobuf.
 
-use coterie_core::collection::elements::Element;
-use coterie_core::collection::header::CollectionType;
-use coterie_core::collection::requests::{CollectionPage, ElementBatch};
 use coterie_core::kv::Guarantee;
+use coterie_core::shard::collection::elements::Element;
+use coterie_core::shard::collection::header::CollectionType;
+use coterie_core::shard::collection::requests::{CollectionPage, ElementBatch};
 use coterie_core::types::Expiry;
 use coterie_node::service::Node;
 use coterie_proto::v1;

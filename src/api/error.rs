@@ -138,12 +138,12 @@ pub(crate) fn to_batch_item_error(error: &RequestError) -> v1::Error {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::access::AccessError;
-    use coterie_core::group::stored::StoredValue;
-    use coterie_core::group::{SessionError, ValueError};
+    use coterie_core::cluster::access::AccessError;
     use coterie_core::kv::error::KeyspaceFeature;
     use coterie_core::kv::{ErrorKind, Outcome};
     use coterie_core::message::ReplicaRejection;
+    use coterie_core::shard::stored::StoredValue;
+    use coterie_core::shard::{SessionError, ValueError};
     use coterie_core::types::{MergeStrategy, NodeId, Revision};
     use tonic_types::StatusExt;
 

@@ -1,7 +1,7 @@
 //! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /inspect`.
 
-use coterie_core::inspection::KeyCopyView;
 use coterie_core::kv::Guarantee;
+use coterie_core::kv::inspection::KeyCopyView;
 use coterie_node::service::Node;
 use coterie_node::service::inspection::PreferenceListEntryView;
 use coterie_proto::{KeyFields, v1};

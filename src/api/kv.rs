@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::collection::summary::ReportedValue;
-use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Guarantee, Operation, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
+use coterie_core::shard::collection::summary::ReportedValue;
+use coterie_core::shard::stored::ValueKind;
+use coterie_core::shard::watch::{KeySelection, WatchEvent};
 use coterie_core::types::{Key, Version};
-use coterie_core::watch::{KeySelection, WatchEvent};
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{BatchItem, execute_batch};
 use coterie_node::service::Node;

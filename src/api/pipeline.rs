@@ -24,9 +24,9 @@ use std::{iter, mem, vec};
 
 use axum::http::{HeaderMap, Request, Response, header};
 use bytes::Bytes;
-use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::cluster::access::{Caller, RequiredAccess};
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::{Outcome, Reply, RequestError};
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_net::budget::ByteReservation;

@@ -23,7 +23,7 @@ use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use coterie_core::kv::RequestError;
-use coterie_core::trace::TraceParent;
+use coterie_core::types::trace::TraceParent;
 use coterie_net::bodies::{
     BodyLimits, DroppedResponse, LimitExceeded, LimitedBody, MessageConsumedSignal, ReadOnlyMarker,
     ResponseFuture, ServiceFuture, is_grpc,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
-use coterie_core::access::{ADMIN_ROLE, Permission};
+use coterie_core::cluster::access::{ADMIN_ROLE, Permission};
 use coterie_node::config::units::human_millis;
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_proto::v1;

@@ -12,7 +12,7 @@ use std::mem;
 use std::time::Duration;
 
 use coterie_client::{ClientError, Keyspace, Level, Outcome, StatusCode};
-use coterie_core::ttl::MAX_TTL;
+use coterie_core::time::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
 use futures_util::future::join_all;

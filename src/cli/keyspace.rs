@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use coterie_client::Level;
-use coterie_core::system::regions::RegionReplicas;
+use coterie_core::cluster::system::regions::RegionReplicas;
 use coterie_node::config::units::{format_duration, format_size, parse_duration, parse_size};
 use coterie_proto::v1;
 use serde_json::json;

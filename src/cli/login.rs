@@ -9,7 +9,7 @@ use std::path;
 
 use console::Term;
 use coterie_client::low_level::{bearer_token, validate_address};
-use coterie_core::access::{AccessControl, INITIAL_USER};
+use coterie_core::cluster::access::{AccessControl, INITIAL_USER};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Sha256;
 use coterie_net::tls::key_dir::write_secret;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use coterie_api::server;
-use coterie_core::procedure::ProcedureId;
+use coterie_core::shard::procedure::ProcedureId;
 use coterie_node::config::Config;
 use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
 use coterie_node::config::running::{LogLevelSetter, RunningSettings};

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::group::command::Command;
-use crate::group::reply::CommandReply;
-use crate::system::command::SystemRequest;
-use crate::system::state::SystemState;
+use crate::cluster::system::command::SystemRequest;
+use crate::cluster::system::state::SystemState;
+use crate::shard::command::Command;
+use crate::shard::reply::CommandReply;
 use crate::version::dvv::Context;
 
 /// Decodes `data` as each of the formats that peer frames carry as opaque bytes.

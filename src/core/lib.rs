@@ -62,47 +62,22 @@ macro_rules! names {
     };
 }
 
-pub mod access;
-pub mod admission;
-pub mod clock_skew;
-pub mod collection;
-pub mod compatibility;
-pub mod consistency;
-pub mod digest;
-pub mod disk_stall;
-pub mod distance;
-pub mod exchange;
+pub mod cluster;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-pub mod group;
-pub mod hints;
-pub mod hlc;
-pub mod hot_keys;
-pub mod inspection;
 pub mod kv;
-pub mod latency;
 pub mod listing;
-pub mod membership;
-pub mod merkle;
+pub mod load;
 pub mod message;
-pub mod pacing;
 #[cfg(any(test, feature = "testing"))]
 pub mod planted;
-pub mod procedure;
 pub mod quorum;
 pub mod raft;
-pub mod rate_limit;
-pub mod reaping;
 pub mod ring;
-pub mod rollback;
-pub mod sealing;
-pub mod system;
-pub mod throttle;
-pub mod trace;
-pub mod ttl;
+pub mod shard;
+pub mod time;
 pub mod types;
 pub mod version;
-pub mod watch;
 
 pub use coterie_primitives::rng;
 

@@ -16,10 +16,10 @@ mod replica;
 
 use bytes::Bytes;
 
-use crate::clock_skew::ClockReading;
+use crate::cluster::rollback::RunReport;
 use crate::raft::liveness::NodeHeartbeat;
-use crate::rollback::RunReport;
-use crate::trace::TraceParent;
+use crate::time::clock_skew::ClockReading;
+use crate::types::trace::TraceParent;
 pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
 };

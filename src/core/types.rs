@@ -3,11 +3,16 @@
 //! Everything here is a plain value with no I/O, clock or randomness. Every other layer imports
 //! this module, and it imports nothing from the rest of the crate.
 
+pub mod consistency;
+pub mod digest;
 mod group_id;
 mod hash;
+pub mod level;
+pub mod sealing;
 mod small_bytes;
 #[cfg(any(test, feature = "testing"))]
 pub mod tampering;
+pub mod trace;
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -187,14 +192,14 @@ impl KeyspaceId {
     pub const GROUP: KeyspaceId = KeyspaceId(u32::MAX - 1);
 
     /// Internal keyspace that holds the client sessions of each Raft group, keyed by [`ClientId`],
-    /// and its state for [transactions across shards](crate::group::cross_shard).
+    /// and its state for [transactions across shards](crate::shard::cross_shard).
     pub const SESSIONS: KeyspaceId = KeyspaceId(u32::MAX - 3);
 
     /// Internal keyspace that holds the change feed of each Raft group, keyed by [`LogIndex`].
     pub const FEED: KeyspaceId = KeyspaceId(u32::MAX - 2);
 
     /// Internal keyspace that holds the elements of each Raft group's
-    /// [collections](crate::collection), and their garbage markers.
+    /// [collections](crate::shard::collection), and their garbage markers.
     pub const ELEMENTS: KeyspaceId = KeyspaceId(u32::MAX - 4);
 
     /// Returns whether this is one of the internal keyspaces, which hold no user keys.

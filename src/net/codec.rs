@@ -28,10 +28,10 @@
 //! commands, because the Raft log always retains them.
 
 use bytes::BytesMut;
-use coterie_core::clock_skew::ClockReading;
+use coterie_core::cluster::rollback::{RunPosition, RunReport};
 use coterie_core::message::{Message, OpaqueMessage, VersionRank, WriteAck, WriteReply};
-use coterie_core::rollback::{RunPosition, RunReport};
-use coterie_core::trace::TraceParent;
+use coterie_core::time::clock_skew::ClockReading;
+use coterie_core::types::trace::TraceParent;
 
 use crate::codec::groups::require_start_in_last_chunk;
 pub use crate::codec::wire::FrameDecodeError;

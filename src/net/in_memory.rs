@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::types::NodeId;
 use prost::Message as _;

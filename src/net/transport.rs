@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::types::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
@@ -164,7 +164,7 @@ pub struct NodeMetadata {
     /// be using.
     pub oldest_request_epoch: Epoch,
     /// The epoch of the newest reap floor that the node has applied. See
-    /// [`coterie_core::system::member_report::MemberReport::floor_epoch`].
+    /// [`coterie_core::cluster::system::member_report::MemberReport::floor_epoch`].
     pub floor_epoch: Epoch,
     /// The recent rate of client requests per second, for status output.
     pub load_per_second: u64,

@@ -22,12 +22,12 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::group::session_expiry::SessionPolicy;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::names;
-use coterie_core::procedure::ProcedureRegistry;
-use coterie_core::system::replication::Replication;
-use coterie_core::watch::history::HistoryLimits;
+use coterie_core::shard::procedure::ProcedureRegistry;
+use coterie_core::shard::session_expiry::SessionPolicy;
+use coterie_core::shard::watch::history::HistoryLimits;
 use coterie_net::tls::TlsOptions;
 use coterie_net::tls::key_dir::KeyDir;
 use coterie_storage::StorageOptions;

@@ -10,13 +10,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::ForwardRejection;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply, GroupRequest,
     GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
     ReplicaRejection, RequestId, Write, WriteAck, WriteReply,
 };
+use coterie_core::shard::ForwardRejection;
 use coterie_core::types::{Key, Moment, NodeId, Record};
 use coterie_core::version::merging::is_valid_record;
 use coterie_net::transport::{Inbox, SendError, Transport};

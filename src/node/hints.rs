@@ -1,7 +1,7 @@
 //! Hinted handoff: stores writes for unreachable primaries, and delivers each write once its
 //! primary is reachable again.
 //!
-//! [`coterie_core::hints`] decides which hints to store and how fast to deliver them. This
+//! [`coterie_core::quorum::hints`] decides which hints to store and how fast to deliver them. This
 //! module performs the I/O. It runs one delivery state machine per target node, all on one
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::hints::delivery::FetchedHint;
-use coterie_core::hints::missed_writes::MissedWrites;
-use coterie_core::hints::{
-    DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
-};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, MissedWrite, ReplicaRejection, Write};
 use coterie_core::plant;
+use coterie_core::quorum::hints::delivery::FetchedHint;
+use coterie_core::quorum::hints::missed_writes::MissedWrites;
+use coterie_core::quorum::hints::{
+    DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
+};
 use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;

@@ -20,10 +20,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::cluster::membership::{Member, MemberSet};
+use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::kv::RequestError;
-use coterie_core::membership::{Member, MemberSet};
-use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::connections::RemoteIdentity;
 use coterie_net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};

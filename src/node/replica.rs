@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::merkle::{BRANCHES, BucketSet};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
     TreeQuery, TreeResult,
 };
+use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;

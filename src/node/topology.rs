@@ -2,7 +2,7 @@
 //!
 //! Every quorum keyspace has its own [`Placement`], which holds its rings. Each ring is built from
 //! a *layout*, which assigns partitions to members
-//! ([`coterie_core::system::partition_map`]). A membership change
+//! ([`coterie_core::cluster::system::partition_map`]). A membership change
 //! creates a new layout and partitions move to it gradually, so several layouts can be in use at
 //! once, each with its own ring. Keyspaces with the same replication factor share these rings. A
 //! key maps to the same partition on every ring. While a keyspace's replication factor (N) is being
@@ -20,19 +20,18 @@ pub(crate) mod members;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::distance::Distances;
+use coterie_core::cluster::reaping::ReapFloor;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
+use coterie_core::cluster::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
+use coterie_core::cluster::system::replication::{LayoutId, Replication};
 use coterie_core::kv::{QuorumSize, RequestError};
+use coterie_core::load::distance::Distances;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::quorum::level::{Level, default_quorum_size};
-use coterie_core::reaping::ReapFloor;
 use coterie_core::ring::{ReplicationFactor, Ring, RingError};
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::{Keyspace, Mode};
-use coterie_core::system::owner_quorums::OwnerThreshold;
-use coterie_core::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
-use coterie_core::system::replication::LayoutId;
-use coterie_core::system::replication::Replication;
+use coterie_core::types::level::{Level, default_quorum_size};
 use coterie_core::types::{
     Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp,
 };

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use coterie_core::collection::header::CollectionError;
-use coterie_core::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::collection::header::CollectionError;
+use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use coterie_core::types::Key;
 
 use crate::reply::RespValue;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie_core::procedure::rows::Modified;
-use coterie_core::procedure::transaction::{ShardTransaction, TransactionError};
-use coterie_core::procedure::{Procedure, ProcedureOutput};
+use coterie_core::shard::procedure::rows::Modified;
+use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::{Procedure, ProcedureOutput};
 use coterie_core::types::Key;
 
 use crate::arguments::to_key;

@@ -1,4 +1,5 @@
-//! The Redis commands that access keys, implemented as a [procedure](coterie_core::procedure).
+//! The Redis commands that access keys, implemented as a
+//! [procedure](coterie_core::shard::procedure).
 //!
 //! The node that a client is connected to collects the client's commands into a
 //! [`Batch`](batch::Batch) and sends it to the leader of the shard. There, [`RedisProcedure`]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
 use coterie_core::types::Moment;
 use coterie_net::connections::ConnectionState;
 use coterie_node::service::Node;

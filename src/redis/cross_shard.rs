@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::group::command::{Action, Precondition};
-use coterie_core::group::cross_shard::MAX_CROSS_SHARD_KEYS;
-use coterie_core::group::reply::TxnOpResult;
-use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Operation, RequestError};
+use coterie_core::shard::command::{Action, Precondition};
+use coterie_core::shard::cross_shard::MAX_CROSS_SHARD_KEYS;
+use coterie_core::shard::reply::TxnOpResult;
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId};
 use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use coterie_core::system::SystemCommand;
-use coterie_core::system::keyspace::Mode;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::config::RedisOptions;
 use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE};

@@ -1,9 +1,9 @@
 //! Maps the node's errors to the prefixes that Redis clients know.
 
-use coterie_core::access::AccessError;
-use coterie_core::group::ValueError;
+use coterie_core::cluster::access::AccessError;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::shard::ValueError;
 use coterie_redis_engine::command::CommandError;
 use coterie_redis_engine::reply::RespValue;
 

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coterie_core::system::keyspace::Mode;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_node::telemetry::process::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;

@@ -11,10 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{AccessError, Caller, RequiredAccess};
+use coterie_core::cluster::access::{AccessError, Caller, RequiredAccess};
+use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
 use coterie_core::message::{Namespace, TopicMessage};
-use coterie_core::system::SystemState;
 use coterie_core::types::Key;
 use coterie_node::broadcast::{self, Delivery, Scope, SubscriptionKind};
 use coterie_node::service::Node;

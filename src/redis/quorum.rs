@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::SetUpdate;
-use coterie_core::group::stored::ValueKind;
-use coterie_core::group::value::decode_set_elements;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{IntegerBounds, Operation, Reply, RequestError};
+use coterie_core::shard::command::SetUpdate;
+use coterie_core::shard::stored::ValueKind;
+use coterie_core::shard::value::decode_set_elements;
 use coterie_core::types::{Expiry, MergeStrategy};
 use coterie_node::config::PipelineOrder;
 use coterie_node::frontend::executor::Executor;

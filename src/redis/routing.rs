@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::system::keyspace::Mode;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::config::PipelineOrder;
 use coterie_redis_engine::batch::Unit;

@@ -5,10 +5,10 @@
 //! yet is empty.
 
 use bytes::Bytes;
-use coterie_core::group::stored::ValueKind;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::ring::partition_ids;
-use coterie_core::system::keyspace::Mode;
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Key;
 use coterie_node::broadcast::Listener;

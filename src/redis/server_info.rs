@@ -7,8 +7,8 @@
 
 use std::net::SocketAddr;
 
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::NodeId;
 use coterie_node::config::RedisOptions;
 use coterie_node::service::Node;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::message::TopicMessage;
 use coterie_net::connections::ConnectionState;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coterie_core::kv::{Outcome, RequestError};
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::CallMode;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};

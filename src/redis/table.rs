@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use coterie_core::procedure::call::CallMode;
+use coterie_core::shard::procedure::call::CallMode;
 use coterie_redis_engine::arguments::{to_upper, to_value};
 use coterie_redis_engine::command::{Argument, CommandError, Effect, KeySpec};
 use coterie_redis_engine::glob::{check_pattern, glob_match};

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::Operation;
-use coterie_core::system::keyspace::Mode;
 use coterie_core::types::{Key, KeyspaceId};
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::batch::{CommandArguments, WatchedKey};

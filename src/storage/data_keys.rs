@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::sealing::{KEY_BYTES, SecretKey};
 use coterie_core::types::Moment;
+use coterie_core::types::sealing::{KEY_BYTES, SecretKey};
 use coterie_file_watch::{FileVersion, file_version};
 use zeroize::Zeroizing;
 

@@ -1,9 +1,9 @@
 //! Encryption at rest: user data is encrypted before it reaches the data directory.
 //!
 //! Each unit of data (a WAL commit, a hint or an engine row) is encrypted separately with a random
-//! nonce (see `coterie_core::sealing`), so truncating, copying or restoring files cannot cause
-//! nonce reuse. The unit's location is passed as associated data (AAD), so it cannot be decrypted
-//! anywhere else.
+//! nonce (see `coterie_core::types::sealing`), so truncating, copying or restoring files cannot
+//! cause nonce reuse. The unit's location is passed as associated data (AAD), so it cannot be
+//! decrypted anywhere else.
 //!
 //! ```text
 //! ciphertext | tag [16] | nonce [24] | data key index u32
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
+use coterie_core::types::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
 use parking_lot::RwLock;
 

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
-use coterie_core::access::DenyEntry;
-use coterie_core::membership::MemberSet;
-use coterie_core::rollback::RollbackState;
-use coterie_core::system::settings::ClusterSettings;
+use coterie_core::cluster::access::DenyEntry;
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::rollback::RollbackState;
+use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::types::{Incarnation, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ pub struct NodeIdentity {
     pub clock_floor: Timestamp,
     /// New writes and hints with a timestamp at or below this one are rejected. Tombstones up to
     /// this timestamp may already have been purged (reaped), so such a write could resurrect a
-    /// deleted key. See [`coterie_core::reaping`].
+    /// deleted key. See [`coterie_core::cluster::reaping`].
     pub reap_fence: Timestamp,
     /// What the node needs to detect a rollback of this directory, and to recover from one.
     #[serde(default)]
@@ -171,7 +171,7 @@ fn map_io_error(operation: &'static str) -> impl FnOnce(io::Error) -> IdentityEr
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::replication::Replication;
+    use coterie_core::cluster::system::replication::Replication;
     use coterie_core::types::{ClusterId, Sha256};
 
     use super::*;

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use coterie_core::sealing::{KEY_BYTES, SecretKey};
+use coterie_core::types::sealing::{KEY_BYTES, SecretKey};
 use zeroize::Zeroizing;
 
 /// Initial capacity of the buffer for a key file's text. It is enough for dozens of keys, so that

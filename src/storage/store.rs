@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::reaping::ReapFloor;
+use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row,
 };

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll};
 
-use coterie_core::access::join_token::JoinToken;
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::access::join_token::JoinToken;
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::message::{Message, Read, ReadMode, RequestId};
 use coterie_core::types::{Epoch, KeyspaceId};
 use coterie_net::codec::{self, FrameEncoder};

@@ -1,8 +1,8 @@
 //! The client has its own enums for levels, modes and outcomes. Their names must match the node's.
 
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::Outcome;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::Mode;
+use coterie_core::types::level::Level;
 
 #[test]
 fn client_knows_every_name_that_nodes_use() {

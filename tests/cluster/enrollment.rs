@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use coterie_client::Client;
-use coterie_core::access::join_token::JoinToken;
+use coterie_core::cluster::access::join_token::JoinToken;
 use coterie_core::types::Sha256;
 use coterie_proto::v1;
 use coterie_test_support::binary::coterie_command;

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use coterie_core::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 use parking_lot::{Mutex, MutexGuard};
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use coterie_core::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::rng::SimRng;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::procedure::{ProcedureId, ProcedureRegistry};
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::replication::Replication;
-use coterie_core::system::settings::ClusterSettings;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::settings::ClusterSettings;
+use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{ClusterId, Key, NodeId};
 use coterie_node::config::{Config, GroupOptions};
 use coterie_node::service::Node;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coterie_core::group::applied_state::AppliedState;
+use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Row};
 use coterie_node::service::Node;
 

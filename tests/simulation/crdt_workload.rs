@@ -9,8 +9,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::quorum::level::Level;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;

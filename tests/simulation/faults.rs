@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::system::regions::{RegionOptions, RegionReplicas};
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::Moment;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;

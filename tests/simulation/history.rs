@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, NodeId, Record, Version};
 use parking_lot::Mutex;
 

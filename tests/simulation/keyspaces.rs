@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::system::SystemCommand;
-use coterie_core::system::feed::FeedOptions;
-use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::regions::RegionOptions;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::feed::FeedOptions;
+use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
+use coterie_core::cluster::system::regions::RegionOptions;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::load::limits::LimitOptions;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
@@ -236,9 +236,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
+    use coterie_core::cluster::reaping::SyncMark;
     use coterie_core::planted::PlantedBug;
-    use coterie_core::quorum::level::Level;
-    use coterie_core::reaping::SyncMark;
+    use coterie_core::types::level::Level;
     use coterie_core::types::{PartitionId, Timestamp};
     use coterie_node::config::GroupOptions;
     use coterie_test_support::trace::Trace;

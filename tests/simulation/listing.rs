@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::quorum::level::Level;
+use coterie_core::types::level::Level;
 use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
 use coterie_test_support::rng::SimRng;
 

@@ -7,12 +7,12 @@
 //! violated when the bug is active.
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::command::Command;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, Write, WriteAck, WriteReply,
 };
 use coterie_core::planted::PlantedBug as NodePlanted;
+use coterie_core::shard::command::Command;
 use coterie_test_support::rng::SimRng;
 
 use crate::invariants;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::partition_map::MovePhase;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::partition_map::MovePhase;
-use coterie_core::system::replication::Replication;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;

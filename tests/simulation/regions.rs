@@ -15,9 +15,9 @@ pub(crate) mod scenario;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy, NodeId};
 use coterie_test_support::rng::SimRng;
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, Precondition, SessionTag};
 use coterie_core::kv::{CausalToken, Guarantee, Operation, QuorumSize, Request};
 pub(crate) use coterie_core::kv::{
     Outcome, Receipt, Reply as ReadResponse, RequestError, SetUpdate,
 };
-use coterie_core::quorum::level::Level;
+use coterie_core::shard::command::{Action, Precondition, SessionTag};
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_node::service::Node;
 

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::planted::PlantedBug as NodePlanted;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::replication::Replication;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::{Trace, TraceCounts};

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use coterie_core::group::session_expiry::SessionPolicy;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::shard::session_expiry::SessionPolicy;
+use coterie_core::shard::watch::history::HistoryLimits;
 use coterie_core::types::Moment;
-use coterie_core::watch::history::HistoryLimits;
 use coterie_node::config::GroupOptions;
 use coterie_test_support::rng::SimRng;
 

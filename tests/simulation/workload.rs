@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_test_support::rng::SimRng;
 

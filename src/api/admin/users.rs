@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::access::{
+use coterie_core::cluster::access::{
     self, BUILT_IN_ROLES, DEFAULT_JOIN_AND_LOGIN_TTL_MS, Grant, Permission,
 };
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::Sha256;
 use coterie_node::service::Node;
 use coterie_node::service::access::NewToken;

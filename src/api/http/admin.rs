@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Request, State};
-use coterie_core::access::{Permission, RequiredAccess};
+use coterie_core::cluster::access::{Permission, RequiredAccess};
 use coterie_node::service::Node;
 use coterie_proto::v1;
 use serde::Serialize;

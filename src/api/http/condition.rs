@@ -5,8 +5,8 @@
 //! condition is rejected, never ignored.
 
 use axum::http::HeaderMap;
-use coterie_core::group::command::{Precondition, SessionTag};
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_core::shard::command::{Precondition, SessionTag};
 use coterie_proto::v1;
 
 use crate::codec::{self, Result, invalid};

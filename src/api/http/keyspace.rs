@@ -12,8 +12,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, hex};
 use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::frontend::admission::check_item_count;
@@ -426,8 +426,8 @@ fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::group::command;
     use coterie_core::kv;
+    use coterie_core::shard::command;
     use coterie_core::types::{Expiry, Incarnation, Revision, Timestamp, Version};
     use serde_json::json;
 

@@ -31,7 +31,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use axum::{Json, Router};
-use coterie_core::access::{Permission, RequiredAccess};
+use coterie_core::cluster::access::{Permission, RequiredAccess};
 use coterie_core::kv::RequestOptions;
 use coterie_net::bodies::is_grpc;
 use coterie_node::service::Node;

@@ -1,8 +1,8 @@
 use axum::http::HeaderValue;
 use bytes::Bytes;
-use coterie_core::group::reply::TxnOpResult;
-use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
+use coterie_core::shard::reply::TxnOpResult;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{Key, NodeId, Revision};
 use serde_json::{Value, json};
 

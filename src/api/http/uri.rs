@@ -17,9 +17,9 @@ use axum::http::Uri;
 use bytes::Bytes;
 use coterie_core::kv::{Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
-use coterie_core::quorum::level::Level;
+use coterie_core::shard::watch::KeySelection;
 use coterie_core::types::Key;
-use coterie_core::watch::KeySelection;
+use coterie_core::types::level::Level;
 use coterie_node::config::{Limits, units};
 use coterie_node::service::listing::ListRequest;
 use coterie_node::service::watch::WatchRequest;
@@ -467,8 +467,8 @@ fn find_malformed_escape(raw: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::consistency::Consistency;
     use coterie_core::kv::CausalToken;
+    use coterie_core::types::consistency::Consistency;
     use coterie_core::types::{Incarnation, Timestamp, Version};
     use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
     use proptest::prelude::*;

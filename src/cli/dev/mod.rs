@@ -10,7 +10,9 @@ mod process;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coterie_core::system::member_validation::{is_valid_region_name, region_name_requirement};
+use coterie_core::cluster::system::member_validation::{
+    is_valid_region_name, region_name_requirement,
+};
 use coterie_net::tls::key_dir::KeyDir;
 use coterie_node::config::load::LoadedConfig;
 use coterie_node::config::memory::memory_per_node;

@@ -14,11 +14,11 @@ pub use coterie_primitives::error_code::{
     TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 
-use crate::access::AccessError;
-use crate::group::integer::BoundViolation;
-use crate::group::stored::StoredValue;
-use crate::group::{SessionError, ValueError};
+use crate::cluster::access::AccessError;
 use crate::message::ReplicaRejection;
+use crate::shard::integer::BoundViolation;
+use crate::shard::stored::StoredValue;
+use crate::shard::{SessionError, ValueError};
 use crate::types::{MergeStrategy, NodeId, Version};
 use crate::version::dvv::{MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
 use crate::version::set::{MAX_SET_BYTES, MAX_SET_ELEMENTS};

@@ -4,11 +4,12 @@
 //! code in between is independent of the interface. To add an operation, start with [`Operation`].
 
 pub mod error;
+pub mod inspection;
 pub mod reply;
 pub mod request;
 
 pub use self::error::{CliExitCode, ErrorKind, Outcome, RequestError};
 pub use self::reply::{Receipt, Reply};
 pub use self::request::{CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions};
-pub use crate::group::command::SetUpdate;
-pub use crate::group::integer::IntegerBounds;
+pub use crate::shard::command::SetUpdate;
+pub use crate::shard::integer::IntegerBounds;

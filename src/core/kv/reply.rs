@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
-use crate::collection::summary::ReportedValue;
-use crate::group::reply::TxnOpResult;
-use crate::group::stored::ValueKind;
-use crate::group::value::decode_set_elements;
-use crate::quorum::level::Level;
+use crate::shard::collection::summary::ReportedValue;
+use crate::shard::reply::TxnOpResult;
+use crate::shard::stored::ValueKind;
+use crate::shard::value::decode_set_elements;
+use crate::types::level::Level;
 use crate::types::{Expiry, NodeId, ReplicaList, Revision, Version};
 
 /// The result of a successful request. Each operation sets only the fields that apply to it.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::access::Caller;
-use crate::consistency::Consistency;
-use crate::group::command::{Action, Precondition, SessionTag, SetUpdate};
-use crate::group::integer::IntegerBounds;
+use crate::cluster::access::Caller;
+use crate::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
-use crate::quorum::level::Level;
-use crate::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
+use crate::shard::integer::IntegerBounds;
+use crate::types::consistency::Consistency;
+use crate::types::level::Level;
 use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
 use crate::version::dvv::Context;
 

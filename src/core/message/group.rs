@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::consistency::Consistency;
-use crate::group::ForwardRejection;
-use crate::group::command::SessionTag;
-use crate::group::stored::ValueKind;
-use crate::group::verification::ReplicaReport;
 use crate::listing::ListRange;
 use crate::message::ListPage;
 use crate::message::replica::{PeerReply, RequestId};
-use crate::procedure::call::{Call, CallResponse};
 use crate::raft;
 use crate::raft::entry::LogStart;
+use crate::shard::ForwardRejection;
+use crate::shard::command::SessionTag;
+use crate::shard::procedure::call::{Call, CallResponse};
+use crate::shard::stored::ValueKind;
+use crate::shard::verification::ReplicaReport;
+use crate::shard::watch::{WatchPage, WatchPoll};
+use crate::types::consistency::Consistency;
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, Record, ReplicaId, Revision, Row};
-use crate::watch::{WatchPage, WatchPoll};
 
 /// A Raft message and the group that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@
 //! * `time_left`: the sender's remaining timeout, measured from receipt. The receiver may drop the
 //!   request after that.
 //! * `floor` and `unverified`: keep the rows of a rolled-back disk from spreading. See
-//!   [`crate::reaping`].
+//!   [`crate::cluster::reaping`].
 
 use std::time::Duration;
 
-use crate::admission::TrafficClass;
+use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListRange, Page};
-use crate::reaping::UnverifiedSender;
+use crate::load::admission::TrafficClass;
 use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, Timestamp, Version,
     cost_bytes,
@@ -283,7 +283,7 @@ impl ScanPage {
 pub struct RangeDigest {
     /// The last key that the digest covers, or `None` if it extends to the end of the partition.
     pub up_to: Option<Key>,
-    /// The digest, as computed by [`crate::digest`].
+    /// The digest, as computed by [`crate::types::digest`].
     pub digest: u64,
 }
 

@@ -7,9 +7,11 @@
 //! state machines produce are meant to be returned to the client. [`owners`] describes which
 //! replicas a request needs.
 
+pub mod anti_entropy;
 pub mod fan_out;
-pub mod level;
+pub mod hints;
 pub mod listing;
+pub mod merkle;
 pub mod owners;
 pub mod read;
 #[cfg(test)]

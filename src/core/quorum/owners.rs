@@ -17,10 +17,10 @@ use std::ops::{BitAnd, BitOr};
 
 use smallvec::SmallVec;
 
+use crate::cluster::system::replication::Replication;
 use crate::quorum::PrimaryReplica;
-use crate::quorum::level::{Level, majority_size};
-use crate::system::replication::Replication;
 use crate::types::NodeId;
+use crate::types::level::{Level, majority_size};
 
 /// A subset of a request's primaries, identified by their positions in the list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use crate::kv::RequestError;
 use crate::message::ReplicaRejection;
 use crate::quorum::PrimaryReplica;
-use crate::quorum::level::Level;
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
+use crate::types::level::Level;
 use crate::types::{Moment, NodeId, ReplicaList};
 
 /// The deadline of every scripted request.

@@ -55,7 +55,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::digest::murmur3_64;
+use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
 pub use codec::SiblingsDecodeError;
 

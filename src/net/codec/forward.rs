@@ -1,18 +1,18 @@
 //! Encoding of client requests forwarded to Raft groups, and of their responses.
 
-use coterie_core::access::KeyPermissions;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::SessionTag;
-use coterie_core::group::digest::StateDigest;
-use coterie_core::group::stored::ValueKind;
-use coterie_core::group::verification::{DigestSample, ReplicaReport};
-use coterie_core::group::{ForwardRejection, SessionError};
+use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::message::{Forward, ForwardReply, GroupRequest, GroupResponse};
-use coterie_core::procedure::call::{Call, CallResponse};
-use coterie_core::procedure::transaction::DeniedAccess;
-use coterie_core::watch::{
+use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::procedure::call::{Call, CallResponse};
+use coterie_core::shard::procedure::transaction::DeniedAccess;
+use coterie_core::shard::stored::ValueKind;
+use coterie_core::shard::verification::{DigestSample, ReplicaReport};
+use coterie_core::shard::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
 };
+use coterie_core::shard::{ForwardRejection, SessionError};
+use coterie_core::types::consistency::Consistency;
 
 use crate::codec::groups::copy_command;
 use crate::codec::wire::{FrameDecodeError, Reader, Result, Wire, Writer, wire_enum, wire_structs};

@@ -1,6 +1,7 @@
 //! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
 use bytes::Bytes;
+use coterie_core::cluster::reaping::UnverifiedSender;
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
@@ -8,7 +9,6 @@ use coterie_core::message::{
     ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
     VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
-use coterie_core::reaping::UnverifiedSender;
 use coterie_core::types::{Record, ReplicaPair, Row, Version};
 use coterie_core::version::dvv::Context;
 use coterie_core::version::merging::CrdtChange;

@@ -1,15 +1,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::verification::RowCondition;
+use coterie_core::cluster::reaping::UnverifiedSender;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, VersionRank, Write,
 };
 use coterie_core::raft::message::Body;
-use coterie_core::reaping::UnverifiedSender;
+use coterie_core::shard::verification::RowCondition;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaPair,

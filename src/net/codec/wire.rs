@@ -6,10 +6,10 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::verification::RowCondition;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ReplicaRejection, RequestId, SnapshotRejection};
-use coterie_core::procedure::ProcedureId;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::verification::RowCondition;
 use coterie_core::types::{
     ClientId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Lsn, Moment, NodeId,
     PartitionId, ReplicaId, Revision, Term, Timestamp,

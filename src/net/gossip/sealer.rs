@@ -1,8 +1,8 @@
 //! Authenticated encryption of gossip datagrams.
 //!
 //! An encrypted (sealed) datagram is a nonce followed by a message fragment, encrypted with this
-//! cluster's gossip key (see `coterie_core::sealing`). The nonce consists of a random per-process sender ID
-//! and a datagram counter, so it is never reused.
+//! cluster's gossip key (see `coterie_core::types::sealing`). The nonce consists of a random
+//! per-process sender ID and a datagram counter, so it is never reused.
 //!
 //! To detect replays, a receiver remembers the recent counters from each sender. A process that has
 //! just started remembers none, so it may accept a replayed datagram if the encryption key is still
@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use coterie_core::access::{GossipKey, GossipKeys};
-use coterie_core::sealing::{NONCE_BYTES, SecretKey};
+use coterie_core::cluster::access::{GossipKey, GossipKeys};
 use coterie_core::types::ClusterId;
+use coterie_core::types::sealing::{NONCE_BYTES, SecretKey};
 use parking_lot::Mutex;
 
 use crate::gossip::fragments::{FRAGMENT_PREFIX, MAX_FRAGMENTS};

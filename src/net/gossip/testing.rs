@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::types::{Epoch, Incarnation, NodeId};
 
 use super::NodeMetadata;

@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use chitchat::ChitchatMessage;
 use chitchat::transport::Transport;
-use coterie_core::access::{GossipKey, GossipKeys};
+use coterie_core::cluster::access::{GossipKey, GossipKeys};
 use coterie_core::types::NodeId;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_test_support::ports::free_address;

@@ -5,12 +5,12 @@ use coterie_core::message::{
     BroadcastOperation, GroupRequest, GroupResponse, ListPage, Message, RecordOrVersion, TreeQuery,
     TreeResult,
 };
-use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::Entry;
 use coterie_core::raft::message::Body;
+use coterie_core::shard::procedure::call::CallResponse;
+use coterie_core::shard::watch::{WatchEntry, WatchPage};
 use coterie_core::types::{self, Key, Record, Row};
 use coterie_core::version::dvv::Context;
-use coterie_core::watch::{WatchEntry, WatchPage};
 
 /// The estimated size of a message, excluding its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;

@@ -3,7 +3,7 @@
 //! A validation error is logged on both nodes, so its text identifies each node explicitly instead
 //! of using phrases such as "this node".
 
-use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::types::{ClusterId, Incarnation, NodeId};
 
 use crate::peer::link::PeerInfo;

@@ -5,14 +5,14 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coterie_core::access::GossipKeys;
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::membership::MemberSet;
+use coterie_core::cluster::access::GossipKeys;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::system::keyspace::check_replication;
+use coterie_core::cluster::system::rejection::SystemRejection;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::ring::{Partitioning, RingError};
-use coterie_core::system::keyspace::check_replication;
-use coterie_core::system::rejection::SystemRejection;
-use coterie_core::system::replication::Replication;
-use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::{ClusterId, NodeId};
 
 use crate::peer::dialer::connect;

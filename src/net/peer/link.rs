@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_core::compatibility::AdvertisedVersions;
+use coterie_core::cluster::compatibility::AdvertisedVersions;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{ClusterId, Incarnation, NodeId};
 

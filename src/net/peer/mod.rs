@@ -21,8 +21,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::types::NodeId;
 use parking_lot::Mutex;

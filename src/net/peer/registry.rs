@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::types::NodeId;
 use futures_util::{Stream, StreamExt, stream};
 use parking_lot::{Mutex, RwLock};

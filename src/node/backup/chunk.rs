@@ -150,7 +150,7 @@ fn write_length_prefix(length: usize, out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::sealing::SecretKey;
+    use coterie_core::types::sealing::SecretKey;
     use coterie_core::types::tampering::any_tampered_copy;
     use coterie_core::types::{Expiry, Incarnation, Timestamp, Version};
     use proptest::collection::vec;

@@ -1,9 +1,9 @@
 //! Encryption of backup files, and the errors that can occur when a backup file is read.
 //!
-//! If a backup key is configured, each file is encrypted as a whole (`coterie_core::sealing`) and
-//! authenticated together with its name. An attacker with write access to the destination can
-//! delete a file or replace it with an earlier file of the same name, but cannot forge or rename a
-//! file.
+//! If a backup key is configured, each file is encrypted as a whole
+//! (`coterie_core::types::sealing`) and authenticated together with its name. An attacker with
+//! write access to the destination can delete a file or replace it with an earlier file of the same
+//! name, but cannot forge or rename a file.
 //!
 //! ```text
 //! magic [8] | format u32 | nonce [24] | encrypted bytes | tag [16]
@@ -13,7 +13,7 @@ mod format_2;
 
 use std::path::{Path, PathBuf};
 
-use coterie_core::sealing::{KEY_BYTES, NONCE_BYTES, SecretKey};
+use coterie_core::types::sealing::{KEY_BYTES, NONCE_BYTES, SecretKey};
 use coterie_core::types::{Sha256, random_bytes};
 use coterie_storage::key_file::{KeyFileError, read_key_file};
 use zeroize::Zeroizing;

@@ -4,7 +4,7 @@
 //! lost, reverted or restored, because they have no newer version and no tombstone. Every part
 //! therefore records a [`HistoryId`], and builds only on a part with the same one.
 
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{KeyspaceId, Sha256};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

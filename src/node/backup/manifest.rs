@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::system::keyspace::{Keyspace, MAX_KEYSPACES};
+use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
 use coterie_core::types::{ReplicaId, Sha256};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -293,7 +293,7 @@ pub(crate) fn decrypt_document(
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::sealing::SecretKey;
+    use coterie_core::types::sealing::SecretKey;
 
     use super::*;
     use crate::backup::catalog::RepositoryError;

@@ -11,24 +11,25 @@
 //! 3. Replay the chunks of elements. Rows of other collections are skipped.
 //! 4. Publish the headers.
 //!
-//! The writes are the steps of [`coterie_core::collection::staging`]. If one of them has an unknown
-//! outcome, the job fails. Its next attempt uses other IDs, so a delayed write cannot affect it.
+//! The writes are the steps of [`coterie_core::shard::collection::staging`]. If one of them has an
+//! unknown outcome, the job fails. Its next attempt uses other IDs, so a delayed write cannot
+//! affect it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::KeyPermissions;
-use coterie_core::admission::TrafficClass;
-use coterie_core::collection::header::{CollectionHeader, CollectionId};
-use coterie_core::collection::staging::{StagingOutcome, StagingStep};
-use coterie_core::group::stored::{StoredValue, ValueKind};
+use coterie_core::cluster::access::KeyPermissions;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::ReplicaRejection;
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::rows::Value;
 use coterie_core::ring::Partitioning;
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
+use coterie_core::shard::collection::staging::{StagingOutcome, StagingStep};
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::stored::{StoredValue, ValueKind};
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use futures_util::future::try_join_all;
 
@@ -345,7 +346,7 @@ async fn send_step(
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::collection::header::CollectionType;
+    use coterie_core::shard::collection::header::CollectionType;
     use proptest::prelude::*;
 
     use super::*;

@@ -18,23 +18,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::collection::header::CollectionId;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::Operation::HoldTombstones;
-use coterie_core::group::command::{Action, Command, Precondition, SessionTag};
-use coterie_core::group::session_watermarks::MAX_START_LEAD_MS;
-use coterie_core::group::stored::{StoredValue, ValueKind};
-use coterie_core::group::{ForwardRejection, SessionError};
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
 use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::GroupRequest;
 use coterie_core::plant;
-use coterie_core::procedure::rows::Table;
-use coterie_core::quorum::level::Level;
 use coterie_core::quorum::listing::MergedPage;
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::shard::collection::header::CollectionId;
+use coterie_core::shard::command::Operation::HoldTombstones;
+use coterie_core::shard::command::{Action, Command, Precondition, SessionTag};
+use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::{ForwardRejection, SessionError};
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::level::Level;
 use coterie_core::types::{
     ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId, Record,
     Revision, Row, Sha256, Timestamp, cost_bytes,

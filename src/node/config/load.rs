@@ -4,8 +4,8 @@
 //! error for an invalid value states where the value came from, the value itself, and what was
 //! expected.
 
-use coterie_core::quorum::level::majority_size;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::types::level::majority_size;
 
 use crate::config::memory::{DERIVED_SETTINGS, memory_per_node, warning_if_exceeds_machine_memory};
 use crate::config::settings::{ConfigDraft, Setting};

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_net::tls::TlsMode;
 use coterie_storage::EngineKind;
 

@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coterie_core::ring::{MAX_PARTITIONS, MAX_VNODES};
-use coterie_core::system::member_validation::{
+use coterie_core::cluster::system::member_validation::{
     MAX_LABEL_BYTES, is_valid_region_name, region_name_requirement,
 };
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::ring::{MAX_PARTITIONS, MAX_VNODES};
 use coterie_net::tls::TlsMode;
 use coterie_net::tls::TlsOptions;
 

@@ -8,8 +8,8 @@
 //!   them.
 //! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
-//! The log contains no secrets: a [`Caller`](coterie_core::access::Caller) holds only the hash
-//! of its token, and stored values are never logged.
+//! The log contains no secrets: a [`Caller`](coterie_core::cluster::access::Caller) holds only the
+//! hash of its token, and stored values are never logged.
 
 #[cfg(test)]
 mod tests;
@@ -24,10 +24,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::AccessError;
+use coterie_core::cluster::access::AccessError;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::rejection::MAX_NAME_BYTES;
 use coterie_core::kv::RequestError;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::rejection::MAX_NAME_BYTES;
 use coterie_core::types::{Key, hex};
 use coterie_proto::v1::Activity;
 use futures_util::future::OptionFuture;

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::clock_skew::{ClockReading, ConfirmedTime, PeerClocks};
-use coterie_core::hlc::Hlc;
-use coterie_core::membership::rotation::members_in_round;
+use coterie_core::cluster::membership::rotation::members_in_round;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
+use coterie_core::time::clock_skew::{ClockReading, ConfirmedTime, PeerClocks};
+use coterie_core::time::hlc::Hlc;
 use coterie_core::types::{NodeId, Timestamp};
 use coterie_net::transport::Transport;
 use parking_lot::{Mutex, RwLock};

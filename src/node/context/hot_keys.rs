@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::hot_keys::{HotKeyTracker, WINDOW};
+use coterie_core::load::hot_keys::{HotKeyTracker, WINDOW};
 use coterie_core::rng::SplitMix64;
 use coterie_core::types::{Key, KeyspaceId, Moment};
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::access::DenyEntry;
+use coterie_core::cluster::access::DenyEntry;
 use coterie_core::types::{ClusterId, Incarnation, NodeId, Timestamp};
 use coterie_storage::files::Files;
 use coterie_storage::identity::{IdentityError, NodeIdentity};

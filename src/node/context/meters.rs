@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::load::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
 use coterie_core::types::{KeyspaceId, Moment};
 use parking_lot::{Mutex, RwLock};
 
@@ -64,11 +64,11 @@ impl KeyspaceRateLimiters {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::feed::FeedOptions;
-    use coterie_core::system::keyspace::Mode;
-    use coterie_core::system::limits::LimitOptions;
-    use coterie_core::system::regions::RegionOptions;
-    use coterie_core::system::{SystemCommand, fixtures};
+    use coterie_core::cluster::system::feed::FeedOptions;
+    use coterie_core::cluster::system::keyspace::Mode;
+    use coterie_core::cluster::system::regions::RegionOptions;
+    use coterie_core::cluster::system::{SystemCommand, fixtures};
+    use coterie_core::load::limits::LimitOptions;
     use coterie_core::types::MergeStrategy;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Adaptive throttling of background work.
 //!
 //! While background work copies rows, the node samples scheduler lag, which is how late a timer
-//! fires. [`coterie_core::pacing`] turns the samples into a throttle factor, which scales the
+//! fires. [`coterie_core::load::pacing`] turns the samples into a throttle factor, which scales the
 //! configured transfer rates.
 //!
 //! Sampling runs on demand: each read of the throttle factor keeps the sampling active for
@@ -10,8 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
-use coterie_core::throttle::Throttle;
+use coterie_core::load::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
+use coterie_core::load::throttle::Throttle;
 use coterie_core::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use coterie_core::kv::{QuorumSize, RequestError, RequestOptions};
 use coterie_core::message::{Message, RequestId, Write};
-use coterie_core::trace::TraceParent;
+use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{Moment, NodeId};
 use coterie_net::transport::{SendError, SendInterceptor};
 use parking_lot::Mutex;

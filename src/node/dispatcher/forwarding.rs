@@ -1,7 +1,7 @@
 //! Forwards a write from another region to the other replicas in this region, and receives such
 //! forwarded writes. See [`coterie_core::quorum::fan_out`].
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     FanOutFailure, FanOutWrite, ForwardedWrite, Message, ReplicaRejection,
 };

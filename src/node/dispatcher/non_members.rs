@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
+use coterie_core::cluster::system::{SystemCommand, SystemRequest};
 use coterie_core::message::{Forward, GroupRequest, Message};
-use coterie_core::system::{SystemCommand, SystemRequest};
 use coterie_core::types::{GroupId, Moment, NodeId};
 use parking_lot::Mutex;
 
@@ -78,11 +78,11 @@ impl RejectionLog {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::access::AccessCommand;
-    use coterie_core::consistency::Consistency;
-    use coterie_core::membership::Member;
+    use coterie_core::cluster::access::AccessCommand;
+    use coterie_core::cluster::membership::Member;
     use coterie_core::message::{GroupMessage, Read, ReadMode, RequestId, WriteAck, WriteReply};
     use coterie_core::raft::message::{Append, Body, Message as RaftMessage};
+    use coterie_core::types::consistency::Consistency;
     use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
 
     use super::*;

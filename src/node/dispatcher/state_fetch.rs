@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::plant;
-use coterie_core::system::SystemState;
 use coterie_core::types::{Epoch, Moment, NodeId};
 
 use crate::context::env::run_blocking;

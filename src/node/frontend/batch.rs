@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
 use coterie_core::kv::{Operation, Outcome, Reply, Request, RequestError, RequestOptions};
+use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use parking_lot::Mutex;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Sha256;
 use coterie_net::connections::ConnectionState;

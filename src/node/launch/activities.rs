@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::disk_stall::{DiskStallDetector, SAMPLE_INTERVAL};
-use coterie_core::distance::{Distances, Location};
+use coterie_core::cluster::membership::Member;
+use coterie_core::cluster::system::state::SystemMember;
+use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::membership::Member;
-use coterie_core::system::state::SystemMember;
-use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::load::disk_stall::{DiskStallDetector, SAMPLE_INTERVAL};
+use coterie_core::load::distance::{Distances, Location};
 use coterie_core::types::NodeId;
 
 use crate::config::{Config, Trigger};

@@ -4,10 +4,10 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
-use coterie_core::access::{AccessControl, CaState};
-use coterie_core::membership::MemberSet;
-use coterie_core::system::settings::ClusterSettings;
-use coterie_core::system::{SystemRejection, SystemState};
+use coterie_core::cluster::access::{AccessControl, CaState};
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::system::settings::ClusterSettings;
+use coterie_core::cluster::system::{SystemRejection, SystemState};
 use coterie_core::types::Incarnation;
 use coterie_net::transport::{Discovery, Transport};
 use coterie_storage::identity::NodeIdentity;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::access::join_token::JoinToken;
+use coterie_core::cluster::access::join_token::JoinToken;
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::peer::enrollment::{EnrollError, request_certificate};
 use coterie_net::tls::ca::CertificateAuthority;

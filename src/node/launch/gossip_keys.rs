@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{AccessCommand, GossipKey, GossipKeys};
-use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::cluster::access::{AccessCommand, GossipKey, GossipKeys};
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::types::{ClusterId, GroupId};
 use coterie_net::gossip::GossipSealer;
 use coterie_net::peer::PeerTransport;

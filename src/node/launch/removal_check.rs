@@ -30,8 +30,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::membership::MemberSet;
-use coterie_core::membership::rotation::{MAX_MEMBERS_PER_ROUND, members_in_round};
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::membership::rotation::{MAX_MEMBERS_PER_ROUND, members_in_round};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::gossip::GossipSealer;
 use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info};
@@ -378,10 +378,10 @@ impl RemovalCheck {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::compatibility::ProtocolVersion;
-    use coterie_core::membership::Member;
-    use coterie_core::system::replication::Replication;
-    use coterie_core::system::settings::ClusterSettings;
+    use coterie_core::cluster::compatibility::ProtocolVersion;
+    use coterie_core::cluster::membership::Member;
+    use coterie_core::cluster::system::replication::Replication;
+    use coterie_core::cluster::system::settings::ClusterSettings;
     use coterie_core::types::Incarnation;
     use coterie_net::tls::TlsOptions;
 

@@ -11,9 +11,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::{Keyspace, Mode};
-use coterie_core::system::state::RingState;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::state::RingState;
 use coterie_core::types::NodeId;
 use coterie_proto::v1::Event;
 use parking_lot::Mutex;

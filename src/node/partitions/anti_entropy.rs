@@ -2,8 +2,9 @@
 //! directions.
 //!
 //! The unit of work is an exchange, which compares one pair: a local partition and one other
-//! replica of it. [`coterie_core::exchange`] decides which queries to send and which rows to
-//! copy, and [`coterie_core::exchange::schedule`] decides which pairs to compare.
+//! replica of it. [`coterie_core::quorum::anti_entropy`] decides which queries to send and which
+//! rows to copy, and [`coterie_core::quorum::anti_entropy::schedule`] decides which pairs to
+//! compare.
 //!
 //! Several exchanges run concurrently, because an exchange may pause to confirm a difference. In
 //! each pair, the replica with the lower node ID starts an exchange once per interval. Either
@@ -21,14 +22,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::exchange::schedule::ExchangeSchedule;
-use coterie_core::exchange::{CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse};
+use coterie_core::cluster::reaping::SyncMark;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TreeQuery,
     TreeReply, TreeRequest, TreeResult, Write,
 };
-use coterie_core::reaping::SyncMark;
+use coterie_core::quorum::anti_entropy::schedule::ExchangeSchedule;
+use coterie_core::quorum::anti_entropy::{
+    CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse,
+};
 use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, ReplicaPair, Row, Timestamp};
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::join_all;

@@ -6,7 +6,7 @@
 //! therefore *applies* the floors of all partitions: it drops the partitions that it does not own,
 //! and raises its reap fence to the highest floor. It then gossips the epoch of the newest floor. A
 //! partition starts moving to a node only after the node has applied the partition's floor
-//! ([`coterie_core::system::transfers`]).
+//! ([`coterie_core::cluster::system::transfers`]).
 
 use std::sync::Arc;
 use std::time::Duration;

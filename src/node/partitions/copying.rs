@@ -17,13 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::digest::Digest;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
 };
 use coterie_core::plant;
 use coterie_core::ring::Ring;
+use coterie_core::types::digest::Digest;
 use coterie_core::types::{
     Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
 };

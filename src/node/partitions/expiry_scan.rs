@@ -1,6 +1,6 @@
 //! Finds values with a TTL by scanning the shards that this node leads.
 //!
-//! A leader expires the values in its [`ExpiryIndex`](coterie_core::group::expiry::ExpiryIndex)
+//! A leader expires the values in its [`ExpiryIndex`](coterie_core::shard::expiry::ExpiryIndex)
 //! on time. That index lacks rows that the running process did not apply from the Raft log, either
 //! because they were written before the process started or because they arrived in a snapshot. A
 //! shard is therefore scanned the first time this node leads it after a start or a snapshot,
@@ -12,10 +12,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::command::Action;
-use coterie_core::group::expiry::{ExpiryEntry, ExpiryScanEvent};
 use coterie_core::kv::{Operation, Request, RequestOptions};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::expiry::{ExpiryEntry, ExpiryScanEvent};
 use coterie_core::types::{GroupId, Key, Record};
 
 use crate::config::Limits;

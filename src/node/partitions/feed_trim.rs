@@ -1,4 +1,4 @@
-//! Deletes the rows of this node's [change feeds](coterie_core::group::feed) that exceed their
+//! Deletes the rows of this node's [change feeds](coterie_core::shard::feed) that exceed their
 //! retention.
 //!
 //! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::group::feed::FeedRow;
-use coterie_core::system::feed::{FeedRetention, FeedSettings};
+use coterie_core::cluster::system::feed::{FeedRetention, FeedSettings};
+use coterie_core::shard::feed::FeedRow;
 use coterie_core::types::{GroupId, Key};
 use coterie_storage::store::{Store, StoreError};
 

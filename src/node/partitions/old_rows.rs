@@ -10,7 +10,8 @@
 //!   the node keeps them, because they may be the only copy.
 //! * Otherwise it waits for the owners that do not respond.
 //!
-//! This includes the partitions that the node must still [hand over](coterie_core::system::outages).
+//! This includes the partitions that the node must still [hand
+//! over](coterie_core::cluster::system::outages).
 //!
 //! Until every partition is decided, the node serves no rows and accepts none. It then
 //! [refills](crate::partitions::refill) like any node that has lost data.

@@ -16,12 +16,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::outage_planning::next_outage_command;
+use coterie_core::cluster::system::state::RingState;
+use coterie_core::cluster::system::transfers::next_advance_moves_command;
+use coterie_core::cluster::system::upgrade::protocol_version_to_activate;
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::plant;
-use coterie_core::system::outage_planning::next_outage_command;
-use coterie_core::system::state::RingState;
-use coterie_core::system::transfers::next_advance_moves_command;
-use coterie_core::system::upgrade::protocol_version_to_activate;
-use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{Epoch, GroupId, Moment};
 
 use crate::config::{Config, Trigger};

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::system::owner_quorums::OwnerThreshold;
+use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
 use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap, SourceCopyResult};

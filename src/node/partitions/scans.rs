@@ -9,10 +9,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::digest::Digest;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply};
 use coterie_core::plant;
+use coterie_core::types::digest::Digest;
 use coterie_core::types::{Epoch, Key, NodeId};
 use tokio::sync::Semaphore;
 

@@ -1,6 +1,6 @@
 //! Deletes the tombstones behind the watermarks of this node's Raft groups from the store.
 //!
-//! Such tombstones are equivalent to missing rows ([`coterie_core::group::tombstones`]), so each
+//! Such tombstones are equivalent to missing rows ([`coterie_core::shard::tombstones`]), so each
 //! replica deletes them at its own pace and without a WAL record. If a crash brings some back, they
 //! are deleted again.
 //!
@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::group::tombstones::is_sweep_worthwhile;
-use coterie_core::throttle::Throttle;
+use coterie_core::load::throttle::Throttle;
+use coterie_core::shard::tombstones::is_sweep_worthwhile;
 use coterie_core::types::{GroupId, KeyspaceId, Moment, Timestamp};
 use coterie_storage::store::{Store, StoreError, TombstoneSummary};
 

@@ -1,8 +1,8 @@
 //! Tombstone garbage collection (reaping) for quorum keyspaces.
 //!
 //! A partition's reap floor is the timestamp up to which all its owners are known to have the same
-//! rows, so tombstones at or below it can be deleted. [`coterie_core::reaping`] defines the
-//! protocol that raises the floor. This task runs one node's part of that protocol:
+//! rows, so tombstones at or below it can be deleted. [`coterie_core::cluster::reaping`] defines
+//! the protocol that raises the floor. This task runs one node's part of that protocol:
 //!
 //! 1. The node raises its reap fence ([`crate::replica::fence`]), the timestamp at or below
 //!    which it rejects new writes.
@@ -28,12 +28,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::throttle::Throttle;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
-use coterie_core::system::SystemCommand;
-use coterie_core::throttle::Throttle;
 use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
 use coterie_proto::v1::Activity;
 use coterie_storage::store::StoreError;

@@ -11,18 +11,18 @@
 //! therefore either in the copy or also sent to this node.
 //!
 //! Other sources apply while a region is unreachable, and in the handover that may follow
-//! ([`coterie_core::system::outages`]).
+//! ([`coterie_core::cluster::system::outages`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::outages::RegionOutages;
+use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
+use coterie_core::cluster::system::partition_map::MovePhase;
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::plant;
 use coterie_core::ring::Ring;
-use coterie_core::system::outages::RegionOutages;
-use coterie_core::system::owner_quorums::OwnerThreshold;
-use coterie_core::system::partition_map::MovePhase;
-use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 use coterie_proto::v1::Activity;
 use futures_util::stream::{self, StreamExt};

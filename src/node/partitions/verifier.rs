@@ -1,6 +1,6 @@
 //! Verifies this node's replicas of strong keyspaces, and repairs those that are corrupt.
 //!
-//! [`coterie_core::group::verification`] defines the two checks. One task runs them for all
+//! [`coterie_core::shard::verification`] defines the two checks. One task runs them for all
 //! replicas of the node:
 //!
 //! * A replica is scanned after it starts or installs a snapshot, and then once per scrub interval.
@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::group::verification::{
+use coterie_core::cluster::system::SystemState;
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::shard::verification::{
     ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
 };
-use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, LogIndex, Moment, ReplicaId};
 use futures_util::future::join_all;
 use parking_lot::Mutex;

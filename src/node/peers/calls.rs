@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ReplicaRejection, RequestId};
 use coterie_core::types::NodeId;
 use coterie_net::transport::Transport;

@@ -12,9 +12,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Outcome, Receipt, RequestError};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId};
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};

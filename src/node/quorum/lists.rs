@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
 use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::listing::ListRange;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{List, ListPage, ListReply, Message, ReplicaRejection, RequestId};
 use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{

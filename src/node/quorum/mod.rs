@@ -26,7 +26,7 @@ use coterie_core::kv::error::{KeyspaceFeature, ReplicaOutage};
 use coterie_core::kv::{
     Guarantee, Operation, QuorumSize, Reply, Request, RequestError, RequestOptions, SetUpdate,
 };
-use coterie_core::latency::LatencyTracker;
+use coterie_core::load::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
 use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};

@@ -4,9 +4,8 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write, WriteAck,
 };
@@ -14,6 +13,7 @@ use coterie_core::plant;
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
 };

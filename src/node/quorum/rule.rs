@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use coterie_core::kv::{QuorumSize, Receipt, RequestError};
 use coterie_core::plant;
 use coterie_core::quorum::PrimaryReplica;
-use coterie_core::quorum::level::Level;
 use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::ring::Ring;
+use coterie_core::types::level::Level;
 use coterie_core::types::{NodeId, PartitionId};
 
 use crate::topology::{AccessKind, Placement, Topology};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError, RequestOptions};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     FanOutWrite, Message, ReplicaRejection, RequestId, VersionRank, Write, WriteAck,
 };
@@ -19,7 +19,7 @@ use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
-use coterie_core::ttl::expiry_from_ttl;
+use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
     Epoch, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp, Version,
 };

@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::group::apply_batch::ApplyBatch;
 use coterie_core::message::SnapshotChunk;
+use coterie_core::shard::apply_batch::ApplyBatch;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Revision, Row};
 use coterie_storage::wal::WalRecord;
 
@@ -149,8 +149,8 @@ impl AppliedChanges {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::group::applied_state::AppliedState;
     use coterie_core::message::ChunkRoute;
+    use coterie_core::shard::applied_state::AppliedState;
     use coterie_core::types::{Key, KeyspaceId, Record};
     use coterie_storage::wal::GroupRecord;
 

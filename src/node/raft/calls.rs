@@ -1,6 +1,7 @@
 //! Starts and finishes the turns in which a shard's leader executes calls to procedures.
 //!
-//! [`coterie_core::procedure::scheduler`] makes the decisions. This module connects it to Raft:
+//! [`coterie_core::shard::procedure::scheduler`] makes the decisions. This module connects it to
+//! Raft:
 //!
 //! 1. Once the whole log is applied, retries are answered from the session table, and the other
 //!    calls go to a [`TurnJob`].
@@ -10,13 +11,13 @@
 
 use std::sync::Arc;
 
-use coterie_core::group::reply::CommandReply;
-use coterie_core::group::{ForwardRejection, WriteRejection};
 use coterie_core::plant;
-use coterie_core::procedure::call::CallResponse;
-use coterie_core::procedure::scheduler::{ExecutedCall, PendingCall};
-use coterie_core::procedure::turn::{TurnContext, TurnTime};
 use coterie_core::ring::Partitioning;
+use coterie_core::shard::procedure::call::CallResponse;
+use coterie_core::shard::procedure::scheduler::{ExecutedCall, PendingCall};
+use coterie_core::shard::procedure::turn::{TurnContext, TurnTime};
+use coterie_core::shard::reply::CommandReply;
+use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::GroupId;
 
 use crate::raft::driver::{RaftDriver, RaftDriverDependencies};

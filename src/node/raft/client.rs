@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::ForwardRejection;
 use coterie_core::kv::RequestError;
 use coterie_core::kv::error::ReplicaOutage;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, ForwardReply, GroupRequest, GroupResponse, Message};
+use coterie_core::shard::ForwardRejection;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Moment, NodeId};
 
 use crate::context::env::Env;

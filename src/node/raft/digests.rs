@@ -1,19 +1,19 @@
 //! The Raft driver's part in verifying replicas.
 //!
-//! [`coterie_core::group::verification`] describes the checks, and the verifier task
+//! [`coterie_core::shard::verification`] describes the checks, and the verifier task
 //! (`crate::partitions::verifier`) schedules them. The driver owns the state machines, so it
 //! advances their scans, reports their digests, and starts rebuilds. Only a rebuild, or accepting a
 //! loss, steps the group.
 
 use std::collections::BTreeSet;
 
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::command::{Command, Operation, TxnOps};
-use coterie_core::group::digest::StateDigest;
-use coterie_core::group::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
 use coterie_core::message::GroupResponse;
 use coterie_core::plant;
-use coterie_core::procedure::rows::Table;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::{Command, Operation, TxnOps};
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
 use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;

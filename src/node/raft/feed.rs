@@ -1,16 +1,16 @@
-//! Enables the [change feed](coterie_core::group::feed) of the groups that this node leads, and
+//! Enables the [change feed](coterie_core::shard::feed) of the groups that this node leads, and
 //! reads it for the watches that the in-memory history cannot serve.
 //!
 //! [`crate::partitions::feed_trim`] deletes the rows that exceed the retention.
 
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::command::{Command, Operation};
-use coterie_core::group::feed::FeedRow;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::message::GroupResponse;
-use coterie_core::system::SystemState;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::{Command, Operation};
+use coterie_core::shard::feed::FeedRow;
+use coterie_core::shard::watch::WatchPage;
+use coterie_core::shard::watch::feed::page_from_feed_rows;
 use coterie_core::types::{GroupId, KeyspaceId};
-use coterie_core::watch::WatchPage;
-use coterie_core::watch::feed::page_from_feed_rows;
 use coterie_storage::store::StoreError;
 
 use crate::raft::feed_read::FeedRead;

@@ -1,9 +1,9 @@
 //! A background read of a shard's change feed, on behalf of a watch poll.
 
-use coterie_core::group::feed::FeedRow;
+use coterie_core::shard::feed::FeedRow;
+use coterie_core::shard::watch::feed::page_from_feed_rows;
+use coterie_core::shard::watch::{KeySelection, WatchPage};
 use coterie_core::types::{GroupId, LogIndex};
-use coterie_core::watch::feed::page_from_feed_rows;
-use coterie_core::watch::{KeySelection, WatchPage};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::pending::Requester;

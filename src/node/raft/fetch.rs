@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
+use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision,
 };
-use coterie_core::watch::WatchPage;
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::feed_read::FeedRead;

@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, Key, Record, Revision, Row, Version};
 use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;

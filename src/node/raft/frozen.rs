@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::message::GroupMessage;
 use coterie_core::raft::RollbackEvidence;
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, ReplicaId};
 
 use crate::context::env::run_blocking;

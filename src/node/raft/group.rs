@@ -9,20 +9,20 @@ mod apply;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::apply_batch::EntryRows;
-use coterie_core::group::cross_shard::TransactionRole;
-use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::message::{GroupMessage, SnapshotChunk, SnapshotRejection};
-use coterie_core::procedure::call::Call;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
 use coterie_core::raft::retention::LogRetention;
 use coterie_core::raft::{
     ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready, RollbackEvidence,
 };
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::apply_batch::EntryRows;
+use coterie_core::shard::cross_shard::TransactionRole;
+use coterie_core::shard::expiry::ExpiryIndex;
+use coterie_core::shard::procedure::call::Call;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};

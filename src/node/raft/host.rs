@@ -24,14 +24,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::Utilization;
-use coterie_core::group::ForwardRejection;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::feed::FeedSettings;
+use coterie_core::load::admission::Utilization;
 use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::message::Body;
 use coterie_core::raft::retention::LogRetention;
-use coterie_core::system::SystemState;
-use coterie_core::system::feed::FeedSettings;
+use coterie_core::shard::ForwardRejection;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
 use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;

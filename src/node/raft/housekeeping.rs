@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::command::{Action, Command, Operation, TxnOp};
-use coterie_core::group::expiry::ExpiryEntry;
+use coterie_core::cluster::system::group_moves::{group_moves_to_start, is_majority_up};
+use coterie_core::cluster::system::placement::GroupPlacement;
+use coterie_core::cluster::system::planner::is_in_leader_region;
+use coterie_core::cluster::system::voters::choose_voters;
+use coterie_core::cluster::system::{SystemCommand, SystemRequest, SystemState};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply};
 use coterie_core::plant;
 use coterie_core::raft::ElectionHints;
 use coterie_core::raft::membership::{Membership, TargetMembership};
-use coterie_core::system::group_moves::{group_moves_to_start, is_majority_up};
-use coterie_core::system::placement::GroupPlacement;
-use coterie_core::system::planner::is_in_leader_region;
-use coterie_core::system::voters::choose_voters;
-use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
+use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::shard::expiry::ExpiryEntry;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Timestamp};
 use tokio::sync::oneshot;
 

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::KeyPermissions;
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::command::SessionTag;
+use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::message::GroupResponse;
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::{Call, MAX_CALL_WAIT};
-use coterie_core::procedure::rows::Table;
-use coterie_core::procedure::scheduler::{CallScheduler, PendingCall};
-use coterie_core::procedure::tombstone_runs::TombstoneRuns;
 use coterie_core::raft::Raft;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::{Call, MAX_CALL_WAIT};
+use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::procedure::scheduler::{CallScheduler, PendingCall};
+use coterie_core::shard::procedure::tombstone_runs::TombstoneRuns;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, Row, Term};
 
 use crate::raft::pending::{GroupResult, Requester};

@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::planner::{is_in_leader_region, leader_preference_order};
 use coterie_core::kv::RequestError;
 use coterie_core::plant;
-use coterie_core::system::SystemState;
-use coterie_core::system::planner::{is_in_leader_region, leader_preference_order};
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 
 use crate::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::group::WriteRejection;
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::apply_batch::EntryRows;
-use coterie_core::group::command::{Command, Operation};
-use coterie_core::group::cross_shard::TransactionTable;
-use coterie_core::group::feed::FeedRow;
-use coterie_core::group::machine::{ApplyError, StateMachine};
-use coterie_core::group::reply::CommandReply;
-use coterie_core::group::sessions::{Session, SessionLimits};
-use coterie_core::group::stored::StoredValue;
+use coterie_core::cluster::system::state::{SystemState, SystemStateDecodeError};
+use coterie_core::cluster::system::{SystemRejection, SystemReply, SystemRequest};
 use coterie_core::listing::KeyRange;
 use coterie_core::raft::entry::{Entry, Payload};
-use coterie_core::system::state::{SystemState, SystemStateDecodeError};
-use coterie_core::system::{SystemRejection, SystemReply, SystemRequest};
+use coterie_core::shard::WriteRejection;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::apply_batch::EntryRows;
+use coterie_core::shard::command::{Command, Operation};
+use coterie_core::shard::cross_shard::TransactionTable;
+use coterie_core::shard::feed::FeedRow;
+use coterie_core::shard::machine::{ApplyError, StateMachine};
+use coterie_core::shard::reply::CommandReply;
+use coterie_core::shard::sessions::{Session, SessionLimits};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, NodeId, Record, ReplicaId, Revision, Row, Timestamp, Version,
 };

@@ -1,15 +1,15 @@
 //! Builds the initial state of a replica: from the WAL and the store after a restart, or from
 //! scratch.
 
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::cross_shard::TransactionTable;
-use coterie_core::group::digest::StateDigest;
-use coterie_core::group::expiry::ExpiryIndex;
-use coterie_core::group::sessions::Session;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
 use coterie_core::raft::membership::Membership;
-use coterie_core::system::SystemState;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::cross_shard::TransactionTable;
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::expiry::ExpiryIndex;
+use coterie_core::shard::sessions::Session;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, ReplicaId, Revision, Row, Term};
 use coterie_storage::group_log::{GroupLogs, StoredLog};
 use coterie_storage::store::Store;

@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::cross_shard::TransactionTable;
 use coterie_core::listing::ListRange;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
-use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::LogPosition;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::cross_shard::TransactionTable;
+use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
 use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::KeyPermissions;
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::command::SessionTag;
+use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, GroupRequest, GroupResponse, Message};
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::{Call, CallResponse};
-use coterie_core::procedure::transaction::DeniedAccess;
+use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::{Call, CallResponse};
+use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{ClientId, GroupId, Moment};
 use parking_lot::Mutex;
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
 use coterie_core::types::{GroupId, NodeId};

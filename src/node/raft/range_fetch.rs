@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::range_delete::RangeBatch;
-use coterie_core::group::stored::StoredValue;
 use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::shard::range_delete::RangeBatch;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, Record};
 use coterie_storage::store::{Store, StoreError};
 

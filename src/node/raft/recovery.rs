@@ -13,11 +13,11 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::digest::StateDigest;
-use coterie_core::group::expiry::ExpiryIndex;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::raft::membership::Membership;
-use coterie_core::system::SystemState;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::expiry::ExpiryIndex;
 use coterie_core::types::{GroupId, ReplicaId, Timestamp};
 use coterie_storage::wal::WalRecord;
 

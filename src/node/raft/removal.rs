@@ -12,8 +12,8 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition};
 use coterie_storage::wal::{GroupRecord, WalRecord};
 

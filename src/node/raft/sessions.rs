@@ -4,8 +4,8 @@
 
 use std::cmp::Reverse;
 
-use coterie_core::group::command::Command;
-use coterie_core::group::session_expiry::{SessionExpiry, SessionPolicy, SessionUsage};
+use coterie_core::shard::command::Command;
+use coterie_core::shard::session_expiry::{SessionExpiry, SessionPolicy, SessionUsage};
 use coterie_core::types::Timestamp;
 
 use crate::raft::driver::RaftDriver;

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
-use coterie_core::system::SystemState;
 use coterie_core::types::ReplicaId;
 
 use crate::raft::group::{GroupReplica, PendingShrink};

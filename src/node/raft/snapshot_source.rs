@@ -17,11 +17,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Deref;
 
-use coterie_core::group::applied_state::AppliedState;
 use coterie_core::message::ScanPage;
 use coterie_core::plant;
 use coterie_core::raft::entry::LogStart;
 use coterie_core::raft::window::MessageSize;
+use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Row, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 

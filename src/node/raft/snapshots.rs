@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::group::ForwardRejection;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ChunkRoute, Message, SnapshotChunk, SnapshotRejection, SnapshotReply};
 use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
+use coterie_core::shard::ForwardRejection;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_storage::store::StoreError;
 use coterie_storage::wal::WalRecord;

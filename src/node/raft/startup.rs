@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use coterie_core::collection::garbage::ReclaimGarbage;
-use coterie_core::collection::requests::ServeElements;
-use coterie_core::collection::staging::StageCollections;
-use coterie_core::procedure::{ProcedureId, ProcedureRegistry};
+use coterie_core::cluster::system::{SystemRejection, SystemState};
 use coterie_core::raft::RaftOptions;
-use coterie_core::system::{SystemRejection, SystemState};
+use coterie_core::shard::collection::garbage::ReclaimGarbage;
+use coterie_core::shard::collection::requests::ServeElements;
+use coterie_core::shard::collection::staging::StageCollections;
+use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
 use coterie_storage::wal::WalRecord;

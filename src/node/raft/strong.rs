@@ -5,27 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::WriteRejection;
-use coterie_core::group::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
-use coterie_core::group::command::{Action, Command, SessionTag, TxnOp, TxnOps};
-use coterie_core::group::cross_shard::{
-    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
-};
-use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
-use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
-use coterie_core::group::stored::{StoredValue, ValueKind};
-use coterie_core::group::value::find_bound_violation;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{
     Guarantee, Operation, Outcome, Receipt, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ReplicaRejection};
 use coterie_core::plant;
-use coterie_core::system::keyspace::Keyspace;
-use coterie_core::ttl::ttl_to_ms;
+use coterie_core::shard::WriteRejection;
+use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
+use coterie_core::shard::command::{Action, Command, SessionTag, TxnOp, TxnOps};
+use coterie_core::shard::cross_shard::{
+    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
+};
+use coterie_core::shard::machine::MAX_TXN_RESULT_BYTES;
+use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::value::find_bound_violation;
+use coterie_core::time::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
 
 use crate::config::Limits;
@@ -721,7 +721,7 @@ fn unknown_response_error(group: String) -> RequestError {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::group::SessionError;
+    use coterie_core::shard::SessionError;
 
     use super::*;
 

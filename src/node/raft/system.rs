@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coterie_core::consistency::Consistency;
-use coterie_core::kv::RequestError;
-use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::system::{
+use coterie_core::cluster::system::{
     SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState,
 };
+use coterie_core::kv::RequestError;
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId};
 use tokio::sync::{Mutex, Semaphore};
 

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::group::cross_shard::{
+use coterie_core::plant;
+use coterie_core::shard::cross_shard::{
     CrossShardCommand, CrossShardReply, Participant, PendingTransaction, Resolution, TransactionId,
     TransactionRole,
 };
-use coterie_core::group::reply::CommandReply;
-use coterie_core::plant;
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{GroupId, PartitionId, Revision};
 use futures_util::future::{join, join_all};
 

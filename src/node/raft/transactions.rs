@@ -1,22 +1,22 @@
 //! Coordinates a transaction across shards: prepares the participants, commits on the home shard,
 //! and resolves the participants in the background.
 //!
-//! [`coterie_core::group::cross_shard`] describes the protocol. The coordinator stores nothing.
+//! [`coterie_core::shard::cross_shard`] describes the protocol. The coordinator stores nothing.
 //! Whatever it leaves unfinished is completed by [`super::transaction_recovery`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coterie_core::group::WriteRejection;
-use coterie_core::group::command::{Command, Operation};
-use coterie_core::group::cross_shard::{
+use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::shard::WriteRejection;
+use coterie_core::shard::command::{Command, Operation};
+use coterie_core::shard::cross_shard::{
     CrossShardCommand, CrossShardReply, Participant, PreparedParts, Resolution, TransactionId,
     TransactionPlan,
 };
-use coterie_core::group::reply::{CommandReply, TxnOpResult};
-use coterie_core::kv::{Outcome, RequestError};
-use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::shard::reply::{CommandReply, TxnOpResult};
 use coterie_core::types::{GroupId, Moment, PartitionId, Timestamp};
 use coterie_primitives::backoff::BackoffPolicy;
 use futures_util::future::join_all;

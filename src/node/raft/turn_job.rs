@@ -8,14 +8,16 @@ use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::group::stored::StoredValue;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
-use coterie_core::procedure::ProcedureRegistry;
-use coterie_core::procedure::rows::{Modified, ReadFailed, RowState, ShardRows, Table, Value};
-use coterie_core::procedure::transaction::CallLimits;
-use coterie_core::procedure::turn::{
+use coterie_core::shard::procedure::ProcedureRegistry;
+use coterie_core::shard::procedure::rows::{
+    Modified, ReadFailed, RowState, ShardRows, Table, Value,
+};
+use coterie_core::shard::procedure::transaction::CallLimits;
+use coterie_core::shard::procedure::turn::{
     MAX_CALL_REPLY_BYTES, MAX_CALL_WRITE_BYTES, TurnCall, TurnContext, TurnOutput, TurnResources,
 };
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, ReplicaId, Revision, Term};
 use coterie_storage::store::Store;
 use tokio::sync::Semaphore;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::group::verification::{DigestPage, ReplicaReport, RowCondition, ScanMismatch};
-use coterie_core::procedure::rows::Table;
 use coterie_core::raft::membership::Membership;
+use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::verification::{DigestPage, ReplicaReport, RowCondition, ScanMismatch};
 use coterie_core::types::{GroupId, Key, LogIndex, ReplicaId};
 use coterie_storage::store::StoreError;
 use tokio::sync::oneshot;

@@ -8,13 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::message::GroupResponse;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::apply_batch::EntryRows;
+use coterie_core::shard::watch::history::{HistoryLimits, WatchHistory};
+use coterie_core::shard::watch::{WatchPage, WatchPoll, WatchTarget};
 use coterie_core::types::{GroupId, LogIndex};
-use coterie_core::watch::history::HistoryLimits;
-use coterie_core::watch::history::WatchHistory;
-use coterie_core::watch::{WatchPage, WatchPoll, WatchTarget};
 
 use crate::raft::feed_read::FeedRead;
 use crate::raft::group::GroupReplica;
@@ -240,9 +239,9 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use coterie_core::group::stored::StoredValue;
+    use coterie_core::shard::stored::StoredValue;
+    use coterie_core::shard::watch::{KeySelection, WatchEntry};
     use coterie_core::types::{Key, KeyspaceId, Revision, Row};
-    use coterie_core::watch::{KeySelection, WatchEntry};
     use tokio::sync::oneshot;
 
     use super::*;

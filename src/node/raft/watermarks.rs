@@ -1,10 +1,10 @@
 //! Proposes higher tombstone watermarks in the groups that this node leads.
 //!
-//! [`coterie_core::group::tombstones`] makes the decision. The tombstones are deleted from the
+//! [`coterie_core::shard::tombstones`] makes the decision. The tombstones are deleted from the
 //! store later, by [`crate::partitions::shard_sweep`].
 
-use coterie_core::group::command::{Command, Operation};
-use coterie_core::group::tombstones::TombstoneRetention;
+use coterie_core::shard::command::{Command, Operation};
+use coterie_core::shard::tombstones::TombstoneRetention;
 
 use crate::raft::driver::RaftDriver;
 

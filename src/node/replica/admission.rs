@@ -1,6 +1,6 @@
 //! Admission control: limits client requests and defers background work under load.
 //!
-//! [`coterie_core::admission`] defines the policy, and this module measures the load. The
+//! [`coterie_core::load::admission`] defines the policy, and this module measures the load. The
 //! following kinds of background work must be admitted by this module before they start:
 //!
 //! * incoming hints and repairs
@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use coterie_core::admission::{NodeLoad, TrafficClass, Utilization, is_admitted_at_load};
 use coterie_core::kv::RequestError;
+use coterie_core::load::admission::{NodeLoad, TrafficClass, Utilization, is_admitted_at_load};
 use coterie_proto::v1::Activity;
 
 use crate::config::live::Live;

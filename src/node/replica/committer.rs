@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::admission::Utilization;
+use coterie_core::load::admission::Utilization;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::system::partition_map::partition_ids;
+use coterie_core::cluster::system::partition_map::partition_ids;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::types::KeyspacePartition;
 use coterie_file_watch::wait_for_next_check;
 use coterie_proto::v1::Activity;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use coterie_core::cluster::reaping::next_fence;
 use coterie_core::message::ReplicaRejection;
-use coterie_core::reaping::next_fence;
 use coterie_core::types::{Moment, Timestamp};
 use parking_lot::Mutex;
 
@@ -16,7 +16,7 @@ use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
 
 /// This node's reap fence, which is a timestamp. The node accepts no new writes at or below the
-/// fence, so older tombstones can be removed safely. See [`coterie_core::reaping`].
+/// fence, so older tombstones can be removed safely. See [`coterie_core::cluster::reaping`].
 pub(crate) struct ReapFence {
     replica: Arc<LocalNode>,
     /// The age at which tombstones may be reaped. Zero disables reaping.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::pacing::ThrottleFactor;
+use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::Moment;
 use coterie_storage::group_log::{self, CommitError};
 use coterie_storage::identity::IdentityError;

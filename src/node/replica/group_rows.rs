@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::group::StoredValueError;
-use coterie_core::group::applied_state::AppliedState;
+use coterie_core::shard::StoredValueError;
+use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{
     GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MAX_SHARDS, PartitionId, Record, Row,
     Timestamp, Version,

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use coterie_core::membership::MemberSet;
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::rollback::{RunHistory, RunPosition};
+use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::ring::Ring;
-use coterie_core::rollback::{RunHistory, RunPosition};
-use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{
     Epoch, Incarnation, KeyspaceId, Lsn, Moment, NodeId, PartitionId, Row, Timestamp,

@@ -13,10 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::reaping::{ReapFloor, UnverifiedSender};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
 use coterie_core::plant;
-use coterie_core::reaping::{ReapFloor, UnverifiedSender};
 use coterie_core::types::{
     Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version,
 };

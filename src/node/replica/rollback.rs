@@ -4,17 +4,17 @@
 //! * A node for which the operator *declares* one (`--rolled-back`) rejoins like a node that has
 //!   lost its data, but keeps its rows and Raft logs, because they may be the only copy.
 //!
-//! See [`coterie_core::rollback`] and `docs/internals/rollbacks.md`.
+//! See [`coterie_core::cluster::rollback`] and `docs/internals/rollbacks.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
-use coterie_core::membership::rotation::members_in_round;
+use coterie_core::cluster::membership::rotation::members_in_round;
+use coterie_core::cluster::rollback::{RunPosition, RunReport};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::plant;
-use coterie_core::rollback::{RunPosition, RunReport};
 use coterie_core::types::{Lsn, NodeId};
 use coterie_net::transport::Transport;
 use coterie_storage::group_log::GroupLogs;

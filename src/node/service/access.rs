@@ -10,14 +10,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::{
+use coterie_core::cluster::access::{
     AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, NODE_PREFIX,
     NodeCertificate, Permission, RequiredAccess, Token,
 };
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
-use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{Moment, NodeId, Sha256, hex, random_bytes};
 use coterie_net::tls::NODE_NAME;
 use coterie_net::tls::ca::{NodeDnsName, is_reserved_for_nodes};

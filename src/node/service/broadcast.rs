@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::access::{Caller, RequiredAccess};
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Broadcast, BroadcastOperation, BroadcastResult, Message, Namespace, ReplicaRejection,
     TopicMessage,

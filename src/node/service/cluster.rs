@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::membership::liveness::Liveness;
+use coterie_core::cluster::system::state::{FormationProgress, RingState};
+use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::membership::MemberSet;
-use coterie_core::membership::liveness::Liveness;
-use coterie_core::system::state::{FormationProgress, RingState};
-use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{Epoch, GroupId, Key, Moment, NodeId};
 use coterie_net::tls::NodeTls;
 use coterie_net::transport::NodeMetadata;

@@ -1,21 +1,21 @@
 //! Reads and loads the elements of collections for the gRPC and HTTP APIs.
 //!
 //! Both operations run at the shard's leader as a built-in procedure (see
-//! [`coterie_core::collection::requests`]), so a page always matches its header.
+//! [`coterie_core::shard::collection::requests`]), so a page always matches its header.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::RequiredAccess;
-use coterie_core::collection::requests::{
+use coterie_core::cluster::access::RequiredAccess;
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::shard::ValueError;
+use coterie_core::shard::collection::requests::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
     MAX_PAGE_ELEMENTS,
 };
-use coterie_core::group::ValueError;
-use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::CallMode;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, KeyspaceId};
 
 use crate::replica::LocalNode;

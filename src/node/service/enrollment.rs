@@ -16,13 +16,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coterie_core::access::join_token::JoinToken;
-use coterie_core::access::{
+use coterie_core::cluster::access::join_token::JoinToken;
+use coterie_core::cluster::access::{
     AccessCommand, AccessError, CaState, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry,
     JoinTokenRecord, NODE_PREFIX,
 };
+use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, NodeId, Sha256, random_bytes};
 use coterie_net::connections::RemoteIdentity;
 use coterie_net::peer::enrollment::{EnrollError, request_certificate};

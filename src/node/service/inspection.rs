@@ -9,20 +9,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::RequiredAccess;
-use coterie_core::admission::TrafficClass;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::ForwardRejection;
-use coterie_core::inspection::{
+use coterie_core::cluster::access::RequiredAccess;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::inspection::{
     CopyState, KeyCopyResponse, KeyCopyView, KeyInspector, summarize_copies,
 };
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult,
     ReplicaRejection,
 };
 use coterie_core::ring::token_of;
-use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::shard::ForwardRejection;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
 use futures_util::future::join_all;
 

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::quorum::level::majority_size;
-use coterie_core::system::SystemState;
-use coterie_core::system::placement::GroupPlacement;
-use coterie_core::system::ring_change_plan::DataLossRisk;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::placement::GroupPlacement;
+use coterie_core::cluster::system::ring_change_plan::DataLossRisk;
+use coterie_core::types::level::majority_size;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{Member, NodeReport};
 

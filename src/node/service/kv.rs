@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use coterie_core::access::RequiredAccess;
+use coterie_core::cluster::access::RequiredAccess;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
+use coterie_core::load::rate_limit::RequestCost;
 use coterie_core::plant;
-use coterie_core::rate_limit::RequestCost;
-use coterie_core::system::keyspace::Mode;
 use coterie_core::types::Key;
 use coterie_net::budget::ByteReservation;
 

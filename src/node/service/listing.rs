@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::access::RequiredAccess;
-use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
-use coterie_core::group::stored::ValueKind;
+use coterie_core::cluster::access::RequiredAccess;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
     DEFAULT_LIST_ROWS, Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
+use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     Epoch, Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
 };

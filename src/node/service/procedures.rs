@@ -1,5 +1,5 @@
-//! The path of a call to a [procedure](coterie_core::procedure) through the node that received it
-//! from the client.
+//! The path of a call to a [procedure](coterie_core::shard::procedure) through the node that
+//! received it from the client.
 //!
 //! The node resolves the keyspace and the caller's permissions, applies admission control, and sends
 //! the call to the shard's leader. The leader checks the permissions for each key, because a script
@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::access::{AccessError, KeyPermissions, RequiredAccess};
+use coterie_core::cluster::access::{AccessError, KeyPermissions, RequiredAccess};
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
+use coterie_core::load::rate_limit::RequestCost;
 use coterie_core::message::ReplicaRejection;
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::{CallMode, MAX_CALL_WAIT};
-use coterie_core::procedure::transaction::DeniedAccess;
-use coterie_core::rate_limit::RequestCost;
 use coterie_core::ring::Partitioning;
-use coterie_core::system::keyspace::Mode;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::{CallMode, MAX_CALL_WAIT};
+use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use coterie_net::budget::ByteReservation;
 

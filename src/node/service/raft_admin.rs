@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{GroupId, NodeId};
 use futures_util::future::join_all;
 

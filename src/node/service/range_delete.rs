@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coterie_core::group::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
+use coterie_core::load::rate_limit::RequestCost;
 use coterie_core::plant;
-use coterie_core::rate_limit::RequestCost;
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
 use coterie_core::types::{Key, Moment};
 use futures_util::future::join_all;
 

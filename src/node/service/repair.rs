@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::RequestError;
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::Keyspace;
 use coterie_core::types::{GroupId, PartitionId};
 
 pub use crate::partitions::anti_entropy::RepairProgress;

@@ -19,10 +19,10 @@ mod warnings;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::cluster::access::{Caller, RequiredAccess};
+use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
-use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
-use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{KeyspaceId, NodeId, PartitionId};
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;

@@ -8,13 +8,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::RequiredAccess;
+use coterie_core::cluster::access::RequiredAccess;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::load::rate_limit::{RateLimitExceeded, RequestCost};
 use coterie_core::plant;
-use coterie_core::rate_limit::{RateLimitExceeded, RequestCost};
 use coterie_core::ring::Partitioning;
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
 
 use crate::config::Config;

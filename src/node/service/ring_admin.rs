@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use coterie_core::kv::RequestError;
-use coterie_core::membership::liveness::Liveness;
-use coterie_core::ring::OwnerChange;
-use coterie_core::system::outage_planning::{MIN_OUTAGE, RegionBypass, describe_blocked_moves};
-use coterie_core::system::partition_map::MovePhase;
-use coterie_core::system::ring_change_plan::{
+use coterie_core::cluster::membership::liveness::Liveness;
+use coterie_core::cluster::system::outage_planning::{
+    MIN_OUTAGE, RegionBypass, describe_blocked_moves,
+};
+use coterie_core::cluster::system::partition_map::MovePhase;
+use coterie_core::cluster::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
 };
-use coterie_core::system::shortage::{ReplicaShortage, reject_shortages};
-use coterie_core::system::state::{RingState, SystemState};
-use coterie_core::system::transfers::moves_in_progress;
-use coterie_core::system::{SystemCommand, SystemReply};
+use coterie_core::cluster::system::shortage::{ReplicaShortage, reject_shortages};
+use coterie_core::cluster::system::state::{RingState, SystemState};
+use coterie_core::cluster::system::transfers::moves_in_progress;
+use coterie_core::cluster::system::{SystemCommand, SystemReply};
+use coterie_core::kv::RequestError;
+use coterie_core::ring::OwnerChange;
 use coterie_core::types::{Epoch, GroupId, NodeId, ROW_OVERHEAD_BYTES};
 use coterie_proto::v1::{
     KeyspaceReport, MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::upgrade::protocol_version_to_activate;
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::system::upgrade::protocol_version_to_activate;
-use coterie_core::system::{SystemCommand, SystemState};
 use coterie_proto::v1::Activity;
 
 use crate::config::Config;

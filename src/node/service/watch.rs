@@ -5,7 +5,7 @@
 //!
 //! Each shard has at most one poll in flight, and the next poll starts only after the client
 //! has consumed the previous response. A slow client therefore blocks no other client, and the node
-//! buffers at most one page of changes per shard for it. [`coterie_core::watch`] defines the
+//! buffers at most one page of changes per shard for it. [`coterie_core::shard::watch`] defines the
 //! requests and chooses the replica.
 //!
 //! A watch with an initial snapshot has three phases. It reads the snapshot, then delivers the
@@ -20,21 +20,21 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{Caller, DenyEntry, RequiredAccess};
+use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::Keyspace;
-use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
-use coterie_core::watch::delivery::{MessageCapacity, UndeliveredPage};
-use coterie_core::watch::selector::{ReplicaSelector, WatchAction};
-use coterie_core::watch::token::{
+use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
+use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
+use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
-use coterie_core::watch::{
+use coterie_core::shard::watch::{
     KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
 };
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;

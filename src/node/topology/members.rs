@@ -13,15 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coterie_core::access::DenyEntry;
+use coterie_core::cluster::access::DenyEntry;
+use coterie_core::cluster::membership::liveness::{
+    GossipEntry, Liveness, LivenessChange, LivenessView,
+};
+use coterie_core::cluster::membership::{Member, MemberSet};
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::member_report::MemberReport;
+use coterie_core::cluster::system::settings::ClusterSettings;
+use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv::RequestError;
-use coterie_core::membership::liveness::{GossipEntry, Liveness, LivenessChange, LivenessView};
-use coterie_core::membership::{Member, MemberSet};
 use coterie_core::ring::RingError;
-use coterie_core::system::SystemState;
-use coterie_core::system::member_report::MemberReport;
-use coterie_core::system::settings::ClusterSettings;
-use coterie_core::system::state::RingState;
 use coterie_core::types::{Epoch, NodeId};
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};

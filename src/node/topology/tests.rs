@@ -1,14 +1,13 @@
 //! Tests of placement for keyspaces with different replication settings.
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::feed::FeedOptions;
-use coterie_core::system::keyspace::PreviousReplication;
-use coterie_core::system::keyspace::ReplicationOptions;
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::regions::{RegionOptions, RegionReplicas};
-use coterie_core::system::settings::ClusterSettings;
-use coterie_core::system::transfers::next_advance_moves_command;
-use coterie_core::system::{SystemCommand, fixtures};
+use coterie_core::cluster::system::feed::FeedOptions;
+use coterie_core::cluster::system::keyspace::{PreviousReplication, ReplicationOptions};
+use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::settings::ClusterSettings;
+use coterie_core::cluster::system::transfers::next_advance_moves_command;
+use coterie_core::cluster::system::{SystemCommand, fixtures};
+use coterie_core::load::limits::LimitOptions;
+use coterie_core::types::level::Level;
 use coterie_core::types::{ClusterId, Key, MergeStrategy};
 
 use super::*;

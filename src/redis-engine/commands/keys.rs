@@ -1,10 +1,10 @@
 //! The commands that apply to keys of any type.
 
-use coterie_core::access::Permission;
-use coterie_core::collection::header::CollectionHeader;
-use coterie_core::group::stored::ValueKind;
+use coterie_core::cluster::access::Permission;
 use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::procedure::rows::Value;
+use coterie_core::shard::collection::header::CollectionHeader;
+use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, to_key, to_upper};
@@ -110,7 +110,8 @@ fn copy(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     }
     if value.kind == ValueKind::Collection {
         let header = CollectionHeader::from_value(&value)?;
-        value = coterie_core::collection::elements::copy(context.transaction, &header)?.to_value();
+        value = coterie_core::shard::collection::elements::copy(context.transaction, &header)?
+            .to_value();
     }
     context.transaction.put(&destination, value)?;
     Ok(RespValue::Integer(1))
@@ -208,7 +209,7 @@ fn flushdb(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResu
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::access::Permission;
+    use coterie_core::cluster::access::Permission;
 
     use crate::reply::RespValue;
     use crate::testing::TestDatabase;

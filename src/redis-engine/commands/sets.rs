@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie_core::access::Permission;
-use coterie_core::collection::header::{CollectionError, CollectionType};
-use coterie_core::collection::map::{Map, MapEntry};
-use coterie_core::collection::reader::ReadBudget;
-use coterie_core::collection::set::{Set, sort_small_integer_set};
-use coterie_core::procedure::transaction::ShardTransaction;
+use coterie_core::cluster::access::Permission;
+use coterie_core::shard::collection::header::{CollectionError, CollectionType};
+use coterie_core::shard::collection::map::{Map, MapEntry};
+use coterie_core::shard::collection::reader::ReadBudget;
+use coterie_core::shard::collection::set::{Set, sort_small_integer_set};
+use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{to_key, to_upper};
@@ -360,8 +360,8 @@ fn sintercard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandR
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::group::stored::ValueKind;
-    use coterie_core::procedure::rows::Value;
+    use coterie_core::shard::procedure::rows::Value;
+    use coterie_core::shard::stored::ValueKind;
 
     use super::*;
     use crate::testing::TestDatabase;

@@ -8,13 +8,13 @@ use std::collections::btree_map::Entry;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use coterie_core::access::Permission;
-use coterie_core::collection::header::{CollectionError, CollectionHeader};
-use coterie_core::collection::reader::ReadBudget;
-use coterie_core::collection::set::Set;
-use coterie_core::collection::sorted_set::{MemberRange, ScoredMember, SortedSet};
+use coterie_core::cluster::access::Permission;
 use coterie_core::listing::Direction::{self, Forward, Reverse};
-use coterie_core::procedure::transaction::ShardTransaction;
+use coterie_core::shard::collection::header::{CollectionError, CollectionHeader};
+use coterie_core::shard::collection::reader::ReadBudget;
+use coterie_core::shard::collection::set::Set;
+use coterie_core::shard::collection::sorted_set::{MemberRange, ScoredMember, SortedSet};
+use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{

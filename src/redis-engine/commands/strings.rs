@@ -1,8 +1,8 @@
 //! The commands for string values.
 
 use bytes::Bytes;
-use coterie_core::group::stored::ValueKind;
-use coterie_core::procedure::rows::Value;
+use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Expiry, Key};
 
 use crate::arguments::{add_decimals, parse_integer, substring, to_key, to_upper, to_value};
@@ -309,7 +309,7 @@ fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Command
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::access::Permission;
+    use coterie_core::cluster::access::Permission;
 
     use crate::testing::TestDatabase;
 

@@ -1,6 +1,6 @@
 //! Tests of batches and transactions.
 
-use coterie_core::procedure::rows::{Modified, ShardRows, Table};
+use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
 use coterie_core::types::{Key, Revision};
 
 use crate::batch::{BatchReply, Unit, WatchedKey};

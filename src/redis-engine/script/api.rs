@@ -2,8 +2,8 @@
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
-use coterie_core::access::Permission;
-use coterie_core::procedure::transaction::TransactionError;
+use coterie_core::cluster::access::Permission;
+use coterie_core::shard::procedure::transaction::TransactionError;
 
 use crate::arguments::to_key;
 use crate::batch::CommandArguments;

@@ -32,7 +32,7 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use coterie_core::procedure::transaction::TransactionError;
+use coterie_core::shard::procedure::transaction::TransactionError;
 
 use crate::arguments::parse_integer;
 use crate::command::{

@@ -3,7 +3,7 @@
 //! The shard's clock advances by 1 ms whenever it is read, so the time limit is deterministic. A
 //! loop that never checks the limit hangs its test.
 
-use coterie_core::access::Permission;
+use coterie_core::cluster::access::Permission;
 use proptest::prelude::*;
 
 use super::{MAX_SCRIPT_BYTES, check_syntax, sha1_hex};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::sealing::{KEY_BYTES, SecretKey};
+use coterie_core::types::sealing::{KEY_BYTES, SecretKey};
 
 use super::{Cipher, RandomSource};
 

@@ -1,4 +1,4 @@
-use coterie_core::sealing::KEY_BYTES;
+use coterie_core::types::sealing::KEY_BYTES;
 use coterie_core::types::{Incarnation, Moment, PartitionId, Record, Row, Timestamp, Version};
 use proptest::prelude::*;
 

@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie_core::reaping::ReapFloor;
+use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, Record, Timestamp,
 };

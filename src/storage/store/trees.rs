@@ -3,16 +3,16 @@
 //! A partition's tree is built on first request. From then on, each write marks its bucket (leaf)
 //! in the tree as stale, and a refresh rehashes the marked buckets. The mark is set after the row
 //! becomes visible, so a refresh that clears the mark always sees the row (see
-//! [`coterie_core::merkle`]). Freezing and flushing a memtable change no rows and therefore no
-//! trees. A tree that was evicted or lost in a restart is rebuilt by one scan of the partition.
+//! [`coterie_core::quorum::merkle`]). Freezing and flushing a memtable change no rows and therefore
+//! no trees. A tree that was evicted or lost in a restart is rebuilt by one scan of the partition.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::listing::Page;
-use coterie_core::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use coterie_core::plant;
+use coterie_core::quorum::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
 };

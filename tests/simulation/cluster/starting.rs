@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::membership::MemberSet;
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::membership::MemberSet;
 use coterie_node::config::Trigger;
 use coterie_node::context::identity::StartMode;
 use coterie_node::context::start_error::StartError;

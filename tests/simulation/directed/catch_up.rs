@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
+use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::feed::FeedOptions;
+use coterie_core::shard::command::Action;
 use coterie_core::types::{GroupId, Key, LogIndex};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::regions::RegionOptions;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{EU, SPEC, TIMEOUT, US, count_replicas_with, start_cluster, write};

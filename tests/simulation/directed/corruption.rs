@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
-use coterie_core::group::stored::StoredValue;
+use coterie_core::cluster::system::partition_map::MovePhase;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::partition_map::MovePhase;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;

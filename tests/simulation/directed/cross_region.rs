@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::message::Message;
-use coterie_core::quorum::level::Level;
+use coterie_core::types::level::Level;
 use coterie_node::service::Node;
 
 use super::regions::{

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use coterie_core::system::SystemCommand;
+use coterie_core::cluster::system::SystemCommand;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, Precondition};
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::types::{Expiry, Key, KeyspaceId, Revision, Row};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;

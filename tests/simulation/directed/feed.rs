@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::feed::FeedOptions;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::watch::KeySelection;
 use coterie_core::types::{GroupId, Key, Version};
-use coterie_core::watch::KeySelection;
 use coterie_node::config::GroupOptions;
 use coterie_node::service::watch::{Watch, WatchRequest, WatchUpdate};
 use coterie_test_support::rng::SimRng;

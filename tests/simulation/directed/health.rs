@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::fixtures::alter_regions_command;
+use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::fixtures::alter_regions_command;
-use coterie_core::system::regions::RegionOptions;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
 use coterie_proto::v1::{CheckStopRequest, Overview, StopCheck};

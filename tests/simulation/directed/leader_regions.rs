@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::message::Message;
-use coterie_core::quorum::level::Level;
 use coterie_core::raft::Role;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::regions::RegionOptions;
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;

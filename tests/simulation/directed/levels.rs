@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::regions::RegionOptions;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_node::service::listing::ListRequest;

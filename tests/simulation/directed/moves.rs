@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::partition_map::MovePhase;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::ring_change_plan::plan_ring_change;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::partition_map::MovePhase;
-use coterie_core::system::replication::Replication;
-use coterie_core::system::ring_change_plan::plan_ring_change;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;

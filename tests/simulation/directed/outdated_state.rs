@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::SystemState;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{EU, SPEC, TIMEOUT, TWO_REGIONS, US, start_cluster};

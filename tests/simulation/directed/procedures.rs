@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::collection::header::CollectionId;
-use coterie_core::group::command::{Action, SessionTag};
-use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
-use coterie_core::procedure::ProcedureId;
-use coterie_core::procedure::call::CallMode;
+use coterie_core::shard::collection::header::CollectionId;
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::CallMode;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{ClientId, GroupId, Key, KeyspaceId, Row};
 use coterie_node::service::Node;
 use coterie_node::service::procedures::ProcedureCall;

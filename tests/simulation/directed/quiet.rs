@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
 use coterie_core::kv::Outcome;
 use coterie_core::planted::PlantedBug;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, Term};
 use coterie_node::config::GroupOptions;
 use coterie_node::raft::report::GroupStatus;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, SetUpdate};
 use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::command::{Action, SetUpdate};
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest};

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
-use coterie_core::group::stored::StoredValue;
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::raft::report::GroupStatus;
 use coterie_test_support::rng::SimRng;

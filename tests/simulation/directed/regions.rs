@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::regions::RegionOptions;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Record};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
 use coterie_core::raft::Role;
-use coterie_core::system::replication::Replication;
+use coterie_core::shard::command::Action;
+use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::state::{RingState, SystemMember};
+use coterie_core::cluster::system::state::{RingState, SystemMember};
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;

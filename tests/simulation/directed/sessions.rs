@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::SessionError;
-use coterie_core::group::command::{Action, SessionTag};
-use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::SessionError;
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::shard::session_expiry::SessionPolicy;
 use coterie_core::types::{ClientId, Key, KeyspaceId, Row};
 use coterie_node::config::GroupOptions;
 use coterie_test_support::rng::SimRng;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::config::GroupOptions;
 use coterie_node::raft::report::GroupStatus;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, Precondition};
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
+use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::types::{GroupId, Key, Row};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;

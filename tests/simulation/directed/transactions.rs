@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, SessionTag};
 use coterie_core::kv::{Guarantee, Operation, Reply, Request, RequestOptions};
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::types::{ClientId, Key, Moment};
 use coterie_proto::v1::BackupRequest;
 use coterie_test_support::parallel::map_in_parallel;
@@ -364,7 +364,9 @@ async fn backups_during_transfers_balance() -> bool {
     };
     let mut is_balanced = true;
     for number in 0..BACKUPS {
-        let drop = coterie_core::system::SystemCommand::DropKeyspace { name: KEYSPACE.to_owned() };
+        let drop = coterie_core::cluster::system::SystemCommand::DropKeyspace {
+            name: KEYSPACE.to_owned(),
+        };
         node.cluster().propose(drop).await.expect("all nodes are up");
         run("restore", number).await;
         let (total, ledgers) =

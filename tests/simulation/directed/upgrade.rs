@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
 use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;

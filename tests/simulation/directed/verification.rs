@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::command::Action;
-use coterie_core::group::digest::StateDigest;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::digest::StateDigest;
 use coterie_core::types::{GroupId, Key, Record, Row};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;

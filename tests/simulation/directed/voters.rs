@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::feed::FeedOptions;
+use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::cluster::system::regions::RegionOptions;
+use coterie_core::cluster::system::voters::MAX_VOTERS;
+use coterie_core::load::limits::LimitOptions;
 use coterie_core::planted::PlantedBug;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::feed::FeedOptions;
-use coterie_core::system::keyspace::Mode;
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::regions::RegionOptions;
-use coterie_core::system::voters::MAX_VOTERS;
 use coterie_core::types::MergeStrategy;
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;

@@ -7,7 +7,7 @@
 //!
 //! The check takes the levels from the requests, and does not rely on the receipts.
 
-use coterie_core::quorum::level::Level;
+use coterie_core::types::level::Level;
 
 use crate::history::RecordedRun;
 

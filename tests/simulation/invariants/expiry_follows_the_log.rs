@@ -13,9 +13,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::command::{Action, Command, Operation, TxnOp};
-use coterie_core::group::reply::CommandReply;
 use coterie_core::raft::entry::Payload;
+use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{Expiry, GroupId, Key, KeyspaceId, LogIndex, Revision, Timestamp};
 use coterie_node::context::observer::AppliedEntry;
 
@@ -137,8 +137,8 @@ impl GroupModel {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::group::reply::TxnOpResult;
     use coterie_core::raft::entry::Entry;
+    use coterie_core::shard::reply::TxnOpResult;
     use coterie_core::types::Term;
 
     use super::*;

@@ -9,7 +9,7 @@
 //! has not confirmed its permissions since it started. Simulated nodes skip that step of the startup,
 //! so with authentication they reject all requests for their first ten seconds.
 
-use coterie_core::system::regions::RegionReplicas;
+use coterie_core::cluster::system::regions::RegionReplicas;
 
 use crate::history::{Operation, OperationResult, RecordedRun};
 use crate::regions::RegionalFacts;
@@ -50,7 +50,7 @@ fn is_caused_by_permissions(error: &RequestError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::quorum::level::Level;
+    use coterie_core::types::level::Level;
 
     use super::*;
     use crate::history::Action;

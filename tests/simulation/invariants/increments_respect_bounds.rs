@@ -3,7 +3,7 @@
 //! This check uses the total or the current value in each response. The linearizability checker
 //! separately verifies that the key really had those values.
 
-use coterie_core::group::command::Action;
+use coterie_core::shard::command::Action;
 
 use crate::history::RecordedRun;
 use crate::requests::RequestError;
@@ -44,9 +44,9 @@ fn sum(result: &AttemptResult, by: i64) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::group::reply::TxnOpResult;
-    use coterie_core::group::stored::StoredValue;
     use coterie_core::kv::IntegerBounds;
+    use coterie_core::shard::reply::TxnOpResult;
+    use coterie_core::shard::stored::StoredValue;
 
     use super::*;
     use crate::strong::builders::{recorded_command, recorded_run_from_commands};

@@ -3,8 +3,8 @@
 //!
 //! The check looks up the nodes that a receipt lists in the harness's own record of their regions.
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::regions::RegionReplicas;
+use coterie_core::cluster::system::regions::RegionReplicas;
+use coterie_core::types::level::Level;
 
 use crate::history::{Operation, RecordedRun};
 use crate::regions::RegionalFacts;

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::quorum::level::Level;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::service::listing::ListedRow;
 
 use crate::history::{Action, Operation, RecordedRun, required_replicas};
@@ -118,7 +118,7 @@ mod tests {
     use std::ops::Range;
 
     use bytes::Bytes;
-    use coterie_core::group::stored::ValueKind;
+    use coterie_core::shard::stored::ValueKind;
 
     use super::*;
     use crate::history::OperationResult;

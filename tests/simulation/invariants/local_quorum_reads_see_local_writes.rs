@@ -18,7 +18,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::quorum::level::Level;
+    use coterie_core::types::level::Level;
 
     use super::*;
     use crate::history::builders::{acknowledged_put, successful_get};

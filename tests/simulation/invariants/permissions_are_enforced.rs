@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::access::{ADMIN_ROLE, AccessCommand, Caller, Token};
+use coterie_core::cluster::access::{ADMIN_ROLE, AccessCommand, Caller, Token};
 use coterie_core::types::{NodeId, Sha256};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
@@ -134,7 +134,7 @@ pub(crate) async fn run_access_admin_workload(cluster: Arc<Cluster>, mut rng: Si
 
 #[test]
 fn detects_wrongly_denied_and_wrongly_served_requests() {
-    let denied = coterie_core::access::AccessError::InvalidToken.into();
+    let denied = coterie_core::cluster::access::AccessError::InvalidToken.into();
     assert_eq!(
         [true, false].map(|is_allowed| contradicts_permissions(is_allowed, Some(&denied))),
         [true, false]

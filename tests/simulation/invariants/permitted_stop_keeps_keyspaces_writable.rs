@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::system::SystemCommand;
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::types::Key;
 use coterie_node::service::Node;
 use coterie_proto::v1::{CheckStopRequest, KeyspaceOutage, OverviewRequest, StopCheck};

@@ -34,7 +34,7 @@ fn both_use_default_quorums(run: &RecordedRun, write: &Operation, read: &Operati
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::replication::Replication;
+    use coterie_core::cluster::system::replication::Replication;
     use coterie_core::types::NodeId;
 
     use super::*;

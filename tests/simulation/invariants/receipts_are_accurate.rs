@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::regions::RegionReplicas;
+use coterie_core::cluster::system::regions::RegionReplicas;
+use coterie_core::types::level::Level;
 
 use crate::history::{Operation, RecordedRun, required_a_majority, required_replicas};
 use crate::keyspaces;

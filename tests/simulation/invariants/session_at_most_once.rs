@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::command::Command;
-use coterie_core::group::reply::CommandReply;
 use coterie_core::raft::entry::Payload;
+use coterie_core::shard::command::Command;
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{ClientId, Revision};
 use coterie_node::context::observer::AppliedEntry;
 
@@ -42,8 +42,8 @@ impl SessionAtMostOnce {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::group::command::{Operation, SessionTag};
     use coterie_core::raft::entry::Entry;
+    use coterie_core::shard::command::{Operation, SessionTag};
     use coterie_core::types::{LogIndex, Term};
 
     use super::*;

@@ -8,9 +8,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::Action;
+use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
+use coterie_core::types::consistency::Consistency;
 use coterie_test_support::linearizability::appends;
 
 use crate::history::RecordedRun;

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::group::command::Action;
+use coterie_core::shard::command::Action;
 use coterie_core::types::{Key, KeyspaceId, Record};
 use coterie_test_support::linearizability::appends::{self, Element};
 
@@ -106,7 +106,7 @@ fn find_non_atomic_appends(commands: &[RecordedCommand]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::group::command::Precondition;
+    use coterie_core::shard::command::Precondition;
     use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Row};
 
     use super::*;

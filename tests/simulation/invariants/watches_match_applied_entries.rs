@@ -12,9 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, Command, Operation, TxnOp};
-use coterie_core::group::reply::{CommandReply, TxnOpResult};
 use coterie_core::raft::entry::Payload;
+use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::shard::reply::{CommandReply, TxnOpResult};
 use coterie_core::types::{GroupId, Key, LogIndex, PartitionId, Revision};
 use coterie_node::context::observer::AppliedEntry;
 use coterie_node::service::watch::LogEntryChanges;
@@ -218,8 +218,8 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
 #[cfg(test)]
 mod tests {
     use coterie_core::raft::entry::Entry;
+    use coterie_core::shard::watch::{WatchEntry, WatchEvent};
     use coterie_core::types::{Expiry, KeyspaceId, Term, Timestamp};
-    use coterie_core::watch::{WatchEntry, WatchEvent};
 
     use super::*;
     use crate::strong::StrongObservations;

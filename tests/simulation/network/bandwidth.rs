@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::types::Moment;
 use coterie_net::outbox::QUEUE_LIMITS;

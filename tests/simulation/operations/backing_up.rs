@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coterie_core::system::keyspace::Mode;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::KeyspaceId;
 use coterie_node::service::Node;
 use coterie_proto::v1::BackupRequest;

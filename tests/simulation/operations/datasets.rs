@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::Mode;
+use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;

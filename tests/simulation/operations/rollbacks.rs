@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_core::quorum::level::Level;
 use coterie_core::types::KeyspaceId;
+use coterie_core::types::level::Level;
 
 use super::Operator;
 use super::datasets::{Dataset, KEYS, KeyRequest};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::Moment;
 use coterie_test_support::rng::SimRng;
 

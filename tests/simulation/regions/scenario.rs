@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::system::regions::{RegionOptions, RegionReplicas};
-use coterie_core::system::replication::Replication;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::Moment;
+use coterie_core::types::level::Level;
 use coterie_node::config::GroupOptions;
 use coterie_test_support::rng::SimRng;
 

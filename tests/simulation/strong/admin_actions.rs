@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::group_moves::GroupMove;
 use coterie_core::raft::Role;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::group_moves::GroupMove;
 use coterie_core::types::NodeId;
 use coterie_test_support::rng::SimRng;
 

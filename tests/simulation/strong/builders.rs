@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{
     ClientId, GroupId, Incarnation, Key, LogIndex, Moment, NodeId, ReplicaId, Term, Timestamp,
     Version,

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::kv::{IntegerBounds, Operation};
+use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{ClientId, Expiry, Key, Moment};
 use coterie_test_support::linearizability::appends;
 use coterie_test_support::rng::SimRng;

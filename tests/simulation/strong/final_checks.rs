@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::Action;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::raft::Role;
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::shard::command::Action;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
 use coterie_node::raft::report::GroupStatus;
 use coterie_test_support::rng::SimRng;

@@ -1,10 +1,10 @@
 //! Converts the recorded client commands to operation histories, the input format of the
 //! linearizability checkers.
 
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, Precondition, SetUpdate};
-use coterie_core::group::reply::TxnOpResult;
+use coterie_core::shard::command::{Action, Precondition, SetUpdate};
+use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::types::Key;
+use coterie_core::types::consistency::Consistency;
 use coterie_test_support::linearizability::appends::{self, ListCall};
 use coterie_test_support::linearizability::history::{Call, CasOutcome, Operation, Update, Value};
 

@@ -2,9 +2,9 @@
 //! session and sequence number belong to one command.
 
 use bytes::Bytes;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, SessionTag};
-use coterie_core::group::reply::TxnOpResult;
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::shard::reply::TxnOpResult;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{Key, Moment, Version};
 use parking_lot::Mutex;
 

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::system::SystemCommand;
-use coterie_core::system::feed::FeedOptions;
-use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::regions::RegionOptions;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::feed::FeedOptions;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions};
+use coterie_core::cluster::system::regions::RegionOptions;
+use coterie_core::load::limits::LimitOptions;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_test_support::rng::SimRng;
 

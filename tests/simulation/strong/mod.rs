@@ -17,7 +17,7 @@ pub(crate) mod watcher;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::system::feed::FeedOptions;
+use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_test_support::rng::SimRng;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::shard::watch::KeySelection;
+use coterie_core::shard::watch::token::WatchPositions;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex};
-use coterie_core::watch::KeySelection;
-use coterie_core::watch::token::WatchPositions;
 use coterie_node::context::observer::AppliedEntry;
 use coterie_node::service::watch::{LogEntryChanges, Watch, WatchLoss, WatchRequest, WatchUpdate};
 use coterie_test_support::rng::SimRng;

@@ -1,23 +1,23 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
-use coterie_core::access::KeyPermissions;
-use coterie_core::consistency::Consistency;
-use coterie_core::group::command::SessionTag;
-use coterie_core::group::digest::StateDigest;
-use coterie_core::group::stored::ValueKind;
-use coterie_core::group::verification::{DigestSample, ReplicaReport, RowCondition};
-use coterie_core::group::{ForwardRejection, SessionError};
+use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::message::{
     Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
 };
-use coterie_core::procedure::call::{Call, CallResponse};
-use coterie_core::procedure::transaction::DeniedAccess;
 use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{
     Append, AppendOutcome, AppendReply, Heartbeat, Message as RaftMessage, Vote,
 };
+use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::procedure::call::{Call, CallResponse};
+use coterie_core::shard::procedure::transaction::DeniedAccess;
+use coterie_core::shard::stored::ValueKind;
+use coterie_core::shard::verification::{DigestSample, ReplicaReport, RowCondition};
+use coterie_core::shard::{ForwardRejection, SessionError};
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, PartitionId, ReplicaId, Term};
 
 use super::*;
@@ -196,7 +196,7 @@ fn call_strategy() -> impl Strategy<Value = Call> {
     let session = prop::option::of(session_tag_strategy());
     (any::<(u8, bool, u32, u32)>(), bytes_strategy(), permissions, session).prop_map(
         |((procedure, is_retry, wait_us, left_us), input, permissions, session)| Call {
-            procedure: coterie_core::procedure::ProcedureId(procedure),
+            procedure: coterie_core::shard::procedure::ProcedureId(procedure),
             input,
             permissions,
             session,

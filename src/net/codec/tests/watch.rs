@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use coterie_core::message::GroupRequest;
-use coterie_core::types::{Key, KeyspaceId, LogIndex, Revision};
-use coterie_core::watch::{
+use coterie_core::shard::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
 };
+use coterie_core::types::{Key, KeyspaceId, LogIndex, Revision};
 use proptest::prelude::*;
 
 use super::bytes_strategy;

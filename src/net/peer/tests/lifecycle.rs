@@ -1,10 +1,10 @@
 //! Tests of handshakes, connection rejections, reconnects, cluster information requests and
 //! shutdown.
 
-use coterie_core::access::{GossipKey, GossipKeys};
-use coterie_core::membership::MemberSet;
-use coterie_core::system::replication::Replication;
-use coterie_core::system::settings::ClusterSettings;
+use coterie_core::cluster::access::{GossipKey, GossipKeys};
+use coterie_core::cluster::membership::MemberSet;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::{ClusterId, Sha256};
 use coterie_test_support::ports::free_address;

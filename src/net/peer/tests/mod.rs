@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::message::{RequestId, WriteAck, WriteReply};
 use coterie_core::types::{ClusterId, Incarnation};
 use tokio::net::TcpListener;

@@ -4,7 +4,7 @@
 //! a single-use key from the backup key and the nonce, and ChaCha20-Poly1305 (RFC 8439) encrypts
 //! the file with that key and an all-zero nonce. Nothing writes this format any more.
 
-use coterie_core::sealing::{NONCE_BYTES, SecretKey};
+use coterie_core::types::sealing::{NONCE_BYTES, SecretKey};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
 

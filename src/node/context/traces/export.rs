@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::membership::MemberSet;
-use coterie_core::trace::TraceParent;
+use coterie_core::cluster::membership::MemberSet;
 use coterie_core::types::NodeId;
+use coterie_core::types::trace::TraceParent;
 use coterie_net::tls::public::external_tls_config;
 use coterie_proto::v1::Activity;
 use parking_lot::Mutex;

@@ -1,6 +1,6 @@
 use std::cell::{Cell, RefCell};
 
-use coterie_core::group::reply::TxnOpResult;
+use coterie_core::shard::reply::TxnOpResult;
 
 use super::*;
 

@@ -3,7 +3,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
-use coterie_core::access::ADMIN_ROLE;
+use coterie_core::cluster::access::ADMIN_ROLE;
 use coterie_net::tls::NODE_NAME;
 use coterie_net::tls::testing::TestCa;
 use coterie_test_support::ports::free_address;

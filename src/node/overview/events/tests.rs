@@ -1,4 +1,4 @@
-use coterie_core::system::fixtures::{
+use coterie_core::cluster::system::fixtures::{
     ClusterFixture, create_strong_keyspace_command, drop_keyspace_command, node_id_set,
     remove_node_command,
 };

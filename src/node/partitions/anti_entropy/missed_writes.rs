@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, MissedWrite};
 use coterie_core::types::{NodeId, ReplicaPair};
 

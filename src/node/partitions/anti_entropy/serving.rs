@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Message, ReplicaRejection, RequestId, TreeQuery, TreeReply, TreeRequest, TreeResult,
 };

@@ -1,6 +1,6 @@
 //! Tests of which sources a node must copy before its refill is complete.
 
-use coterie_core::system::keyspace::{Mode, ReplicationOptions};
+use coterie_core::cluster::system::keyspace::{Mode, ReplicationOptions};
 use coterie_core::types::KeyspaceId;
 
 use super::*;

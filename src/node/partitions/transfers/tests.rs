@@ -1,8 +1,8 @@
 //! Tests of which sources a node must copy before a transfer is complete.
 
-use coterie_core::quorum::level::Level;
-use coterie_core::system::fixtures::register_node_command;
-use coterie_core::system::transfers::next_advance_moves_command;
+use coterie_core::cluster::system::fixtures::register_node_command;
+use coterie_core::cluster::system::transfers::next_advance_moves_command;
+use coterie_core::types::level::Level;
 
 use super::*;
 use crate::partitions::copying::SourceCopyResult;

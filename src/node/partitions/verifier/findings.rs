@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::group::verification::ScanMismatch;
+use coterie_core::shard::verification::ScanMismatch;
 use coterie_core::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 

@@ -3,7 +3,7 @@
 //! [`coterie_core::quorum::fan_out`] chooses the forwarders, and decides when to bypass them.
 //! `src/node/dispatcher/forwarding.rs` is the part that runs in the remote region.
 
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{FanOutFailure, FanOutWrite, Message, ReplicaRejection, WriteAck};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie_core::group::ForwardRejection;
-use coterie_core::group::applied_state::AppliedState;
-use coterie_core::group::apply_batch::ApplyBatch;
 use coterie_core::message::{GroupResponse, ListPage};
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::apply_batch::ApplyBatch;
 use coterie_core::types::{GroupId, LogIndex, Record, Revision, Row};
 use coterie_storage::store::Store;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coterie_core::group::command::{Action, Command, Operation, TxnOp};
 use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
+use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
 use coterie_core::types::{KeyspaceId, Term, Timestamp};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use tokio::sync::oneshot;

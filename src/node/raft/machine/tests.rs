@@ -1,6 +1,6 @@
-use coterie_core::group::command::{Action, TxnOp};
-use coterie_core::system::SystemCommand;
-use coterie_core::system::fixtures::state_after_commands;
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::fixtures::state_after_commands;
+use coterie_core::shard::command::{Action, TxnOp};
 use coterie_core::types::{LogIndex, Term, Timestamp};
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage,
 };

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::QuorumSize;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
-use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::Keyspace;
-use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
 use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 use futures_util::future::join_all;

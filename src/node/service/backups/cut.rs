@@ -12,10 +12,10 @@
 
 use std::time::Duration;
 
-use coterie_core::group::cross_shard::{CrossShardCommand, CrossShardReply, TransactionActivity};
-use coterie_core::group::reply::CommandReply;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::plant;
-use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::shard::cross_shard::{CrossShardCommand, CrossShardReply, TransactionActivity};
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{GroupId, PartitionId, Revision};
 use futures_util::future::try_join_all;
 

@@ -1,16 +1,16 @@
 //! Restores a backup: recreates its keyspaces with their original settings, then loads the rows.
 //!
 //! While its rows are being loaded, a keyspace is marked as restoring in the system state
-//! ([`coterie_core::system::backups`]), and serves no clients.
+//! ([`coterie_core::cluster::system::backups`]), and serves no clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coterie_core::access::Caller;
+use coterie_core::cluster::access::Caller;
+use coterie_core::cluster::system::backups::{BackupCommand, RestoreTarget};
+use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
+use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::system::backups::{BackupCommand, RestoreTarget};
-use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
-use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{KeyspaceId, NodeId, Revision};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -350,8 +350,10 @@ fn check_shards_unchanged(
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::fixtures::{ClusterFixture, alter_regions_command, node_id_set};
-    use coterie_core::system::regions::RegionOptions;
+    use coterie_core::cluster::system::fixtures::{
+        ClusterFixture, alter_regions_command, node_id_set,
+    };
+    use coterie_core::cluster::system::regions::RegionOptions;
 
     use super::*;
 

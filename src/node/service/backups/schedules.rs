@@ -6,9 +6,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule};
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::system::backups::{BackupCommand, BackupSchedule};
-use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, Warning};
 

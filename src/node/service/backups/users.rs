@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::access::{AccessCommand, BUILT_IN_ROLES, Grant, User};
-use coterie_core::system::SystemState;
+use coterie_core::cluster::access::{AccessCommand, BUILT_IN_ROLES, Grant, User};
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
@@ -93,12 +93,11 @@ impl UsersSnapshot {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::access::Permission;
-    use coterie_core::system::SystemCommand;
-    use coterie_core::system::feed::FeedOptions;
-    use coterie_core::system::fixtures;
-    use coterie_core::system::keyspace::Mode;
-    use coterie_core::system::regions::RegionOptions;
+    use coterie_core::cluster::access::Permission;
+    use coterie_core::cluster::system::feed::FeedOptions;
+    use coterie_core::cluster::system::keyspace::Mode;
+    use coterie_core::cluster::system::regions::RegionOptions;
+    use coterie_core::cluster::system::{SystemCommand, fixtures};
     use coterie_core::types::MergeStrategy;
 
     use super::*;

@@ -2,14 +2,14 @@
 
 use std::sync::mpsc;
 
-use coterie_core::collection::header::{CollectionHeader, CollectionType};
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::{Operation, Request};
 use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::procedure::rows::Value;
-use coterie_core::procedure::transaction::ShardTransaction;
-use coterie_core::procedure::{Procedure, ProcedureOutput, ProcedureRegistry};
-use coterie_core::system::SystemCommand;
-use coterie_core::system::replication::Replication;
+use coterie_core::shard::collection::header::{CollectionHeader, CollectionType};
+use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::procedure::transaction::ShardTransaction;
+use coterie_core::shard::procedure::{Procedure, ProcedureOutput, ProcedureRegistry};
 use coterie_core::types::MergeStrategy;
 use coterie_test_support::ports::free_address;
 use futures_util::future::join_all;
@@ -174,7 +174,7 @@ impl Fixture {
 #[tokio::test]
 async fn calls_and_ordinary_writes_to_one_key_lose_no_updates() {
     let fixture = &Fixture::new().await;
-    let append = coterie_core::group::command::Action::Append("x".into());
+    let append = coterie_core::shard::command::Action::Append("x".into());
     let append = &Operation::Transact(vec![(Key::from("k"), append)]);
     let client = async |index: usize| {
         for _ in 0..10 {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::admission::TrafficClass;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::plant;
-use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{LaggingNode, Member, NodeReport, Overview};
 use futures_util::future::join_all;

@@ -1,6 +1,6 @@
 //! Status lines and warnings about Raft groups and watches.
 
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, RaftSummary, Warning};
 
@@ -133,7 +133,7 @@ fn format_group_names(groups: &[GroupId], state: &SystemState) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::keyspace::Mode;
+    use coterie_core::cluster::system::keyspace::Mode;
 
     use super::*;
     use crate::topology::tests::{create_keyspace_command, state_after_commands};

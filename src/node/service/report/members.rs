@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_core::membership::Member;
-use coterie_core::system::partition_map::partition_ids;
-use coterie_core::system::state::RingState;
+use coterie_core::cluster::membership::Member;
+use coterie_core::cluster::system::partition_map::partition_ids;
+use coterie_core::cluster::system::state::RingState;
 use coterie_core::types::{NodeId, PartitionId};
 use coterie_proto::v1::{self, ReplicationStatus, RingSummary};
 

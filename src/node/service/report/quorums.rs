@@ -11,14 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::distance::Location;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::partition_map::partition_ids;
+use coterie_core::cluster::system::placement::GroupPlacement;
+use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv;
-use coterie_core::quorum::level::{Level, majority_size};
+use coterie_core::load::distance::Location;
 use coterie_core::ring::Ring;
-use coterie_core::system::SystemState;
-use coterie_core::system::partition_map::partition_ids;
-use coterie_core::system::placement::GroupPlacement;
-use coterie_core::system::state::RingState;
+use coterie_core::types::level::{Level, majority_size};
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
 use coterie_proto::v1::{
     DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Quorums, RegionLoss,
@@ -561,9 +561,9 @@ fn distinct_placements(topology: &Topology) -> impl Iterator<Item = (&Placement,
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::keyspace::Mode;
-    use coterie_core::system::regions::RegionOptions;
-    use coterie_core::system::{SystemCommand, fixtures};
+    use coterie_core::cluster::system::keyspace::Mode;
+    use coterie_core::cluster::system::regions::RegionOptions;
+    use coterie_core::cluster::system::{SystemCommand, fixtures};
 
     use super::*;
     use crate::topology::tests::{

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::GroupId;
 
 use crate::backup::BackupProgress;

@@ -1,6 +1,6 @@
 //! Decides whether a node can be stopped without making any keyspace unavailable.
 
-use coterie_core::system::SystemState;
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_core::membership::Member;
-use coterie_core::system::SystemState;
-use coterie_core::system::replication::Replication;
-use coterie_core::system::shortage::ReplicaShortage;
-use coterie_core::system::state::RingState;
+use coterie_core::cluster::membership::Member;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::shortage::ReplicaShortage;
+use coterie_core::cluster::system::state::RingState;
 use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_proto::v1::{Activity, Quorums, Warning};
@@ -205,10 +205,10 @@ fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) 
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::system::fixtures::{
+    use coterie_core::cluster::system::fixtures::{
         ClusterFixture, alter_regions_command, create_strong_keyspace_command,
     };
-    use coterie_core::system::regions::RegionOptions;
+    use coterie_core::cluster::system::regions::RegionOptions;
 
     use super::*;
 

@@ -9,16 +9,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::collection::summary::ReportedValue;
-use coterie_core::group::stored::ValueKind;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
 use coterie_core::plant;
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::shard::collection::summary::ReportedValue;
+use coterie_core::shard::stored::ValueKind;
+use coterie_core::shard::watch::KeySelection;
+use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
-use coterie_core::watch::KeySelection;
-use coterie_core::watch::token::SnapshotProgress;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::service::cluster::ClusterService;

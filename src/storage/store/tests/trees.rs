@@ -1,6 +1,6 @@
 //! Tests that incrementally maintained Merkle trees match trees built from a full scan.
 
-use coterie_core::merkle::{BRANCHES, BucketSet, MerkleTree};
+use coterie_core::quorum::merkle::{BRANCHES, BucketSet, MerkleTree};
 
 use super::*;
 use crate::store::RefreshMode;
@@ -66,7 +66,7 @@ fn bucket_versions_are_ordered_and_paginated() {
     let subset: BucketSet = (0..700).collect();
     for buckets in [BucketSet::ALL, subset, BucketSet::NONE] {
         let is_in_buckets =
-            |key: &&Key| buckets.contains(coterie_core::merkle::bucket_for_key(key));
+            |key: &&Key| buckets.contains(coterie_core::quorum::merkle::bucket_for_key(key));
         let expected: Vec<&Key> =
             rows.iter().map(|(_, row)| &row.key).filter(is_in_buckets).collect();
         let mut listed = Vec::new();

@@ -1,6 +1,6 @@
 //! Tests of the WAL without faults.
 
-use coterie_core::sealing::SecretKey;
+use coterie_core::types::sealing::SecretKey;
 use coterie_core::types::{GroupId, ReplicaId};
 
 use super::*;

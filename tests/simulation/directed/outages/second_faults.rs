@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::level::Level;
-use coterie_core::system::SystemCommand;
 use coterie_core::types::Key;
+use coterie_core::types::level::Level;
 use coterie_node::service::ring_admin::RingChange;
 
 use super::{

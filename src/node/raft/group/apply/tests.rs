@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::group::command::{Action, Command, Operation, Precondition, TxnOp};
-use coterie_core::group::expiry::ExpiryScanEvent;
-use coterie_core::group::reply::CommandReply;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
+use coterie_core::shard::command::{Action, Command, Operation, Precondition, TxnOp};
+use coterie_core::shard::expiry::ExpiryScanEvent;
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
     Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId, Timestamp,
 };
@@ -188,7 +188,7 @@ fn append_action(tail: &'static str) -> Action {
 }
 
 fn record_value(record: &coterie_core::types::Record) -> Option<Bytes> {
-    coterie_core::group::stored::StoredValue::from_record(record).unwrap().value
+    coterie_core::shard::stored::StoredValue::from_record(record).unwrap().value
 }
 
 fn response_key_values(response: GroupResult) -> Vec<(String, Bytes)> {

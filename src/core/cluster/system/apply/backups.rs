@@ -1,0 +1,136 @@
+//! Applies commands that change backup schedules and track restores.
+
+use crate::cluster::system::apply::keyspaces::KeyspaceOptions;
+use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
+use crate::cluster::system::command::{ApplyResult, SystemReply};
+use crate::cluster::system::regions::RegionReplicas;
+use crate::cluster::system::rejection::{SystemRejection, ensure};
+use crate::cluster::system::state::SystemState;
+use crate::types::{KeyspaceId, LogIndex};
+
+impl SystemState {
+    /// Applies a backup or restore command from the system group's log to the cluster metadata.
+    pub(super) fn apply_backup_command(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        command: &BackupCommand,
+    ) -> ApplyResult {
+        match command {
+            BackupCommand::Restore { backup, keyspaces, run } => {
+                // Give each keyspace its own request ID. Keyspace creations are deduplicated by
+                // request ID, so with a shared ID only the first keyspace would be created.
+                for (keyspace, number) in keyspaces.iter().zip(0..) {
+                    let creation_id = request_id.wrapping_add(number);
+                    let id = self.prepare_restore_target(index, creation_id, keyspace, backup)?;
+                    self.backups.restoring.insert(id, backup.clone());
+                    self.backups.runs.insert(id, *run);
+                }
+            }
+            BackupCommand::Restored { keyspaces, run } => {
+                for id in keyspaces {
+                    // If a later restore has taken over this keyspace, the keyspace stays marked as
+                    // being restored until that later restore completes.
+                    if self.backups.is_current_restore_attempt(*id, *run) {
+                        self.end_restore(index, *id);
+                    }
+                }
+            }
+            BackupCommand::AbortRestore { keyspaces } => {
+                for name in keyspaces {
+                    let id = self.keyspace_id_by_name(name)?;
+                    if self.backups.is_restoring(id) {
+                        self.end_restore(index, id);
+                    }
+                }
+            }
+            BackupCommand::RecordResult { destination, scheduled_ms, ended_ms, error } => {
+                let result = error.clone().map_or(Ok(*ended_ms), Err);
+                self.backups.record_scheduled_backup_result(destination, *scheduled_ms, result);
+            }
+            BackupCommand::BackupSchedule { destination, schedule } => {
+                self.backups.set_schedule(destination, schedule.as_ref())?;
+            }
+        }
+        Ok(SystemReply::BackupsChanged {})
+    }
+
+    /// Opens a keyspace to clients after its restore has completed or was aborted.
+    fn end_restore(&mut self, index: LogIndex, keyspace: KeyspaceId) {
+        self.backups.finish_restore(keyspace);
+        self.backups.restored.insert(keyspace, index);
+    }
+
+    /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.
+    /// Placing the data elsewhere could violate the reason for which it was confined.
+    fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
+        let known = self.regions_on_ring();
+        let replicas = target.regions.replicas.iter().flat_map(RegionReplicas::iter);
+        let mut named =
+            replicas.map(|(region, _)| region).chain(target.regions.leader_region.as_deref());
+        let Some(region) = named.find(|region| !known.contains(region)) else { return Ok(()) };
+        let reason = format!(
+            "the backup places the keyspace in region {region:?}, which has no node on the ring; \
+             add such a node, or create the keyspace with other settings and restore with \
+             --overwrite"
+        );
+        ensure(false, "keyspace", &target.name, reason)
+    }
+
+    /// Returns the keyspace to restore into, and creates it if needed.
+    ///
+    /// Restoring into an existing keyspace normally requires `--overwrite`. Resuming an unfinished
+    /// restore from the same backup does not, because no client has written since it started.
+    fn prepare_restore_target(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        target: &RestoreTarget,
+        backup: &String,
+    ) -> Result<KeyspaceId, SystemRejection> {
+        let RestoreTarget {
+            name,
+            mode,
+            merge,
+            shards,
+            replication,
+            regions,
+            limits,
+            feed,
+            overwrite,
+            reinstate_grants,
+        } = target;
+        let Some(existing) = self.keyspace_named(name) else {
+            self.check_restored_regions_exist(target)?;
+            let options = KeyspaceOptions {
+                mode: *mode,
+                merge: *merge,
+                shards: *shards,
+                replication: *replication,
+                regions: regions.clone(),
+                limits: *limits,
+                feed: *feed,
+            };
+            self.create_keyspace(index, request_id, name, options)?;
+            let id = self.keyspace_id_by_name(name)?;
+            if *reinstate_grants {
+                self.access.reinstate_keyspace_grants(name, id);
+            }
+            return Ok(id);
+        };
+        let id = existing.id;
+        let is_compatible = existing.mode == *mode && id.merge_strategy() == *merge;
+        let reason = format!(
+            "the existing keyspace does not match the backup, which has mode {} and merge type \
+             {}; restore into another keyspace (--into NAME)",
+            mode.name(),
+            merge.name()
+        );
+        ensure(is_compatible, "name", name, reason)?;
+        let is_resuming = self.backups.restoring.get(&id) == Some(backup);
+        let reason = "the keyspace already exists; restore into another keyspace (--into NAME), or \
+             overwrite its keys (--overwrite)";
+        ensure(is_resuming || *overwrite, "name", name, reason)?;
+        Ok(id)
+    }
+}

@@ -1,0 +1,350 @@
+//! Applies commands that create, alter and drop keyspaces.
+
+use std::collections::BTreeSet;
+
+use crate::cluster::access::AccessCommand;
+use crate::cluster::system::command::{ApplyResult, SystemReply};
+use crate::cluster::system::feed::FeedOptions;
+use crate::cluster::system::keyspace::{
+    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
+    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_replication,
+    check_replication_factor, check_shard_count,
+};
+use crate::cluster::system::planner::PlanScope;
+use crate::cluster::system::regions::{RegionOptions, RegionSettings};
+use crate::cluster::system::rejection::{SystemRejection, check_name, ensure};
+use crate::cluster::system::replication::Replication;
+use crate::cluster::system::state::SystemState;
+use crate::load::limits::LimitOptions;
+use crate::plant;
+use crate::types::level::majority_size;
+use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
+
+/// The number of recent alter request IDs that each keyspace remembers in order to deduplicate
+/// retries.
+const MAX_RECENT_ALTERS: usize = 16;
+
+/// The requested settings of a new keyspace.
+pub(super) struct KeyspaceOptions {
+    pub(super) mode: Mode,
+    pub(super) merge: MergeStrategy,
+    pub(super) shards: Option<u32>,
+    pub(super) replication: ReplicationOptions,
+    pub(super) regions: RegionOptions,
+    pub(super) limits: LimitOptions,
+    pub(super) feed: FeedOptions,
+}
+
+impl SystemState {
+    /// Creates a keyspace. A retry returns the original reply, even if the keyspace has been
+    /// dropped since.
+    pub(super) fn create_keyspace(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        name: &str,
+        options: KeyspaceOptions,
+    ) -> ApplyResult {
+        let KeyspaceOptions { mode, merge, shards, replication: requested, regions, limits, feed } =
+            options;
+        if let Some(existing) =
+            self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
+        {
+            return Ok(SystemReply::Created { keyspace: existing });
+        }
+        self.check_can_create_keyspace(name)?;
+        let is_merge_allowed = mode == Mode::Quorum || !merge.is_crdt();
+        let reason =
+            "strong keyspaces have no conflicts to merge; omit the merge type, or use mode quorum";
+        ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
+        let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
+        feed.validate(mode == Mode::Strong)?;
+        let shards = self.shard_count_for_new_keyspace(mode, shards)?;
+        let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
+        self.next_keyspace = KeyspaceId(id.number() + 1);
+        let created = SystemLogEntryRef { index, request_id };
+        let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
+        keyspace.limits = limits.apply_to(keyspace.limits);
+        keyspace.feed = feed.apply_to(keyspace.feed);
+        keyspace.shards = shards;
+        keyspace.regions = regions;
+        if mode == Mode::Quorum {
+            self.extend_layouts_for_new_keyspace(&keyspace)?;
+            let epoch = self.epoch;
+            self.reap_state_mut().add_keyspace(id, epoch);
+        }
+        self.keyspaces.insert(id, keyspace);
+        if mode == Mode::Strong {
+            self.create_groups(index, id);
+        }
+        Ok(SystemReply::Created { keyspace: id })
+    }
+
+    /// Validates the requested replication and region settings, and completes them with those of
+    /// the default keyspace.
+    fn settings_for_new_keyspace(
+        &self,
+        mode: Mode,
+        requested: ReplicationOptions,
+        options: &RegionOptions,
+    ) -> Result<(Replication, RegionSettings), SystemRejection> {
+        options.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
+        let default = self.default_keyspace();
+        let mut regions = options.apply_to(&default.regions, requested);
+        regions.check_leader_region_has_replicas()?;
+        let factor = options.total_replicas().or(requested.factor);
+        let requested = ReplicationOptions { factor, ..requested };
+        let replication = match mode {
+            Mode::Quorum => requested.for_new_keyspace(default.replication),
+            Mode::Strong => {
+                regions.read_level = None;
+                regions.write_level = None;
+                strong_replication(requested, default.replication)?
+            }
+        };
+        let replication = with_majorities_under_levels(replication, &regions);
+        check_replication(replication)?;
+        Ok((replication, regions))
+    }
+
+    /// Gives a new quorum keyspace its owners in every layout that partitions still use.
+    fn extend_layouts_for_new_keyspace(
+        &mut self,
+        keyspace: &Keyspace,
+    ) -> Result<(), SystemRejection> {
+        let factor = keyspace.factor();
+        if !self.partition_map.has_owners_in_all_layouts(&factor) {
+            let action = format!("create a keyspace with replicas {}", keyspace.regions.replicas);
+            return Err(SystemRejection::PartitionsMoving { action });
+        }
+        self.partition_map.extend_layouts_for(&factor);
+        Ok(())
+    }
+
+    /// Checks that the name is valid and unused, and that the keyspace limit has not been reached.
+    fn check_can_create_keyspace(&self, name: &str) -> Result<(), SystemRejection> {
+        check_name(name, "_-")?;
+        let is_unreserved = !RESERVED_KEYSPACE_NAMES.contains(&name);
+        ensure(is_unreserved, "name", name, "the name is reserved for internal use")?;
+        if let Some(existing) = self.keyspace_named(name) {
+            return Err(SystemRejection::KeyspaceExists {
+                name: name.to_owned(),
+                keyspace: existing.id,
+            });
+        }
+        let count = self.keyspaces().count();
+        if count >= MAX_KEYSPACES {
+            return Err(SystemRejection::TooManyKeyspaces { count, max_keyspaces: MAX_KEYSPACES });
+        }
+        Ok(())
+    }
+
+    /// Validates the requested shard count and applies the default. A quorum keyspace has none.
+    fn shard_count_for_new_keyspace(
+        &self,
+        mode: Mode,
+        requested: Option<u32>,
+    ) -> Result<Option<u32>, SystemRejection> {
+        if mode == Mode::Quorum {
+            let reason = "only strong keyspaces have shards; omit it, or use mode strong";
+            ensure(requested.is_none(), "shards", requested.unwrap_or(0), reason)?;
+            return Ok(None);
+        }
+        let requested = requested.unwrap_or_else(|| self.default_shard_count());
+        check_shard_count(requested)?;
+        let count = self.groups.len();
+        if count + requested as usize > MAX_TOTAL_SHARDS {
+            let max_shards = MAX_TOTAL_SHARDS;
+            return Err(SystemRejection::TooManyShards { count, requested, max_shards });
+        }
+        Ok(Some(requested))
+    }
+
+    /// Changes the settings of a keyspace. A retry has no effect.
+    pub(super) fn alter_keyspace(
+        &mut self,
+        request_id: u64,
+        name: &str,
+        requested: ReplicationOptions,
+        regions: &RegionOptions,
+        limits: LimitOptions,
+        feed: FeedOptions,
+    ) -> ApplyResult {
+        if let Some(existing) =
+            self.find_keyspace_id(|candidate| candidate.altered_by.contains(&request_id))
+        {
+            return Ok(SystemReply::Altered { keyspace: existing });
+        }
+        let id = self.keyspace_id_by_name(name)?;
+        let before = self.keyspaces[&id].clone();
+        let mode = before.mode;
+        regions.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
+        let mut keyspace = with_altered_replication(&before, requested, regions)?;
+        feed.validate(mode == Mode::Strong)?;
+        keyspace.limits = limits.apply_to(keyspace.limits);
+        keyspace.feed = feed.apply_to(keyspace.feed);
+        keyspace.altered_by.push(request_id);
+        let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
+        keyspace.altered_by.drain(..excess);
+        let factor_changes = keyspace.factor() != before.factor();
+        if mode == Mode::Quorum && keyspace.may_require_more_writes_than(&before) {
+            // Each partition's next reap floor then shows that all owners have the earlier writes.
+            self.invalidate_sync_marks();
+            keyspace.record_former_write_defaults(&before, self.epoch);
+        }
+        if mode == Mode::Quorum && factor_changes {
+            self.start_factor_change(keyspace, before)?;
+            return Ok(SystemReply::Altered { keyspace: id });
+        }
+        let leader_region_changes = keyspace.regions.leader_region != before.regions.leader_region;
+        self.keyspaces.insert(id, keyspace);
+        if factor_changes || leader_region_changes {
+            plant!(FactorChangeIgnored, return Ok(SystemReply::Altered { keyspace: id }));
+            self.update_group_targets(PlanScope::Keyspace(id));
+        }
+        Ok(SystemReply::Altered { keyspace: id })
+    }
+
+    /// Stores a quorum keyspace whose N or replicas per region differ from those of `before`, and
+    /// sets a new target layout, to which all partitions then move.
+    fn start_factor_change(
+        &mut self,
+        mut keyspace: Keyspace,
+        before: Keyspace,
+    ) -> Result<(), SystemRejection> {
+        if !self.partition_map.is_settled() {
+            let action = String::from("change the replication factor");
+            return Err(SystemRejection::PartitionsMoving { action });
+        }
+        self.partition_map.extend_layouts_for(&keyspace.factor());
+        // Remember the old replication factor. Each partition keeps using the old factor until the
+        // transfer to its new owners is complete. This way, the new owners never serve reads before
+        // they have the data.
+        let needs_transfer = true;
+        plant!(AddedOwnersServeImmediately, let needs_transfer = false);
+        if needs_transfer {
+            let layout = self.partition_map.mark_layouts_outdated();
+            let replicas = before.regions.replicas;
+            keyspace.previous =
+                Some(PreviousReplication { layout, replication: before.replication, replicas });
+        }
+        self.keyspaces.insert(keyspace.id, keyspace);
+        self.set_target_layout_to_active_members();
+        self.prune_partition_map();
+        self.invalidate_sync_marks();
+        Ok(())
+    }
+
+    /// Drops a keyspace and its Raft groups. The groups of other keyspaces do not move. A retry
+    /// returns the original reply, even if the name has been reused.
+    pub(super) fn drop_keyspace(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        name: &str,
+    ) -> ApplyResult {
+        let dropped_by_request =
+            |keyspace: &Keyspace| keyspace.dropped.is_some_and(|d| d.is_from_request(request_id));
+        if let Some(existing) = self.find_keyspace_id(dropped_by_request) {
+            return Ok(SystemReply::Dropped { keyspace: existing });
+        }
+        let id = self.keyspace_id_by_name(name)?;
+        if id == KeyspaceId::DEFAULT {
+            return Err(SystemRejection::DefaultKeyspace { name: name.to_owned() });
+        }
+        if let Some(keyspace) = self.keyspaces.get_mut(&id) {
+            keyspace.dropped = Some(SystemLogEntryRef { index, request_id });
+        }
+        self.groups.retain(|group, _| group.keyspace != id);
+        self.reap_state_mut().remove_keyspace(id);
+        self.partition_map.outages.forget_keyspace(id);
+        self.access.suspend_keyspace_grants(name, id);
+        self.backups.finish_restore(id);
+        self.backups.restored.remove(&id);
+        self.prune_dropped_keyspaces();
+        Ok(SystemReply::Dropped { keyspace: id })
+    }
+
+    /// Rejects grants on keyspaces that do not exist.
+    pub(super) fn check_granted_keyspaces_exist(
+        &self,
+        command: &AccessCommand,
+    ) -> Result<(), SystemRejection> {
+        let AccessCommand::ChangeRole { grant, .. } = command else { return Ok(()) };
+        let unknown = grant
+            .iter()
+            .find_map(|candidate| candidate.keyspace.filter(|id| self.keyspace(*id).is_none()));
+        let all_exist = unknown.is_none();
+        ensure(
+            all_exist,
+            "keyspace ID",
+            unknown.map_or(0, |id| id.number()),
+            "the keyspace does not exist; it may have been dropped",
+        )
+    }
+
+    /// Removes the oldest dropped keyspace once more than `MAX_DROPPED_KEYSPACES` are retained.
+    fn prune_dropped_keyspaces(&mut self) {
+        let drop = |keyspace: &Keyspace| Some((keyspace.dropped?.index, keyspace.id));
+        let drops: BTreeSet<(LogIndex, KeyspaceId)> =
+            self.keyspaces.values().filter_map(drop).collect();
+        if let Some((_, oldest)) = drops.first().filter(|_| drops.len() > MAX_DROPPED_KEYSPACES) {
+            self.keyspaces.remove(oldest);
+        }
+    }
+
+    pub(super) fn keyspace_id_by_name(&self, name: &str) -> Result<KeyspaceId, SystemRejection> {
+        let unknown = || SystemRejection::UnknownKeyspace { name: name.to_owned() };
+        self.keyspace_named(name).map(|keyspace| keyspace.id).ok_or_else(unknown)
+    }
+
+    fn find_keyspace_id(&self, predicate: impl Fn(&Keyspace) -> bool) -> Option<KeyspaceId> {
+        self.keyspaces.values().find(|keyspace| predicate(keyspace)).map(|keyspace| keyspace.id)
+    }
+}
+
+/// Returns `current` with the requested replication and region settings, if they are valid together.
+fn with_altered_replication(
+    current: &Keyspace,
+    requested: ReplicationOptions,
+    options: &RegionOptions,
+) -> Result<Keyspace, SystemRejection> {
+    let regions = options.apply_to(&current.regions, requested);
+    regions.check_leader_region_has_replicas()?;
+    let factor = options.total_replicas().or(requested.factor);
+    let requested = ReplicationOptions { factor, ..requested };
+    let is_region_aware = !regions.replicas.is_empty() || !current.regions.replicas.is_empty();
+    let replication = match current.mode {
+        Mode::Strong => strong_replication(requested, current.replication)?,
+        // Adding a region changes N as a side effect, which must not weaken majority quorums.
+        Mode::Quorum if is_region_aware => {
+            requested.keeping_majorities_of(current.replication).apply_to(current.replication)
+        }
+        Mode::Quorum => requested.apply_to(current.replication),
+    };
+    let replication = with_majorities_under_levels(replication, &regions);
+    check_replication(replication)?;
+    Ok(Keyspace { replication, regions, ..current.clone() })
+}
+
+/// Sets R and W to a majority where a default level replaces them, so that a value that is not in
+/// effect cannot make a change of N invalid.
+fn with_majorities_under_levels(replication: Replication, regions: &RegionSettings) -> Replication {
+    let Replication { factor, read_quorum, write_quorum } = replication;
+    Replication {
+        factor,
+        read_quorum: regions.read_level.map_or(read_quorum, |_| majority_size(factor)),
+        write_quorum: regions.write_level.map_or(write_quorum, |_| majority_size(factor)),
+    }
+}
+
+/// Returns N, R and W of a strong keyspace. An unspecified N is taken from `default`.
+fn strong_replication(
+    requested: ReplicationOptions,
+    default: Replication,
+) -> Result<Replication, SystemRejection> {
+    let factor = requested.factor.unwrap_or(default.factor);
+    check_replication_factor(factor)?;
+    requested.check_quorums_are_majorities(factor)?;
+    Ok(Replication::with_majority_quorums(factor))
+}

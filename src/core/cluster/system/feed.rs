@@ -1,0 +1,112 @@
+//! The settings of a keyspace's [change feed](crate::shard::feed).
+//!
+//! The system group stores the settings. The leader of each shard enables or disables the shard's
+//! feed to match them, and each replica enforces the retention on its own rows.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::system::rejection::{SystemRejection, ensure};
+
+/// The retention of a feed that was enabled with only one of the two limits.
+const DEFAULT_RETENTION: FeedRetention =
+    FeedRetention { max_age_ms: 24 * 3600 * 1000, max_bytes: 1 << 30 };
+
+/// How much of a change feed is kept. A change is deleted once it exceeds either limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeedRetention {
+    /// The age at which a change is deleted, in milliseconds.
+    pub max_age_ms: u64,
+    /// The size of one copy of the whole feed. Each shard gets an equal share.
+    pub max_bytes: u64,
+}
+
+/// The change feed settings of a keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeedSettings {
+    /// The retention, or `None` if the feed is disabled.
+    pub retention: Option<FeedRetention>,
+    /// Increases with every change of the settings. It is 0 if they have never been set.
+    pub generation: u64,
+}
+
+impl FeedSettings {
+    /// Returns whether the settings have never been set, so that no shard has a feed.
+    pub fn is_unset(&self) -> bool {
+        self.generation == 0
+    }
+
+    /// Returns the options that create a keyspace with the same retention.
+    pub fn to_options(self) -> FeedOptions {
+        FeedOptions {
+            retention_ms: self.retention.map(|retention| retention.max_age_ms),
+            max_bytes: self.retention.map(|retention| retention.max_bytes),
+        }
+    }
+}
+
+/// The change feed settings in a request. Setting either field enables the feed, and an absent
+/// field is left unchanged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FeedOptions {
+    /// See [`FeedRetention::max_age_ms`]. A value of 0 disables the feed.
+    pub retention_ms: Option<u64>,
+    /// See [`FeedRetention::max_bytes`].
+    pub max_bytes: Option<u64>,
+}
+
+impl FeedOptions {
+    /// Returns whether the request changes nothing.
+    pub fn is_empty(&self) -> bool {
+        *self == FeedOptions::default()
+    }
+
+    /// Returns `current` with the requested changes applied.
+    pub fn apply_to(self, current: FeedSettings) -> FeedSettings {
+        if self.is_empty() {
+            return current;
+        }
+        let base = current.retention.unwrap_or(DEFAULT_RETENTION);
+        let retention = FeedRetention {
+            max_age_ms: self.retention_ms.unwrap_or(base.max_age_ms),
+            max_bytes: self.max_bytes.unwrap_or(base.max_bytes),
+        };
+        let retention = (retention.max_age_ms > 0).then_some(retention);
+        let generation = current.generation + u64::from(retention != current.retention);
+        FeedSettings { retention, generation }
+    }
+
+    /// Validates the options for a strong keyspace or, if `is_strong` is false, a quorum keyspace.
+    pub(super) fn validate(self, is_strong: bool) -> Result<(), SystemRejection> {
+        let reason = "only strong keyspaces have a change feed; omit it, or use mode strong";
+        for (field, value) in
+            [("feed_retention_ms", self.retention_ms), ("feed_max_bytes", self.max_bytes)]
+        {
+            ensure(is_strong || value.is_none(), field, value.unwrap_or(0), reason)?;
+        }
+        let reason = "must be at least 1; to disable the feed, set its retention to 0";
+        ensure(self.max_bytes != Some(0), "feed_max_bytes", 0, reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_enable_change_and_disable_the_feed() {
+        let mut settings = FeedSettings::default();
+        let mut apply = |retention_ms, max_bytes| {
+            settings = FeedOptions { retention_ms, max_bytes }.apply_to(settings);
+            let limits = settings.retention.map(|limits| (limits.max_age_ms, limits.max_bytes));
+            (limits, settings.generation)
+        };
+        assert_eq!(apply(None, None), (None, 0));
+        assert_eq!(apply(Some(0), None), (None, 0));
+        assert_eq!(apply(Some(5), None), (Some((5, 1 << 30)), 1));
+        assert_eq!(apply(None, Some(7)), (Some((5, 7)), 2));
+        assert_eq!(apply(Some(5), None), (Some((5, 7)), 2));
+        assert_eq!(apply(Some(0), None), (None, 3));
+        assert_eq!(apply(None, Some(9)), (Some((86_400_000, 9)), 4));
+    }
+}

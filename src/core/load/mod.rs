@@ -1,0 +1,18 @@
+//! Load control: measures how busy a node and its peers are, and decides how much work to start.
+//!
+//! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], and [`hot_keys`] finds the
+//!   most requested keys.
+//! * Background work: [`admission`] decides whether it may start, [`throttle`] limits its rate, and
+//!   [`pacing`] lowers that rate while the node is busy.
+//! * Slow components: [`latency`] and [`distance`] rank the replicas that can serve a request, and
+//!   [`disk_stall`] detects a stalled disk.
+
+pub mod admission;
+pub mod disk_stall;
+pub mod distance;
+pub mod hot_keys;
+pub mod latency;
+pub mod limits;
+pub mod pacing;
+pub mod rate_limit;
+pub mod throttle;

@@ -1,0 +1,285 @@
+//! The row that records how far a Raft group has applied its log.
+//!
+//! The [`AppliedState`] row holds the position of the last applied log entry. It is written in the
+//! same WAL record as the rows that the applied entries changed. After a restart, a replica's data
+//! therefore reflects exactly the entries up to the recorded position.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut;
+
+use crate::plant;
+use crate::raft::entry::LogPosition;
+use crate::raft::membership::Membership;
+use crate::shard::codec::{DecodeError, Reader, RowError, put_list};
+use crate::shard::digest::StateDigest;
+use crate::shard::feed::FeedState;
+use crate::shard::session_watermarks::SessionWatermarks;
+use crate::shard::stored::{StoredValue, encode_internal_record};
+use crate::shard::tombstones::TombstoneState;
+use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term, Timestamp};
+
+/// How far a group's time may be ahead of the members' clocks before it counts as being in the
+/// future. A smaller lead, as after an ordinary clock adjustment, disappears by itself soon enough.
+pub const MAX_TIME_LEAD_MS: u64 = 5000;
+
+/// The state machine's persistent state, other than user rows and sessions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AppliedState {
+    /// The position of the last applied entry.
+    pub position: LogPosition,
+    /// The revision of the last applied log entry. An entry's revision becomes the version of every
+    /// key that the entry modifies.
+    pub revision: Revision,
+    /// The group's time in Unix milliseconds, which decides whether a value has expired. It is the
+    /// latest time in any applied command, and decreases only when an operator resets it.
+    pub time_ms: u64,
+    /// The Raft group's membership as of the last applied log entry.
+    pub membership: Membership,
+    /// The index of the entry that set `membership`, or 0 for the group's initial membership.
+    pub membership_index: LogIndex,
+    /// The latest start times of the client sessions that the group has forgotten.
+    pub session_watermarks: SessionWatermarks,
+    /// The digest of the group's values, elements and sessions as of the last applied log entry.
+    pub digest: StateDigest,
+    /// The number of garbage markers, each for a deleted collection whose elements have not been
+    /// reclaimed yet.
+    pub garbage_markers: u64,
+    /// The watermark behind which the tombstones of user keys and elements are removed.
+    pub tombstones: TombstoneState,
+    /// The state of the change feed.
+    pub feed: FeedState,
+}
+
+const DESCRIPTION: &str = "the state of a Raft group";
+
+const VERSION: u8 = 4;
+
+/// The initial capacity for an encoded state, which is enough for a group of five replicas.
+const TYPICAL_ENCODED_BYTES: usize = 280;
+
+impl AppliedState {
+    /// Returns the state of a newly created group.
+    pub fn initial(membership: Membership) -> AppliedState {
+        AppliedState { membership, ..AppliedState::default() }
+    }
+
+    /// Returns the number of user keys that have a value, including expired values that have not
+    /// been removed yet.
+    pub fn key_count(&self) -> u64 {
+        // A replica that has lost its digest counts down from 0 until it is repaired.
+        self.digest.keys.cast_signed().try_into().unwrap_or(0)
+    }
+
+    /// Returns whether the group's time is more than [`MAX_TIME_LEAD_MS`] ahead of `now_ms`. That
+    /// happens only after a majority of the members' clocks was ahead.
+    pub fn is_time_ahead(&self, now_ms: u64) -> bool {
+        self.time_ms.saturating_sub(now_ms) > MAX_TIME_LEAD_MS
+    }
+
+    /// Returns the state from which a Raft group restarts after a forced recovery from the loss of
+    /// replicas. `voters` becomes the group's membership, and the log position moves to a new
+    /// generation, which is a new Raft history of the group.
+    ///
+    /// The returned state's revision is at least `now`. It is therefore higher than any revision on
+    /// the lost replicas, unless their clocks were ahead of `now`.
+    pub fn after_forced_recovery(
+        &self,
+        voters: BTreeMap<ReplicaId, NodeId>,
+        now: Timestamp,
+    ) -> AppliedState {
+        let position = self.position.after_forced_recovery();
+        // The survivor's rows lack the tombstones behind its watermark, so the watermark stays.
+        let tombstones = self.tombstones.clone();
+        plant!(RecoveryResetsWatermark, let tombstones = TombstoneState::default());
+        AppliedState {
+            position,
+            revision: self.revision.next(now),
+            time_ms: self.time_ms,
+            membership: Membership::initial(voters),
+            membership_index: position.index,
+            session_watermarks: self.session_watermarks.clone(),
+            digest: self.digest,
+            garbage_markers: self.garbage_markers,
+            tombstones,
+            // A watch may have seen changes that only the lost replicas had.
+            feed: self.feed.with_gap_at(position.index),
+        }
+    }
+
+    /// Returns the revision up to which the tombstones among the group's rows of `keyspace` are
+    /// equivalent to missing rows, so that a replica may delete them.
+    pub fn tombstone_watermark(&self, keyspace: KeyspaceId) -> Revision {
+        match keyspace {
+            // No command reads a session's tombstone, because `session_watermarks` covers every
+            // session from the moment that it expires.
+            KeyspaceId::SESSIONS => self.revision,
+            KeyspaceId::GROUP => Revision::default(),
+            _ => self.tombstones.watermark,
+        }
+    }
+
+    /// Returns the key of the applied state row.
+    pub fn row_key() -> Key {
+        Key::from("applied")
+    }
+
+    /// Encodes the state as a row.
+    pub fn to_row(&self) -> Row {
+        let revision = self.revision;
+        let record = encode_internal_record(revision, revision, TYPICAL_ENCODED_BYTES, |out| {
+            out.put_u8(VERSION);
+            out.put_u64_le(self.position.index.0);
+            out.put_u64_le(self.position.term.0);
+            out.put_u64_le(self.time_ms);
+            put_membership(&self.membership, out);
+            out.put_u64_le(self.membership_index.0);
+            self.session_watermarks.encode(out);
+            out.put_u64_le(self.digest.hash);
+            out.put_u64_le(self.digest.rows);
+            out.put_u64_le(self.digest.keys);
+            out.put_u64_le(self.garbage_markers);
+            self.tombstones.encode(out);
+            self.feed.encode(out);
+        });
+        Row { keyspace: KeyspaceId::GROUP, key: AppliedState::row_key(), record }
+    }
+
+    /// Decodes the applied state from its row. Returns `None` if the row is a tombstone, which
+    /// means that the group was removed.
+    ///
+    /// # Errors
+    /// Fails if the row is not a valid applied state row.
+    pub fn from_row(row: &Row) -> Result<Option<AppliedState>, RowError> {
+        if row.keyspace != KeyspaceId::GROUP || row.key != AppliedState::row_key() {
+            let keyspace = row.keyspace;
+            let key = row.key.clone();
+            return Err(RowError::UnexpectedKey { what: DESCRIPTION, keyspace, key });
+        }
+        let stored = StoredValue::from_record(&row.record)
+            .map_err(|source| RowError::Record { what: DESCRIPTION, source })?;
+        let Some(value) = &stored.value else { return Ok(None) };
+        let state = decode_state(value, stored.modified);
+        state.map(Some).map_err(|source| RowError::Value { what: DESCRIPTION, source })
+    }
+}
+
+fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, DecodeError> {
+    let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
+    let index = LogIndex(reader.read_u64()?);
+    let term = Term(reader.read_u64()?);
+    let state = AppliedState {
+        position: LogPosition { index, term },
+        revision,
+        time_ms: reader.read_u64()?,
+        membership: read_membership(&mut reader)?,
+        membership_index: LogIndex(reader.read_u64()?),
+        session_watermarks: SessionWatermarks::decode(&mut reader)?,
+        digest: StateDigest {
+            hash: reader.read_u64()?,
+            rows: reader.read_u64()?,
+            keys: reader.read_u64()?,
+        },
+        garbage_markers: reader.read_u64()?,
+        tombstones: TombstoneState::decode(&mut reader)?,
+        feed: FeedState::decode(&mut reader)?,
+    };
+    reader.finish(state)
+}
+
+fn put_membership(membership: &Membership, out: &mut Vec<u8>) {
+    for set in [&membership.voters, &membership.outgoing, &membership.learners] {
+        put_list(set.iter(), out, |replica, out| out.put_u64_le(replica.0));
+    }
+    put_list(membership.nodes.iter(), out, |(replica, node), out| {
+        out.put_u64_le(replica.0);
+        out.put_u64_le(node.0);
+    });
+}
+
+fn read_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeError> {
+    let replica = |reader: &mut Reader<'_>| reader.read_u64().map(ReplicaId);
+    Ok(Membership {
+        voters: reader.read_list(replica)?,
+        outgoing: reader.read_list(replica)?,
+        learners: reader.read_list(replica)?,
+        nodes: reader.read_list(|reader| Ok((replica(reader)?, NodeId(reader.read_u64()?))))?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::collection::{btree_map, btree_set};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Incarnation, Version};
+
+    fn any_state() -> impl Strategy<Value = AppliedState> {
+        let replicas = || {
+            btree_set(any::<u64>(), 0..4)
+                .prop_map(|set| set.into_iter().map(ReplicaId).collect::<BTreeSet<_>>())
+        };
+        let nodes =
+            btree_map(any::<u64>().prop_map(ReplicaId), any::<u64>().prop_map(NodeId), 0..4);
+        let membership = (replicas(), replicas(), replicas(), nodes).prop_map(
+            |(voters, outgoing, learners, nodes)| Membership { voters, outgoing, learners, nodes },
+        );
+        (any::<[u64; 5]>(), membership).prop_map(
+            |([index, term, revision, time_ms, membership_index], membership)| AppliedState {
+                position: LogPosition { index: LogIndex(index), term: Term(term) },
+                revision: Revision(revision),
+                time_ms,
+                membership,
+                membership_index: LogIndex(membership_index),
+                session_watermarks: SessionWatermarks::default(),
+                digest: StateDigest { hash: !index, rows: !term, keys: !time_ms },
+                garbage_markers: !revision,
+                tombstones: TombstoneState::default(),
+                feed: FeedState {
+                    last_change: LogIndex(index / 2),
+                    generation: term | 1,
+                    is_enabled: time_ms.is_multiple_of(2),
+                    recorded_bytes: revision,
+                },
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn applied_state_round_trips(state in any_state()) {
+            prop_assert_eq!(AppliedState::from_row(&state.to_row()), Ok(Some(state)));
+        }
+
+        #[test]
+        fn truncated_row_is_rejected(state in any_state(), cut in any::<prop::sample::Index>()) {
+            let mut row = state.to_row();
+            let value = row.record.value.take().unwrap();
+            // Keep the eight-byte header that every stored value has.
+            row.record.value = Some(value.slice(..8 + cut.index(value.len() - 8)));
+            let source = DecodeError::UnexpectedEnd;
+            let expected = Err(RowError::Value { what: DESCRIPTION, source });
+            prop_assert_eq!(AppliedState::from_row(&row), expected);
+        }
+
+        #[test]
+        fn decoding_arbitrary_row_value_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let version = Version { timestamp: Timestamp(u64::MAX), incarnation: Incarnation(0) };
+            let mut row = AppliedState::default().to_row();
+            row.record = crate::types::Record::new(version, Some(bytes.into()));
+            let _ = AppliedState::from_row(&row);
+        }
+    }
+
+    #[test]
+    fn row_with_wrong_key_is_rejected() {
+        let row = Row { key: Key::from("other"), ..AppliedState::default().to_row() };
+        let error = AppliedState::from_row(&row).unwrap_err().to_string();
+        assert!(error.contains("\"other\"") && error.contains(DESCRIPTION), "{error}");
+        let row = Row { keyspace: KeyspaceId::DEFAULT, ..AppliedState::default().to_row() };
+        assert!(matches!(AppliedState::from_row(&row), Err(RowError::UnexpectedKey { .. })));
+    }
+}

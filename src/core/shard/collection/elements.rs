@@ -1,0 +1,265 @@
+//! Operations on collections of any type: reading elements in pages, appending and copying.
+
+use bytes::Bytes;
+
+use crate::listing::Direction;
+use crate::shard::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType,
+};
+use crate::shard::collection::list::{End, List};
+use crate::shard::collection::map::{Map, MapEntry};
+use crate::shard::collection::sorted_set::{ScoredMember, SortedSet};
+use crate::shard::procedure::transaction::ShardTransaction;
+
+/// The number of rows that [`copy`] reads at a time.
+const COPY_PAGE_ROWS: usize = 64;
+
+/// An element of a collection.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Element {
+    /// A field of a hash.
+    Field {
+        /// The name of the field.
+        name: Bytes,
+        /// The value of the field.
+        value: Bytes,
+    },
+    /// An item of a list.
+    Item(Bytes),
+    /// A member of a set.
+    Member(Bytes),
+    /// A member of a sorted set.
+    Scored {
+        /// The member.
+        member: Bytes,
+        /// The score.
+        score: f64,
+    },
+}
+
+impl Element {
+    /// Returns the type of the collections that hold such elements.
+    pub fn collection_type(&self) -> CollectionType {
+        match self {
+            Element::Field { .. } => CollectionType::Hash,
+            Element::Item(_) => CollectionType::List,
+            Element::Member(_) => CollectionType::Set,
+            Element::Scored { .. } => CollectionType::SortedSet,
+        }
+    }
+
+    /// Returns the size of the element's data.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Element::Field { name, value } => name.len() + value.len(),
+            Element::Item(bytes) | Element::Member(bytes) => bytes.len(),
+            Element::Scored { member, .. } => member.len() + size_of::<f64>(),
+        }
+    }
+}
+
+/// One page of the elements of a collection.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ElementPage {
+    /// The elements.
+    pub elements: Vec<Element>,
+    /// The cursor of the next page, or 0 if this page is the last.
+    pub next_cursor: u64,
+}
+
+/// Returns the page that starts at `cursor`, which is 0 for the first page. A page ends once it has
+/// `max_count` elements or `max_bytes` bytes, and only the last page can be empty.
+///
+/// Lists are read in order, and the other types in no particular order. An element that exists
+/// during the whole scan is returned exactly once, unless a change in the middle of a list moves
+/// it. The caller is responsible for checking permissions.
+///
+/// # Errors
+/// Fails if the elements cannot be read.
+pub fn read_page(
+    transaction: &ShardTransaction<'_>,
+    header: &CollectionHeader,
+    cursor: u64,
+    max_count: usize,
+    max_bytes: usize,
+) -> Result<ElementPage, CollectionError> {
+    let convert: fn(MapEntry) -> Result<Element, CollectionError> = match header.collection_type {
+        CollectionType::List => {
+            let list = List::from_header(header.clone())?;
+            return read_list_page(transaction, &list, cursor, max_count, max_bytes);
+        }
+        CollectionType::Hash => {
+            |entry| Ok(Element::Field { name: entry.member, value: entry.value })
+        }
+        CollectionType::Set => |entry| Ok(Element::Member(entry.member)),
+        CollectionType::SortedSet => |entry| {
+            let ScoredMember { member, score } = ScoredMember::from_map_entry(entry)?;
+            Ok(Element::Scored { member, score })
+        },
+    };
+    let page = Map::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?;
+    let elements = page.entries.into_iter().map(convert).collect::<Result<_, _>>()?;
+    Ok(ElementPage { elements, next_cursor: page.next_cursor })
+}
+
+/// The cursor of a list is the position of an item, so pushes and pops do not invalidate it.
+fn read_list_page(
+    transaction: &ShardTransaction<'_>,
+    list: &List,
+    cursor: u64,
+    max_count: usize,
+    max_bytes: usize,
+) -> Result<ElementPage, CollectionError> {
+    let start = cursor.saturating_sub(list.first_position());
+    let indexes = start..start.saturating_add(max_count.max(1) as u64);
+    let mut elements = Vec::new();
+    let mut page_bytes = 0;
+    for item in list.iter(transaction, indexes, Direction::Forward) {
+        let item = item?;
+        page_bytes += item.len();
+        elements.push(Element::Item(item));
+        if page_bytes >= max_bytes {
+            break;
+        }
+    }
+    let end = start + elements.len() as u64;
+    let next_cursor = if end < list.len() { list.first_position() + end } else { 0 };
+    Ok(ElementPage { elements, next_cursor })
+}
+
+/// Adds elements to a collection, and returns its new header, which the caller must store. Items
+/// are added to the back of a list. `header` may come from [`CollectionHeader::new`].
+///
+/// # Errors
+/// Fails if an element is of another type than the collection, or cannot be written.
+pub fn append(
+    transaction: &mut ShardTransaction<'_>,
+    mut header: CollectionHeader,
+    elements: &[Element],
+) -> Result<CollectionHeader, CollectionError> {
+    if header.len == 0 && header.state.is_empty() {
+        header.state = match header.collection_type {
+            CollectionType::List => List::new(transaction).to_header().state,
+            map_type => Map::new(transaction, map_type).to_header().state,
+        };
+    }
+    match header.collection_type {
+        CollectionType::List => {
+            let mut list = List::from_header(header)?;
+            for element in elements {
+                let Element::Item(item) = element else { return Err(CollectionError::WrongType) };
+                list.push(transaction, End::Back, item)?;
+            }
+            Ok(list.to_header())
+        }
+        CollectionType::SortedSet => {
+            let mut set = SortedSet::from_header(header)?;
+            for element in elements {
+                let Element::Scored { member, score } = element else {
+                    return Err(CollectionError::WrongType);
+                };
+                set.insert(transaction, member, *score)?;
+            }
+            Ok(set.to_header())
+        }
+        map_type @ (CollectionType::Hash | CollectionType::Set) => {
+            let mut map = Map::from_header(header)?;
+            for element in elements {
+                match (map_type, element) {
+                    (CollectionType::Hash, Element::Field { name, value }) => {
+                        map.insert(transaction, name, value)?
+                    }
+                    (CollectionType::Set, Element::Member(member)) => {
+                        map.insert(transaction, member, &[])?
+                    }
+                    _ => return Err(CollectionError::WrongType),
+                };
+            }
+            Ok(map.to_header())
+        }
+    }
+}
+
+/// Copies a collection to a new ID, and returns the header of the copy, which the caller must
+/// store. The copy has the same TTL.
+///
+/// # Errors
+/// Fails if the rows cannot be read, or exceed the write limit.
+pub fn copy(
+    transaction: &mut ShardTransaction<'_>,
+    header: &CollectionHeader,
+) -> Result<CollectionHeader, CollectionError> {
+    if header.collection_type == CollectionType::List {
+        // A list may have stale rows, which the copy does not need.
+        return Ok(List::from_header(header.clone())?.copy(transaction)?.to_header());
+    }
+    // The ID occurs only as the prefix of row keys, so the rows are valid under any other ID.
+    let id = CollectionId::generate(transaction);
+    let mut unread = header.id.element_range();
+    loop {
+        let rows = transaction.scan_elements(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
+        let last_key = rows.get(COPY_PAGE_ROWS - 1).map(|(key, _)| key.clone());
+        id.put_copies(transaction, rows)?;
+        match last_key {
+            Some(last_key) => unread = unread.after(&last_key, Direction::Forward),
+            None => return Ok(CollectionHeader { id, ..header.clone() }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::procedure::memory::MemoryShard;
+
+    fn element(collection_type: CollectionType, number: u32) -> Element {
+        let member = Bytes::from(format!("{number:03}"));
+        match collection_type {
+            CollectionType::Hash => Element::Field { name: member.clone(), value: member },
+            CollectionType::List => Element::Item(member),
+            CollectionType::Set => Element::Member(member),
+            CollectionType::SortedSet => Element::Scored { member, score: number.into() },
+        }
+    }
+
+    #[test]
+    fn pages_of_a_copy_hold_the_appended_elements() {
+        for collection_type in CollectionType::ALL.iter().copied() {
+            let elements: Vec<_> =
+                (0..200).map(|number| element(collection_type, number)).collect();
+            let call = |transaction: &mut ShardTransaction<'_>| {
+                let mut header = CollectionHeader::new(collection_type, transaction);
+                for chunk in elements.chunks(70) {
+                    header = append(transaction, header, chunk).unwrap();
+                }
+                let copied = copy(transaction, &header).unwrap();
+                append(transaction, header, &[element(collection_type, 999)]).unwrap();
+                let mut found = Vec::new();
+                let mut cursor = 0;
+                loop {
+                    let page = read_page(transaction, &copied, cursor, 30, 100).unwrap();
+                    assert!((1..=30).contains(&page.elements.len()));
+                    found.extend(page.elements);
+                    cursor = page.next_cursor;
+                    if cursor == 0 {
+                        return found;
+                    }
+                }
+            };
+            let mut found = MemoryShard::default().transact(call).unwrap();
+            if collection_type != CollectionType::List {
+                found.sort_by_cached_key(|element| format!("{element:?}"));
+            }
+            assert_eq!(found, elements);
+        }
+    }
+
+    #[test]
+    fn element_of_another_type_is_rejected() {
+        let call = |transaction: &mut ShardTransaction<'_>| {
+            let header = CollectionHeader::new(CollectionType::Set, transaction);
+            append(transaction, header, &[element(CollectionType::Hash, 1)])
+        };
+        assert_eq!(MemoryShard::default().transact(call), Ok(Err(CollectionError::WrongType)));
+    }
+}

@@ -1,0 +1,164 @@
+//! Reading many element rows with bounded memory.
+
+use bytes::Bytes;
+
+use crate::listing::{Direction, KeyRange};
+use crate::shard::collection::header::CollectionError;
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::types::{Key, ROW_OVERHEAD_BYTES};
+
+/// The number of rows in the first page of a [`RowReader`]. It is small because the reader does not
+/// know the size of the rows yet, and because many callers stop early.
+const MIN_PAGE_ROWS: usize = 16;
+
+/// The maximum number of rows in a page.
+const MAX_PAGE_ROWS: usize = 1024;
+
+/// Pages stop growing once they reach this size.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+
+/// Optional writes use at most one in this many bytes of the call's remaining write limit.
+const MAINTENANCE_DIVISOR: usize = 4;
+
+/// Returns the write cost that an operation may spend on work that it could also skip, such as
+/// deleting stale rows.
+pub(super) fn maintenance_budget_bytes(transaction: &ShardTransaction<'_>) -> usize {
+    let max_bytes = transaction.environment().limits().max_write_bytes;
+    max_bytes.saturating_sub(transaction.writes().cost_bytes()) / MAINTENANCE_DIVISOR
+}
+
+/// An iterator over a range of element rows, which reads them from storage in pages.
+pub struct RowReader<'t> {
+    transaction: &'t ShardTransaction<'t>,
+    unread: KeyRange,
+    direction: Direction,
+    /// The number of rows that may still be read from storage.
+    remaining_rows: u64,
+    page_rows: usize,
+    page: std::vec::IntoIter<(Key, Bytes)>,
+}
+
+impl<'t> RowReader<'t> {
+    /// Creates an iterator over the first `max_rows` rows in `keys`. A caller that knows the number
+    /// of rows passes it, so that the tombstones after the last row are not read.
+    pub fn new(
+        transaction: &'t ShardTransaction<'_>,
+        keys: KeyRange,
+        direction: Direction,
+        max_rows: u64,
+    ) -> RowReader<'t> {
+        RowReader {
+            transaction,
+            unread: keys,
+            direction,
+            remaining_rows: max_rows,
+            page_rows: MIN_PAGE_ROWS,
+            page: Vec::new().into_iter(),
+        }
+    }
+
+    /// Returns all rows, or `None` if writing them would cost more than `max_bytes`.
+    pub(super) fn collect_within(
+        self,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<(Key, Bytes)>>, CollectionError> {
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for row in self {
+            let (key, value) = row?;
+            bytes += key.as_bytes().len() + value.len() + ROW_OVERHEAD_BYTES;
+            if bytes > max_bytes {
+                return Ok(None);
+            }
+            rows.push((key, value));
+        }
+        Ok(Some(rows))
+    }
+
+    fn read_page(&mut self) -> Result<(), CollectionError> {
+        // The count is restored only after a full page, so an error or a short page is the end.
+        let remaining_rows = std::mem::take(&mut self.remaining_rows);
+        let limit = remaining_rows.min(self.page_rows as u64) as usize;
+        let page = self.transaction.scan_elements(&self.unread, self.direction, limit)?;
+        if let Some((last_key, _)) = page.last().filter(|_| page.len() == limit) {
+            self.unread = self.unread.after(last_key, self.direction);
+            self.remaining_rows = remaining_rows - limit as u64;
+        }
+        let page_bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
+        let page_rows = if page_bytes < MAX_PAGE_BYTES { limit * 2 } else { limit / 2 };
+        self.page_rows = page_rows.clamp(MIN_PAGE_ROWS, MAX_PAGE_ROWS);
+        self.page = page.into_iter();
+        Ok(())
+    }
+}
+
+impl Iterator for RowReader<'_> {
+    type Item = Result<(Key, Bytes), CollectionError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.page.len() == 0
+            && self.remaining_rows > 0
+            && let Err(error) = self.read_page()
+        {
+            return Some(Err(error));
+        }
+        self.page.next().map(Ok)
+    }
+}
+
+/// Limits the total size of the elements that an operation collects in memory. The limit is the
+/// maximum size of a reply.
+#[derive(Debug)]
+pub struct ReadBudget {
+    used_bytes: usize,
+    max_bytes: usize,
+}
+
+impl ReadBudget {
+    /// The cost of an element in addition to its bytes. It also bounds the number of elements.
+    const ELEMENT_OVERHEAD_BYTES: usize = 12;
+
+    /// Creates an unused budget.
+    pub fn new(transaction: &ShardTransaction<'_>) -> ReadBudget {
+        ReadBudget { used_bytes: 0, max_bytes: transaction.environment().limits().max_reply_bytes }
+    }
+
+    /// Accounts for one element of the given size.
+    ///
+    /// # Errors
+    /// Fails if the budget is exceeded.
+    pub fn charge(&mut self, bytes: usize) -> Result<(), CollectionError> {
+        self.used_bytes = self.used_bytes.saturating_add(bytes + Self::ELEMENT_OVERHEAD_BYTES);
+        self.check_count(0)
+    }
+
+    /// Checks that `count` more elements would fit if they were all empty.
+    ///
+    /// # Errors
+    /// Fails if they would not.
+    pub fn check_count(&self, count: u64) -> Result<(), CollectionError> {
+        let bytes = count.saturating_mul(Self::ELEMENT_OVERHEAD_BYTES as u64);
+        if bytes.saturating_add(self.used_bytes as u64) > self.max_bytes as u64 {
+            return Err(CollectionError::ReadTooLarge { max_bytes: self.max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Collects `elements`, and accounts for each of them.
+    ///
+    /// # Errors
+    /// Fails if an element cannot be read, or if the budget is exceeded.
+    pub fn collect<T>(
+        mut self,
+        elements: impl Iterator<Item = Result<T, CollectionError>>,
+        size_bytes: impl Fn(&T) -> usize,
+    ) -> Result<Vec<T>, CollectionError> {
+        let mut collected = Vec::new();
+        for element in elements {
+            let element = element?;
+            self.charge(size_bytes(&element))?;
+            collected.push(element);
+        }
+        Ok(collected)
+    }
+}

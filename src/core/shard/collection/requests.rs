@@ -1,0 +1,455 @@
+//! The built-in procedure behind the `ListElements` and `PutElements` calls of the API, and the
+//! encoding of its requests and replies.
+
+use std::fmt;
+
+use bytes::{BufMut, Bytes};
+
+use crate::shard::codec::{DecodeError, Reader, put_bytes, put_list, put_option};
+use crate::shard::collection::elements::{Element, append, read_page};
+use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::shard::collection::summary::CollectionSummary;
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::shard::procedure::{Procedure, ProcedureOutput};
+use crate::types::{Expiry, Key, from_hex};
+
+const VERSION: u8 = 1;
+
+/// The maximum number of elements in a page, and in a request that puts elements.
+pub const MAX_PAGE_ELEMENTS: u32 = 1000;
+
+/// The size at which a page of elements ends.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+
+/// A position in one collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ElementCursor {
+    /// A digest of the collection's ID. A position is meaningless once the key holds another one.
+    collection: u64,
+    position: u64,
+}
+
+impl ElementCursor {
+    fn new(header: &CollectionHeader, position: u64) -> ElementCursor {
+        let id = u128::from_be_bytes(header.id.0);
+        ElementCursor { collection: (id ^ (id >> 64)) as u64, position }
+    }
+
+    /// Parses the text form of a cursor, which clients see.
+    pub fn parse(text: &str) -> Option<ElementCursor> {
+        let number = u128::from_be_bytes(from_hex(text)?.try_into().ok()?);
+        Some(ElementCursor { collection: (number >> 64) as u64, position: number as u64 })
+    }
+}
+
+impl fmt::Display for ElementCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}{:016x}", self.collection, self.position)
+    }
+}
+
+/// A request for the collection at one key.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ElementRequest {
+    /// The key of the collection.
+    pub key: Key,
+    /// What to do.
+    pub operation: ElementOperation,
+}
+
+/// The operation of an [`ElementRequest`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum ElementOperation {
+    /// Reads a page.
+    List {
+        /// Where the previous page ended, or `None` for the first page.
+        cursor: Option<ElementCursor>,
+        /// The maximum number of elements.
+        limit: u32,
+    },
+    /// Loads a part of a collection. Repeating it changes nothing.
+    Put(ElementBatch),
+}
+
+/// Consecutive elements of a collection that is being loaded.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ElementBatch {
+    /// The type of the collection.
+    pub collection_type: CollectionType,
+    /// The number of elements in earlier batches. The batch at offset 0 replaces the key's value.
+    pub offset: u64,
+    /// The expiry time of the collection.
+    pub expires_at: Option<Expiry>,
+    /// The elements.
+    pub elements: Vec<Element>,
+}
+
+/// One page of a collection.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CollectionPage {
+    /// The type and the length of the whole collection.
+    pub summary: CollectionSummary,
+    /// The expiry time of the collection.
+    pub expires_at: Option<Expiry>,
+    /// The elements.
+    pub elements: Vec<Element>,
+    /// The cursor for the next page, or `None` if this is the last one.
+    pub cursor: Option<ElementCursor>,
+}
+
+/// The reply to an [`ElementRequest`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum ElementReply {
+    /// The page that was read.
+    Page(CollectionPage),
+    /// The batch was written.
+    Written,
+    /// The key has no value, or no longer holds the collection that the cursor or the offset refers
+    /// to.
+    Missing,
+    /// The key holds something other than a collection.
+    NotACollection,
+    /// The request failed for this reason, and changed nothing.
+    Failed(String),
+}
+
+/// The procedure. Its input is an [`ElementRequest`], and its reply an [`ElementReply`].
+#[derive(Debug)]
+pub struct ServeElements;
+
+impl Procedure for ServeElements {
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        ProcedureOutput { reply: execute_request(input, transaction), wait_for: Vec::new() }
+    }
+}
+
+fn execute_request(input: &Bytes, transaction: &mut ShardTransaction<'_>) -> Bytes {
+    let ElementRequest { key, operation } = match ElementRequest::decode(input) {
+        Ok(request) => request,
+        Err(error) => return ElementReply::Failed(error.to_string()).encode(),
+    };
+    let savepoint = transaction.savepoint();
+    let reply = match operation {
+        ElementOperation::List { cursor, limit } => list(transaction, &key, cursor, limit),
+        ElementOperation::Put(batch) => put(transaction, &key, &batch),
+    };
+    let reply = reply.unwrap_or_else(|error| {
+        transaction.rollback(savepoint);
+        ElementReply::Failed(error.to_string())
+    });
+    reply.encode()
+}
+
+fn list(
+    transaction: &ShardTransaction<'_>,
+    key: &Key,
+    cursor: Option<ElementCursor>,
+    limit: u32,
+) -> Result<ElementReply, CollectionError> {
+    let Some(value) = transaction.get(key)? else { return Ok(ElementReply::Missing) };
+    let header = match CollectionHeader::from_value(&value) {
+        Err(CollectionError::WrongType) if cursor.is_some() => return Ok(ElementReply::Missing),
+        Err(CollectionError::WrongType) => return Ok(ElementReply::NotACollection),
+        header => header?,
+    };
+    let position = cursor.map_or(0, |cursor| cursor.position);
+    if cursor.is_some_and(|cursor| cursor != ElementCursor::new(&header, position)) {
+        return Ok(ElementReply::Missing);
+    }
+    let limit = limit.clamp(1, MAX_PAGE_ELEMENTS) as usize;
+    let page = read_page(transaction, &header, position, limit, MAX_PAGE_BYTES)?;
+    Ok(ElementReply::Page(CollectionPage {
+        summary: CollectionSummary::from(&header),
+        expires_at: header.expires_at,
+        elements: page.elements,
+        cursor: (page.next_cursor != 0).then(|| ElementCursor::new(&header, page.next_cursor)),
+    }))
+}
+
+fn put(
+    transaction: &mut ShardTransaction<'_>,
+    key: &Key,
+    batch: &ElementBatch,
+) -> Result<ElementReply, CollectionError> {
+    let ElementBatch { collection_type, offset, expires_at, ref elements } = *batch;
+    // The collection may expire between two batches, which must not fail the later one.
+    if expires_at.is_some_and(|expiry| expiry.0 <= transaction.environment().time_ms()) {
+        transaction.delete(key)?;
+        return Ok(ElementReply::Written);
+    }
+    let header = match (offset, transaction.get_for_write(key)?) {
+        (0, _) => CollectionHeader::new(collection_type, transaction),
+        (_, None) => return Ok(ElementReply::Missing),
+        (_, Some(value)) => match CollectionHeader::expect_type(&value, collection_type) {
+            Err(CollectionError::WrongType) => return Ok(ElementReply::Missing),
+            header => header?,
+        },
+    };
+    // Adding a member twice has no effect, but a list would grow.
+    if collection_type == CollectionType::List && header.len != offset {
+        let is_duplicate = header.len >= offset.saturating_add(elements.len() as u64);
+        return Ok(if is_duplicate { ElementReply::Written } else { ElementReply::Missing });
+    }
+    let header = if elements.is_empty() { header } else { append(transaction, header, elements)? };
+    CollectionHeader { expires_at, ..header }.store(transaction, key)?;
+    Ok(ElementReply::Written)
+}
+
+impl ElementRequest {
+    /// Encodes the request as the input of the procedure.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![VERSION];
+        put_bytes(self.key.as_bytes(), &mut out);
+        match &self.operation {
+            ElementOperation::List { cursor, limit } => {
+                out.put_u8(0);
+                put_cursor(*cursor, &mut out);
+                out.put_u32_le(*limit);
+            }
+            ElementOperation::Put(batch) => {
+                out.put_slice(&[1, batch.collection_type as u8]);
+                out.put_u64_le(batch.offset);
+                put_expiry(batch.expires_at, &mut out);
+                put_list(batch.elements.iter(), &mut out, put_element);
+            }
+        }
+        out.into()
+    }
+
+    fn decode(input: &Bytes) -> Result<ElementRequest, DecodeError> {
+        let what = "a request for elements";
+        let mut reader = Reader::with_version_check(what, VERSION, input)?.sharing(input);
+        let key = Key::new(reader.read_slice()?);
+        let operation = match reader.read_u8()? {
+            0 => ElementOperation::List {
+                cursor: read_cursor(&mut reader)?,
+                limit: reader.read_u32()?,
+            },
+            1 => ElementOperation::Put(ElementBatch {
+                collection_type: read_type(&mut reader)?,
+                offset: reader.read_u64()?,
+                expires_at: reader.read_option("an expiry", Reader::read_expiry)?,
+                elements: reader.read_list(read_element)?,
+            }),
+            kind => return Err(DecodeError::UnknownKind { what, kind }),
+        };
+        reader.finish(ElementRequest { key, operation })
+    }
+}
+
+impl ElementReply {
+    fn encode(&self) -> Bytes {
+        let mut out = vec![VERSION];
+        match self {
+            ElementReply::Page(page) => {
+                out.put_slice(&[0, page.summary.collection_type as u8]);
+                out.put_u64_le(page.summary.len);
+                put_expiry(page.expires_at, &mut out);
+                put_list(page.elements.iter(), &mut out, put_element);
+                put_cursor(page.cursor, &mut out);
+            }
+            ElementReply::Written => out.put_u8(1),
+            ElementReply::Missing => out.put_u8(2),
+            ElementReply::NotACollection => out.put_u8(3),
+            ElementReply::Failed(reason) => {
+                out.put_u8(4);
+                put_bytes(reason.as_bytes(), &mut out);
+            }
+        }
+        out.into()
+    }
+
+    /// Decodes the procedure's reply, or returns `None` if it is malformed.
+    pub fn decode(reply: &Bytes) -> Option<ElementReply> {
+        ElementReply::read(reply).ok()
+    }
+
+    fn read(reply: &Bytes) -> Result<ElementReply, DecodeError> {
+        let what = "a reply with elements";
+        let mut reader = Reader::with_version_check(what, VERSION, reply)?.sharing(reply);
+        let reply = match reader.read_u8()? {
+            0 => ElementReply::Page(CollectionPage {
+                summary: CollectionSummary {
+                    collection_type: read_type(&mut reader)?,
+                    len: reader.read_u64()?,
+                },
+                expires_at: reader.read_option("an expiry", Reader::read_expiry)?,
+                elements: reader.read_list(read_element)?,
+                cursor: read_cursor(&mut reader)?,
+            }),
+            1 => ElementReply::Written,
+            2 => ElementReply::Missing,
+            3 => ElementReply::NotACollection,
+            4 => ElementReply::Failed(String::from_utf8_lossy(reader.read_slice()?).into_owned()),
+            kind => return Err(DecodeError::UnknownKind { what, kind }),
+        };
+        reader.finish(reply)
+    }
+}
+
+fn put_expiry(expires_at: Option<Expiry>, out: &mut Vec<u8>) {
+    put_option(expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
+}
+
+fn put_cursor(cursor: Option<ElementCursor>, out: &mut Vec<u8>) {
+    put_option(cursor.as_ref(), out, |cursor, out| {
+        out.put_u64_le(cursor.collection);
+        out.put_u64_le(cursor.position);
+    });
+}
+
+fn read_cursor(reader: &mut Reader<'_>) -> Result<Option<ElementCursor>, DecodeError> {
+    reader.read_option("a cursor", |reader| {
+        Ok(ElementCursor { collection: reader.read_u64()?, position: reader.read_u64()? })
+    })
+}
+
+fn read_type(reader: &mut Reader<'_>) -> Result<CollectionType, DecodeError> {
+    let kind = reader.read_u8()?;
+    let unknown = DecodeError::UnknownKind { what: "a collection", kind };
+    CollectionType::ALL.get(usize::from(kind)).copied().ok_or(unknown)
+}
+
+fn put_element(element: &Element, out: &mut Vec<u8>) {
+    out.put_u8(element.collection_type() as u8);
+    match element {
+        Element::Field { name, value } => {
+            put_bytes(name, out);
+            put_bytes(value, out);
+        }
+        Element::Item(bytes) | Element::Member(bytes) => put_bytes(bytes, out),
+        Element::Scored { member, score } => {
+            put_bytes(member, out);
+            out.put_u64_le(score.to_bits());
+        }
+    }
+}
+
+fn read_element(reader: &mut Reader<'_>) -> Result<Element, DecodeError> {
+    let collection_type = read_type(reader)?;
+    let bytes = reader.read_bytes()?;
+    Ok(match collection_type {
+        CollectionType::Hash => Element::Field { name: bytes, value: reader.read_bytes()? },
+        CollectionType::List => Element::Item(bytes),
+        CollectionType::Set => Element::Member(bytes),
+        CollectionType::SortedSet => {
+            let score = f64::from_bits(reader.read_u64()?);
+            if score.is_nan() {
+                return Err(DecodeError::Malformed { reason: "a score is not a number" });
+            }
+            Element::Scored { member: bytes, score }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ElementReply::{Missing, NotACollection, Written};
+    use super::*;
+    use crate::cluster::access::Permission;
+    use crate::shard::procedure::memory::MemoryShard;
+    use crate::shard::procedure::rows::{Table, Value};
+
+    fn run(shard: &mut MemoryShard, operation: ElementOperation) -> ElementReply {
+        let input = ElementRequest { key: Key::from("k"), operation }.encode();
+        let reply = shard.transact(|transaction| execute_request(&input, transaction));
+        ElementReply::decode(&reply.unwrap()).unwrap()
+    }
+
+    fn sample_batch(collection_type: CollectionType, numbers: std::ops::Range<u8>) -> ElementBatch {
+        let element = |number: u8| {
+            let bytes = Bytes::from(vec![0xff, number]);
+            match collection_type {
+                CollectionType::Hash => Element::Field { name: bytes.clone(), value: bytes },
+                CollectionType::List => Element::Item(bytes),
+                CollectionType::Set => Element::Member(bytes),
+                CollectionType::SortedSet => {
+                    Element::Scored { member: bytes, score: f64::from(number) / 3.0 }
+                }
+            }
+        };
+        let offset = numbers.start.into();
+        let elements = numbers.map(element).collect();
+        ElementBatch { collection_type, offset, expires_at: Some(Expiry(u64::MAX >> 1)), elements }
+    }
+
+    fn put_list_items(shard: &mut MemoryShard, numbers: std::ops::Range<u8>) -> ElementReply {
+        run(shard, ElementOperation::Put(sample_batch(CollectionType::List, numbers)))
+    }
+
+    fn list_from(shard: &mut MemoryShard, cursor: Option<ElementCursor>) -> ElementReply {
+        run(shard, ElementOperation::List { cursor, limit: 7 })
+    }
+
+    #[test]
+    fn batches_are_idempotent_and_read_back_in_pages() {
+        for collection_type in CollectionType::ALL {
+            let mut shard = MemoryShard::default();
+            for numbers in [0..5, 0..20, 20..30, 20..30, 30..50, 20..30] {
+                let batch = sample_batch(collection_type, numbers);
+                assert_eq!(run(&mut shard, ElementOperation::Put(batch)), Written);
+            }
+            let expected = sample_batch(collection_type, 0..50);
+            let mut elements = Vec::new();
+            let mut cursor = None;
+            while let ElementReply::Page(page) = list_from(&mut shard, cursor) {
+                assert_eq!(page.summary, CollectionSummary { collection_type, len: 50 });
+                assert_eq!(page.expires_at, expected.expires_at);
+                assert!(page.elements.len() <= 7);
+                elements.extend(page.elements);
+                let Some(next) = page.cursor else { break };
+                cursor = ElementCursor::parse(&next.to_string());
+                assert_eq!(cursor, Some(next));
+            }
+            assert_eq!(elements.len(), 50, "{collection_type}");
+            assert!(expected.elements.iter().all(|element| elements.contains(element)));
+            assert!(collection_type != CollectionType::List || elements == expected.elements);
+        }
+    }
+
+    #[test]
+    fn batch_that_does_not_continue_the_collection_is_rejected() {
+        let mut shard = MemoryShard::default();
+        assert_eq!(put_list_items(&mut shard, 5..10), Missing);
+        assert_eq!(put_list_items(&mut shard, 0..5), Written);
+        assert_eq!(put_list_items(&mut shard, 6..10), Missing);
+        assert_eq!(put_list_items(&mut shard, 4..10), Missing);
+        let members = sample_batch(CollectionType::Set, 5..10);
+        assert_eq!(run(&mut shard, ElementOperation::Put(members)), Missing);
+    }
+
+    #[test]
+    fn empty_or_expired_batch_deletes_the_key() {
+        let empty = sample_batch(CollectionType::List, 0..0);
+        let later = sample_batch(CollectionType::List, 5..9);
+        for batch in [empty, ElementBatch { expires_at: Some(Expiry(1)), ..later }] {
+            let mut shard = MemoryShard::default();
+            put_list_items(&mut shard, 0..5);
+            assert_eq!(run(&mut shard, ElementOperation::Put(batch)), Written);
+            assert_eq!(shard.row_count(Table::Keys), 0);
+        }
+    }
+
+    #[test]
+    fn cursor_ends_when_the_collection_is_replaced() {
+        let mut shard = MemoryShard::default();
+        assert_eq!(list_from(&mut shard, None), Missing);
+        put_list_items(&mut shard, 0..20);
+        let ElementReply::Page(page) = list_from(&mut shard, None) else { panic!("no page") };
+        put_list_items(&mut shard, 0..20);
+        assert_eq!(list_from(&mut shard, page.cursor), Missing);
+        let put = shard.transact(|transaction| transaction.put(&"k".into(), Value::string("v")));
+        put.unwrap().unwrap();
+        assert_eq!(list_from(&mut shard, page.cursor), Missing);
+        assert_eq!(list_from(&mut shard, None), NotACollection);
+    }
+
+    #[test]
+    fn loading_needs_only_the_write_permission() {
+        let mut shard = MemoryShard::default();
+        shard.denied.insert((Permission::Read, Key::from("k")));
+        assert_eq!(put_list_items(&mut shard, 0..5), Written);
+        assert_eq!(put_list_items(&mut shard, 5..9), Written);
+        assert!(matches!(list_from(&mut shard, None), ElementReply::Failed(_)));
+    }
+}

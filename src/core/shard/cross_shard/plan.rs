@@ -1,0 +1,120 @@
+//! Divides a transaction's operations among its shards, and combines their replies.
+
+use std::collections::BTreeMap;
+
+use crate::shard::command::{TxnOp, TxnOps};
+use crate::shard::cross_shard::{
+    CrossShardCommand, MAX_CROSS_SHARD_BYTES, Participant, TransactionId,
+};
+use crate::shard::rejection::WriteRejection;
+use crate::shard::reply::{CommandReply, TxnOpResult};
+use crate::shard::sessions::SessionLimits;
+use crate::types::{Key, PartitionId};
+
+/// The combined replies of all participants to their prepares.
+#[derive(Debug)]
+pub struct PreparedParts {
+    /// The participants, with the revisions of their prepares.
+    pub participants: Vec<Participant>,
+    /// One element for each operation, which is `None` for those of the home shard.
+    pub results: Vec<Option<TxnOpResult>>,
+}
+
+/// The operations of a transaction, grouped by shard.
+#[derive(Debug)]
+pub struct TransactionPlan<'a> {
+    ops: &'a [TxnOp],
+    home: PartitionId,
+    /// The indexes in `ops` of each shard's operations, in order.
+    indexes: BTreeMap<PartitionId, Vec<usize>>,
+}
+
+impl<'a> TransactionPlan<'a> {
+    /// Groups `ops` by the shard of their key.
+    ///
+    /// # Panics
+    /// Panics if `ops` is empty.
+    pub fn new(ops: &'a [TxnOp], shard_of: impl Fn(&Key) -> PartitionId) -> Self {
+        let mut indexes = BTreeMap::<_, Vec<_>>::new();
+        for (index, op) in ops.iter().enumerate() {
+            indexes.entry(shard_of(&op.key)).or_default().push(index);
+        }
+        TransactionPlan { ops, home: shard_of(&ops[0].key), indexes }
+    }
+
+    /// Returns the shard that decides the transaction.
+    pub fn home(&self) -> PartitionId {
+        self.home
+    }
+
+    /// Returns the other shards, in ascending order.
+    pub fn participants(&self) -> impl Iterator<Item = PartitionId> + '_ {
+        self.indexes.keys().copied().filter(|shard| *shard != self.home)
+    }
+
+    /// Returns the command that prepares one participant.
+    pub fn prepare(&self, id: TransactionId, shard: PartitionId) -> CrossShardCommand {
+        CrossShardCommand::Prepare { id, home: self.home, ops: self.ops_of(shard) }
+    }
+
+    /// Combines the replies to the prepares, which are in the order of [`Self::participants`].
+    ///
+    /// # Errors
+    /// Returns the rejection of the earliest operation. A conflict is returned only if no operation
+    /// was rejected for another reason, because a retry would then be pointless.
+    pub fn combine_prepares(
+        &self,
+        replies: Vec<CommandReply>,
+    ) -> Result<PreparedParts, WriteRejection> {
+        let mut combined = vec![None; self.ops.len()];
+        let mut participants = Vec::new();
+        let mut rejections = Vec::new();
+        for (shard, reply) in self.participants().zip(replies) {
+            let indexes = &self.indexes[&shard];
+            match reply {
+                CommandReply::Written { revision, results } if results.len() == indexes.len() => {
+                    participants.push(Participant { shard, prepared_at: revision });
+                    for (index, result) in indexes.iter().zip(results) {
+                        combined[*index] = Some(result);
+                    }
+                }
+                CommandReply::Rejected(rejection) => rejections.push(rejection.renumbered(indexes)),
+                _ => rejections.push(WriteRejection::Malformed {
+                    detail: format!("shard {} sent an unexpected reply to a prepare", shard.0),
+                }),
+            }
+        }
+        let rank = |rejection: &WriteRejection| {
+            (*rejection == WriteRejection::Conflict, rejection.op_index())
+        };
+        if let Some(rejection) = rejections.into_iter().min_by_key(rank) {
+            return Err(rejection);
+        }
+        let bytes = returned_bytes(&combined) as u64;
+        let max_bytes = MAX_CROSS_SHARD_BYTES;
+        if bytes > max_bytes {
+            return Err(WriteRejection::ValueTooLarge { op_index: 0, bytes, max_bytes });
+        }
+        Ok(PreparedParts { participants, results: combined })
+    }
+
+    /// Returns the command for the home shard, given the result of [`Self::combine_prepares`].
+    pub fn commit(&self, id: TransactionId, prepared: &PreparedParts) -> CrossShardCommand {
+        let mut results = prepared.results.clone();
+        // The home shard needs the values only to cache them, so omit what it would not cache.
+        if returned_bytes(&results) > SessionLimits::default().max_reply_bytes {
+            results.iter_mut().flatten().for_each(|result| result.previous = None);
+        }
+        let participants = prepared.participants.clone();
+        CrossShardCommand::Commit { id, participants, ops: self.ops_of(self.home), results }
+    }
+
+    fn ops_of(&self, shard: PartitionId) -> TxnOps {
+        self.indexes[&shard].iter().map(|index| self.ops[*index].clone()).collect()
+    }
+}
+
+fn returned_bytes(results: &[Option<TxnOpResult>]) -> usize {
+    let values = results.iter().flatten().filter_map(|result| result.previous.as_ref());
+    values.map(|value| value.len()).sum()
+}

@@ -1,0 +1,472 @@
+//! A shard's replicated state for transactions across shards: the prepared transactions with their
+//! locks, the decisions, and the fence.
+//!
+//! The table is kept in memory, and each entry is also a row in [`KeyspaceId::SESSIONS`]. It is
+//! therefore part of every snapshot, and is loaded again after a restart. A shard that has never
+//! taken part in such a transaction has no rows.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut;
+
+use crate::plant;
+use crate::shard::apply_batch::EntryRows;
+use crate::shard::codec::{DecodeError, Reader, RowError, put_bytes, put_list};
+use crate::shard::command::TxnOp;
+use crate::shard::cross_shard::command::{
+    put_id, put_participant, put_shard, read_id, read_participant, read_shard,
+};
+use crate::shard::cross_shard::{Participant, Resolution, TransactionActivity, TransactionId};
+use crate::shard::digest::StateDigest;
+use crate::shard::rejection::{put_stored_value, read_stored_value};
+use crate::shard::stored::{StoredValue, encode_internal_record};
+use crate::types::{Expiry, Key, KeyspaceId, PartitionId, Record, Revision, Row, Timestamp};
+
+/// The maximum total size of a shard's prepared transactions. Further prepares are rejected.
+const MAX_PREPARED_BYTES: usize = 8 << 20;
+
+/// The estimated memory use of a lock, excluding its key.
+const LOCK_OVERHEAD_BYTES: usize = 256;
+
+/// The longest pause. It bounds the effect of a pause that was dated by a wrong clock.
+const MAX_PAUSE_MS: u64 = 10_000;
+
+const DESCRIPTION: &str = "the state of a transaction";
+const VERSION: u8 = 1;
+
+// The first byte of a row's key. An ID follows, except for the marks. The keys thus have 1 or 17
+// bytes, and those of sessions have 8 or 16.
+const ROW_PREPARED: u8 = 1;
+const ROW_DECISION: u8 = 2;
+const ROW_MARKS: u8 = 3;
+
+/// The lock of a prepared transaction on one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::shard) struct KeyLock {
+    /// Whether the transaction writes the key. Otherwise, others may read the key too.
+    pub(in crate::shard) is_exclusive: bool,
+    /// The expiry time of the value that the transaction saw. The transaction depends on that value,
+    /// so no request may observe its expiry before the transaction is resolved.
+    pub(in crate::shard) expires_at: Option<Expiry>,
+}
+
+impl KeyLock {
+    /// Returns whether the locked value has expired at the group's time `time_ms`.
+    fn has_value_expired(self, time_ms: u64) -> bool {
+        self.expires_at.is_some_and(|expiry| expiry.0 <= time_ms)
+    }
+}
+
+/// A transaction that a participant has prepared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::shard) struct PreparedTransaction {
+    pub(in crate::shard) home: PartitionId,
+    pub(in crate::shard) locks: BTreeMap<Key, KeyLock>,
+    /// The values and tombstones to write if the transaction commits.
+    pub(in crate::shard) writes: Vec<(Key, StoredValue)>,
+}
+
+impl PreparedTransaction {
+    /// Returns the size of the values that the transaction writes.
+    pub(in crate::shard) fn value_bytes(&self) -> usize {
+        self.writes.iter().filter_map(|(_, stored)| stored.value.as_ref()).map(|v| v.len()).sum()
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let locks = self.locks.keys().map(|key| key.as_bytes().len() + LOCK_OVERHEAD_BYTES);
+        self.value_bytes() + locks.sum::<usize>()
+    }
+}
+
+/// A transaction for which a shard still has work to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingTransaction {
+    /// The transaction.
+    pub id: TransactionId,
+    /// The revision at which the shard prepared or decided it.
+    pub since: Revision,
+    /// The shard's part in the transaction.
+    pub role: TransactionRole,
+}
+
+/// The part that a shard has in a [`PendingTransaction`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransactionRole {
+    /// The shard is a participant, and waits for the decision.
+    Prepared {
+        /// The shard that decides.
+        home: PartitionId,
+    },
+    /// The shard is the home shard, and keeps its decision.
+    Decided {
+        /// The shards that must apply the transaction. Empty if it did not commit.
+        participants: Vec<Participant>,
+    },
+}
+
+/// An entry of the table, and the properties of its row.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct TableEntry<T> {
+    state: T,
+    revision: Revision,
+    digest: StateDigest,
+}
+
+/// The state that does not belong to one transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Marks {
+    /// Transactions that started at or before this time and have no decision never commit.
+    fence: Timestamp,
+    last_commit: Revision,
+    paused_until_ms: u64,
+}
+
+/// The transactions across shards in which one shard takes part.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TransactionTable {
+    prepared: BTreeMap<TransactionId, TableEntry<PreparedTransaction>>,
+    /// The participants of each decided transaction, or an empty list if it did not commit.
+    decisions: BTreeMap<TransactionId, TableEntry<Vec<Participant>>>,
+    marks: TableEntry<Marks>,
+    /// The transactions that lock each key. There are several only if all locks are shared.
+    locks: BTreeMap<Key, Vec<(TransactionId, KeyLock)>>,
+    prepared_bytes: usize,
+    digest: StateDigest,
+}
+
+impl TransactionTable {
+    /// Returns whether a row of [`KeyspaceId::SESSIONS`] belongs to this table.
+    pub fn owns_row(row: &Row) -> bool {
+        matches!(row.key.as_bytes().len(), 1 | 17)
+    }
+
+    /// Adds a stored row to the table. A tombstone is skipped.
+    ///
+    /// # Errors
+    /// Fails if the row is not a valid row of this table.
+    pub fn load_row(&mut self, row: &Row) -> Result<(), RowError> {
+        let stored = StoredValue::from_record(&row.record)
+            .map_err(|source| RowError::Record { what: DESCRIPTION, source })?;
+        self.decode_row(&row.key, &stored)
+            .map_err(|source| RowError::Value { what: DESCRIPTION, source })
+    }
+
+    fn decode_row(&mut self, key: &Key, stored: &StoredValue) -> Result<(), DecodeError> {
+        let Some(value) = &stored.value else { return Ok(()) };
+        let revision = stored.modified;
+        let digest = StateDigest::of_value_in(KeyspaceId::SESSIONS, key, stored);
+        let mut key = Reader::new(key.as_bytes());
+        let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
+        match key.read_u8()? {
+            ROW_PREPARED => {
+                let state = read_prepared(&mut reader)?;
+                self.insert_prepared(read_id(&mut key)?, TableEntry { state, revision, digest });
+            }
+            ROW_DECISION => {
+                let state = reader.read_list(read_participant)?;
+                self.decisions.insert(read_id(&mut key)?, TableEntry { state, revision, digest });
+            }
+            ROW_MARKS => {
+                let state = Marks {
+                    fence: Timestamp(reader.read_u64()?),
+                    last_commit: Revision(reader.read_u64()?),
+                    paused_until_ms: reader.read_u64()?,
+                };
+                self.marks = TableEntry { state, revision, digest };
+            }
+            kind => return Err(DecodeError::UnknownKind { what: DESCRIPTION, kind }),
+        }
+        self.digest += digest;
+        key.finish(())?;
+        reader.finish(())
+    }
+
+    /// Returns the number of prepared transactions and the revision of the last commit.
+    pub fn activity(&self) -> TransactionActivity {
+        let last_commit = self.marks.state.last_commit;
+        TransactionActivity { last_commit, prepared: self.prepared.len() as u64 }
+    }
+
+    /// Returns whether [`Self::pending`] would return any transaction.
+    pub fn has_pending(&self) -> bool {
+        !self.prepared.is_empty() || !self.decisions.is_empty()
+    }
+
+    /// Returns the prepared transactions and the decisions.
+    pub fn pending(&self) -> impl Iterator<Item = PendingTransaction> + '_ {
+        let prepared = self.prepared.iter().map(|(id, entry)| PendingTransaction {
+            id: *id,
+            since: entry.revision,
+            role: TransactionRole::Prepared { home: entry.state.home },
+        });
+        let decided = self.decisions.iter().map(|(id, entry)| PendingTransaction {
+            id: *id,
+            since: entry.revision,
+            role: TransactionRole::Decided { participants: entry.state.clone() },
+        });
+        prepared.chain(decided)
+    }
+
+    /// Returns whether any prepared transaction locks `key`.
+    pub fn is_locked(&self, key: &Key) -> bool {
+        self.locks.contains_key(key)
+    }
+
+    /// Returns whether a prepared transaction locks any key that `is_selected` accepts.
+    pub fn is_any_locked(&self, is_selected: impl Fn(&Key) -> bool) -> bool {
+        self.locks.keys().any(is_selected)
+    }
+
+    /// Returns the locked keys, each with whether its lock also blocks reads at the time `time_ms`.
+    pub fn lock_snapshot(&self, time_ms: u64) -> BTreeMap<Key, bool> {
+        let blocks_reads =
+            |(_, lock): &(_, KeyLock)| lock.is_exclusive || lock.has_value_expired(time_ms);
+        let locks = self.locks.iter();
+        locks.map(|(key, holders)| (key.clone(), holders.iter().any(blocks_reads))).collect()
+    }
+
+    /// Returns whether a read of `key` must wait. `ready_at` is the shard's revision when it had
+    /// applied the read index, and `time_ms` is the group's current time.
+    ///
+    /// A transaction that was prepared by then may have been acknowledged before the read started.
+    /// A later one is concurrent with the read, which is ordered before it. A steady stream of
+    /// transactions therefore does not starve reads.
+    pub fn blocks_read(&self, key: &Key, ready_at: Revision, time_ms: u64) -> bool {
+        plant!(PreparedKeysReadable, return false);
+        let blocks = |(id, lock): &(TransactionId, KeyLock)| {
+            (lock.is_exclusive && self.prepared[id].revision <= ready_at)
+                || lock.has_value_expired(time_ms)
+        };
+        self.locks.get(key).is_some_and(|holders| holders.iter().any(blocks))
+    }
+
+    /// Like [`Self::blocks_read`], for all keys that `is_selected` accepts.
+    pub fn blocks_scan(
+        &self,
+        is_selected: impl Fn(&Key) -> bool,
+        ready_at: Revision,
+        time_ms: u64,
+    ) -> bool {
+        self.locks.keys().any(|key| is_selected(key) && self.blocks_read(key, ready_at, time_ms))
+    }
+
+    /// Returns whether any of the operations needs a lock that a prepared transaction holds.
+    /// `time_ms` is the group's time.
+    pub(in crate::shard) fn conflicts_with(&self, ops: &[TxnOp], time_ms: u64) -> bool {
+        let conflicts = |op: &TxnOp| {
+            let Some(holders) = self.locks.get(&op.key) else { return false };
+            let is_shared = holders
+                .iter()
+                .all(|(_, lock)| !lock.is_exclusive && !lock.has_value_expired(time_ms));
+            plant!(SharedLocksIgnored if is_shared, return false);
+            !(is_shared && op.action.is_read_only())
+        };
+        !self.locks.is_empty() && ops.iter().any(conflicts)
+    }
+
+    /// Returns whether the shard can prepare the transaction `id`, apart from its locks. `now_ms`
+    /// is the leader's time in the command.
+    pub(in crate::shard) fn can_prepare(&self, id: TransactionId, now_ms: u64) -> bool {
+        let pause_left_ms = self.marks.state.paused_until_ms.saturating_sub(now_ms);
+        let is_paused = (1..=MAX_PAUSE_MS).contains(&pause_left_ms);
+        !is_paused && self.prepared_bytes < MAX_PREPARED_BYTES && !self.prepared.contains_key(&id)
+    }
+
+    pub(in crate::shard) fn digest(&self) -> StateDigest {
+        self.digest
+    }
+
+    pub(in crate::shard) fn fence(&self) -> Timestamp {
+        self.marks.state.fence
+    }
+
+    /// Returns the prepared transaction that `resolution` commits, if any.
+    pub(in crate::shard) fn committed_by(
+        &self,
+        resolution: &Resolution,
+    ) -> Option<&PreparedTransaction> {
+        let entry = self.prepared.get(&resolution.id)?;
+        (resolution.committed == Some(entry.revision)).then_some(&entry.state)
+    }
+
+    /// Returns the participants that must apply the transaction, or `None` if there is no decision.
+    pub(in crate::shard) fn decision(&self, id: TransactionId) -> Option<&[Participant]> {
+        self.decisions.get(&id).map(|entry| entry.state.as_slice())
+    }
+
+    /// Adds a prepared transaction and acquires its locks.
+    pub(in crate::shard) fn prepare(
+        &mut self,
+        id: TransactionId,
+        state: PreparedTransaction,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        let key = row_key(ROW_PREPARED, id);
+        let digest = self.write_row(key, revision, changed, |out| put_prepared(&state, out));
+        self.insert_prepared(id, TableEntry { state, revision, digest });
+    }
+
+    fn insert_prepared(&mut self, id: TransactionId, entry: TableEntry<PreparedTransaction>) {
+        for (key, lock) in &entry.state.locks {
+            self.locks.entry(key.clone()).or_default().push((id, *lock));
+        }
+        self.prepared_bytes += entry.state.memory_bytes();
+        self.prepared.insert(id, entry);
+    }
+
+    /// Removes a prepared transaction and releases its locks.
+    pub(in crate::shard) fn release(
+        &mut self,
+        id: TransactionId,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) -> Option<PreparedTransaction> {
+        let TableEntry { state, digest, .. } = self.prepared.remove(&id)?;
+        for key in state.locks.keys() {
+            let holders = self.locks.get_mut(key).expect("invariant: a prepared key is locked");
+            holders.retain(|(holder, _)| *holder != id);
+            if holders.is_empty() {
+                self.locks.remove(key);
+            }
+        }
+        self.prepared_bytes -= state.memory_bytes();
+        self.delete_row(row_key(ROW_PREPARED, id), digest, revision, changed);
+        Some(state)
+    }
+
+    /// Records a decision. `participants` is empty if the transaction did not commit.
+    pub(in crate::shard) fn decide(
+        &mut self,
+        id: TransactionId,
+        participants: Vec<Participant>,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        let digest = self.write_row(row_key(ROW_DECISION, id), revision, changed, |out| {
+            put_list(participants.iter(), out, put_participant);
+        });
+        let earlier =
+            self.decisions.insert(id, TableEntry { state: participants, revision, digest });
+        debug_assert!(earlier.is_none(), "invariant: a transaction is decided once");
+    }
+
+    /// Removes decisions, and raises the fence so that they cannot be made again.
+    pub(in crate::shard) fn forget(
+        &mut self,
+        ids: &[TransactionId],
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        let mut latest = Timestamp::default();
+        for id in ids {
+            if let Some(entry) = self.decisions.remove(id) {
+                self.delete_row(row_key(ROW_DECISION, *id), entry.digest, revision, changed);
+                latest = latest.max(id.started);
+            }
+        }
+        self.raise_fence(latest, revision, changed);
+    }
+
+    pub(in crate::shard) fn raise_fence(
+        &mut self,
+        started: Timestamp,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        let fence = self.fence().max(started);
+        self.set_marks(Marks { fence, ..self.marks.state }, revision, changed);
+    }
+
+    /// Records that the shard has applied its part of a transaction at `revision`.
+    pub(in crate::shard) fn record_commit(&mut self, revision: Revision, changed: &mut EntryRows) {
+        self.set_marks(Marks { last_commit: revision, ..self.marks.state }, revision, changed);
+    }
+
+    /// Rejects prepares until the Unix time `paused_until_ms`.
+    pub(in crate::shard) fn pause_until(
+        &mut self,
+        paused_until_ms: u64,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        self.set_marks(Marks { paused_until_ms, ..self.marks.state }, revision, changed);
+    }
+
+    fn set_marks(&mut self, state: Marks, revision: Revision, changed: &mut EntryRows) {
+        if state == self.marks.state {
+            return;
+        }
+        self.digest -= self.marks.digest;
+        let digest = self.write_row(Key::new(&[ROW_MARKS]), revision, changed, |out| {
+            out.put_u64_le(state.fence.0);
+            out.put_u64_le(state.last_commit.0);
+            out.put_u64_le(state.paused_until_ms);
+        });
+        self.marks = TableEntry { state, revision, digest };
+    }
+
+    /// Adds a row to `changed` and to the table's digest, and returns the row's digest.
+    fn write_row(
+        &mut self,
+        key: Key,
+        revision: Revision,
+        changed: &mut EntryRows,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> StateDigest {
+        const TYPICAL_BYTES: usize = 32;
+        let record = encode_internal_record(revision, revision, TYPICAL_BYTES, |out| {
+            out.put_u8(VERSION);
+            encode(out);
+        });
+        let digest = StateDigest::of_record(KeyspaceId::SESSIONS, &key, &record);
+        self.digest += digest;
+        changed.push(Row { keyspace: KeyspaceId::SESSIONS, key, record });
+        digest
+    }
+
+    fn delete_row(
+        &mut self,
+        key: Key,
+        digest: StateDigest,
+        revision: Revision,
+        changed: &mut EntryRows,
+    ) {
+        self.digest -= digest;
+        let record = Record::new(revision.into(), None);
+        changed.push(Row { keyspace: KeyspaceId::SESSIONS, key, record });
+    }
+}
+
+fn row_key(kind: u8, id: TransactionId) -> Key {
+    let mut bytes = vec![kind];
+    put_id(&id, &mut bytes);
+    Key::new(&bytes)
+}
+
+fn put_prepared(prepared: &PreparedTransaction, out: &mut Vec<u8>) {
+    put_shard(&prepared.home, out);
+    put_list(prepared.locks.iter(), out, |(key, lock), out| {
+        put_bytes(key.as_bytes(), out);
+        out.put_u8(u8::from(lock.is_exclusive));
+        // The value had not expired when it was locked, so 0 cannot be its expiry time.
+        out.put_u64_le(lock.expires_at.map_or(0, |expiry| expiry.0));
+    });
+    put_list(prepared.writes.iter(), out, |(key, stored), out| {
+        put_bytes(key.as_bytes(), out);
+        put_stored_value(stored, out);
+    });
+}
+
+fn read_prepared(reader: &mut Reader<'_>) -> Result<PreparedTransaction, DecodeError> {
+    let home = read_shard(reader)?;
+    let locks = reader.read_list(|reader| {
+        let key = Key::new(reader.read_slice()?);
+        let is_exclusive = reader.read_u8()? != 0;
+        let expires_at = Some(Expiry(reader.read_u64()?)).filter(|expiry| expiry.0 != 0);
+        Ok((key, KeyLock { is_exclusive, expires_at }))
+    })?;
+    let writes = reader
+        .read_list(|reader| Ok((Key::new(reader.read_slice()?), read_stored_value(reader)?)))?;
+    Ok(PreparedTransaction { home, locks, writes })
+}

@@ -1,0 +1,265 @@
+//! The change feed of a shard: one stored row for each log entry that changed user keys.
+//!
+//! The state machine derives a feed row from the user rows that an entry wrote. The row is stored
+//! in the same WAL record as those rows and is part of snapshots, so every replica has the feed.
+//!
+//! Each row holds the index of the previous entry that changed a user key, whether or not that
+//! entry has a row. The rows thus form a chain, and a reader that follows it detects every missing
+//! row. Replicas can therefore delete old rows without coordination, and a row that was corrupted,
+//! or never recorded because the feed was disabled, cannot cause a silent gap.
+//!
+//! See `docs/internals/watches.md` and decision 0070 in `docs/decisions`.
+
+use bytes::BufMut;
+
+use crate::plant;
+use crate::shard::apply_batch::EntryRows;
+use crate::shard::codec::{
+    COUNT_BYTES, DecodeError, Reader, put_bytes, put_count, put_option, put_tagged_bytes,
+};
+use crate::shard::stored::{StoredValue, ValueKind, encode_internal_record};
+use crate::types::{Key, KeyspaceId, LogIndex, Record, Revision, Row};
+
+const DESCRIPTION: &str = "a row of the change feed";
+
+const VERSION: u8 = 1;
+
+// The tags of a change's new value.
+const TAG_DELETED: u8 = 0;
+const TAG_VALUE: u8 = 1;
+const TAG_COLLECTION: u8 = 2;
+
+/// The encoded size of a row without its changes.
+const HEADER_BYTES: usize = 1 + 3 * 8 + COUNT_BYTES;
+
+/// The replicated state of a shard's change feed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FeedState {
+    /// The index of the last entry that may have changed a user key. It is maintained even while
+    /// the feed is disabled.
+    pub last_change: LogIndex,
+    /// The generation of the keyspace's feed settings that the group has applied, or 0 if none.
+    pub generation: u64,
+    /// Whether changes are recorded.
+    pub is_enabled: bool,
+    /// The total size of all rows that were ever recorded.
+    pub recorded_bytes: u64,
+}
+
+/// The changes that one log entry made, as stored in the feed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeedRow {
+    /// The index of the entry.
+    pub index: LogIndex,
+    /// The revision of the entry.
+    pub revision: Revision,
+    /// The value of [`FeedState::last_change`] before the entry.
+    pub previous: LogIndex,
+    /// The value of [`FeedState::recorded_bytes`] before the entry.
+    pub offset: u64,
+    /// When the entry was proposed, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The changed keys with their new values or tombstones. Of each, only `value`, `expires_at` and
+    /// whether it is a collection are stored.
+    pub changes: Vec<(Key, StoredValue)>,
+}
+
+impl FeedState {
+    /// Enables or disables the feed, unless later settings have been applied. A leader with
+    /// outdated cluster metadata therefore cannot undo a change.
+    pub(super) fn apply_settings(&mut self, generation: u64, is_enabled: bool) {
+        if generation > self.generation {
+            self.generation = generation;
+            self.is_enabled = is_enabled;
+        }
+    }
+
+    /// Records the `rows` that an entry wrote. Appends the entry's feed row to them if the feed is
+    /// enabled and the entry changed a user key.
+    pub(super) fn on_applied(
+        &mut self,
+        index: LogIndex,
+        revision: Revision,
+        time_ms: u64,
+        rows: &mut EntryRows,
+    ) {
+        let user_rows = || rows.iter().filter(|row| !row.keyspace.is_internal());
+        if user_rows().next().is_none() {
+            return;
+        }
+        let previous = std::mem::replace(&mut self.last_change, index);
+        if !self.is_enabled {
+            return;
+        }
+        let changes_bytes: usize = user_rows().map(max_encoded_bytes).sum();
+        let capacity = HEADER_BYTES + changes_bytes;
+        let record = encode_internal_record(revision, revision, capacity, |out| {
+            out.put_u8(VERSION);
+            out.put_u64_le(previous.0);
+            out.put_u64_le(self.recorded_bytes);
+            out.put_u64_le(time_ms);
+            put_count(user_rows().count(), out);
+            user_rows().for_each(|row| put_change(row, out));
+        });
+        let row = Row { keyspace: KeyspaceId::FEED, key: FeedRow::key_for(index), record };
+        self.recorded_bytes += row.cost_bytes() as u64;
+        plant!(FeedOmitsDeletes if user_rows().all(|row| row.record.value.is_none()), return);
+        rows.push(row);
+    }
+
+    /// Returns the state with a gap in the chain at `index`, so that no watch can pass that index.
+    /// This is for a replica that does not know which changes were made up to there.
+    #[must_use]
+    pub fn with_gap_at(self, index: LogIndex) -> FeedState {
+        FeedState { last_change: index, ..self }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64_le(self.last_change.0);
+        put_option(Some(self).filter(|state| state.generation > 0), out, |state, out| {
+            out.put_u64_le(state.generation);
+            out.put_u8(u8::from(state.is_enabled));
+            out.put_u64_le(state.recorded_bytes);
+        });
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<FeedState, DecodeError> {
+        let last_change = LogIndex(reader.read_u64()?);
+        let state = reader.read_option("the state of a change feed", |reader| {
+            Ok(FeedState {
+                last_change,
+                generation: reader.read_u64()?,
+                is_enabled: reader.read_flag("the state of a change feed")?,
+                recorded_bytes: reader.read_u64()?,
+            })
+        })?;
+        Ok(state.unwrap_or(FeedState { last_change, ..FeedState::default() }))
+    }
+}
+
+impl FeedRow {
+    /// Returns the key of the row for the entry at `index`. The keys sort in log order.
+    pub fn key_for(index: LogIndex) -> Key {
+        Key::new(&index.0.to_be_bytes())
+    }
+
+    /// Decodes a row without copying its values. Returns `None` if it is not a valid feed row.
+    pub fn decode(key: &Key, record: &Record) -> Option<FeedRow> {
+        let index = LogIndex(u64::from_be_bytes(key.as_bytes().try_into().ok()?));
+        let StoredValue { modified: revision, value, .. } =
+            StoredValue::from_record(record).ok()?;
+        let value = value?;
+        let reader = Reader::with_version_check(DESCRIPTION, VERSION, &value).ok()?;
+        FeedRow::read(index, revision, reader.sharing(&value)).ok()
+    }
+
+    fn read(
+        index: LogIndex,
+        revision: Revision,
+        mut reader: Reader<'_>,
+    ) -> Result<FeedRow, DecodeError> {
+        let row = FeedRow {
+            index,
+            revision,
+            previous: LogIndex(reader.read_u64()?),
+            offset: reader.read_u64()?,
+            time_ms: reader.read_u64()?,
+            changes: reader.read_list(read_change)?,
+        };
+        reader.finish(row)
+    }
+}
+
+/// Returns an upper bound on the number of bytes that [`put_change`] writes.
+fn max_encoded_bytes(row: &Row) -> usize {
+    // The record's value includes an 8-byte header, which `put_change` omits.
+    2 * (COUNT_BYTES + 1) + 8 + row.key.0.len() + row.record.value_len()
+}
+
+fn put_change(row: &Row, out: &mut Vec<u8>) {
+    let stored = StoredValue::from_record(&row.record)
+        .expect("invariant: the state machine writes well-formed rows to user keyspaces");
+    put_bytes(row.key.as_bytes(), out);
+    match (&stored.value, stored.kind) {
+        (None, _) => out.put_u8(TAG_DELETED),
+        (Some(header), ValueKind::Collection) => put_tagged_bytes(TAG_COLLECTION, header, out),
+        (Some(value), _) => put_tagged_bytes(TAG_VALUE, value, out),
+    }
+    put_option(stored.expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
+}
+
+fn read_change(reader: &mut Reader<'_>) -> Result<(Key, StoredValue), DecodeError> {
+    let key = Key::new(reader.read_slice()?);
+    let (value, kind) = match reader.read_u8()? {
+        TAG_DELETED => (None, ValueKind::String),
+        TAG_VALUE => (Some(reader.read_bytes()?), ValueKind::String),
+        TAG_COLLECTION => (Some(reader.read_bytes()?), ValueKind::Collection),
+        kind => return Err(DecodeError::UnknownKind { what: "a changed value", kind }),
+    };
+    let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
+    Ok((key, StoredValue { value, kind, expires_at, ..StoredValue::default() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::types::Expiry;
+
+    fn user_row(key: &str, stored: &StoredValue) -> Row {
+        Row { keyspace: KeyspaceId(1), key: Key::from(key), record: stored.to_record() }
+    }
+
+    /// Applies an entry that wrote `rows`, and returns its feed row.
+    fn apply(state: &mut FeedState, index: u64, rows: &[Row]) -> Option<FeedRow> {
+        let mut all = EntryRows::from(rows);
+        state.on_applied(LogIndex(index), Revision(index * 10), index * 1000, &mut all);
+        all.get(rows.len()).map(|row| FeedRow::decode(&row.key, &row.record).unwrap())
+    }
+
+    #[test]
+    fn row_holds_the_user_changes_and_links_to_the_previous_change() {
+        let put = StoredValue { value: Some(Bytes::from_static(b"v")), ..StoredValue::default() };
+        let expired = StoredValue { expires_at: Some(Expiry(7)), ..StoredValue::default() };
+        let session = Row { keyspace: KeyspaceId::SESSIONS, ..user_row("s", &put) };
+        let mut state = FeedState::default();
+        assert_eq!(apply(&mut state, 2, &[user_row("a", &put)]), None);
+        state.apply_settings(1, true);
+        assert_eq!(apply(&mut state, 4, std::slice::from_ref(&session)), None);
+        let row = apply(&mut state, 5, &[user_row("a", &put), user_row("b", &expired), session]);
+        let expected = FeedRow {
+            index: LogIndex(5),
+            revision: Revision(50),
+            previous: LogIndex(2),
+            offset: 0,
+            time_ms: 5000,
+            changes: vec![(Key::from("a"), put.clone()), (Key::from("b"), expired)],
+        };
+        assert_eq!(row, Some(expected));
+        let offset = state.recorded_bytes;
+        let next = apply(&mut state, 6, &[user_row("a", &put)]).unwrap();
+        assert_eq!((next.previous, next.offset), (LogIndex(5), offset));
+        assert!(0 < offset && offset < state.recorded_bytes);
+    }
+
+    #[test]
+    fn row_distinguishes_collections_from_strings() {
+        let value = Some(Bytes::from_static(b"header"));
+        let header = StoredValue { value, kind: ValueKind::Collection, ..StoredValue::default() };
+        let mut state = FeedState::default();
+        state.apply_settings(1, true);
+        let row = apply(&mut state, 1, &[user_row("a", &header)]).unwrap();
+        assert_eq!(row.changes, [(Key::from("a"), header)]);
+    }
+
+    #[test]
+    fn outdated_settings_are_ignored() {
+        let mut state = FeedState::default();
+        state.apply_settings(3, true);
+        state.apply_settings(2, false);
+        assert!(state.is_enabled);
+        state.apply_settings(4, false);
+        assert!(!state.is_enabled);
+    }
+}

@@ -1,0 +1,766 @@
+//! The state machine that applies a Raft group's log entries to rows in external storage.
+//!
+//! All replicas start from the same state and apply the same entries, so they have the same state
+//! after each entry (State Machine Safety, Ongaro 2014, section 3.2). The effect of an entry
+//! depends only on the entry and the preceding state, never on a node's settings or clock.
+//!
+//! # Output rows
+//!
+//! Applying an entry produces output rows: one for each key that it changed, one for its client
+//! session, and one for the [change feed](crate::shard::feed) if that is enabled.
+//! All of them are versioned with the entry's revision, a number that strictly increases
+//! from one entry to the next. Merging rows by version (last write wins) therefore yields the state
+//! after the latest entry, regardless of order or duplicates. As a result, writing the output rows
+//! again after a crash is idempotent, and the entry's conditions need not be evaluated a second
+//! time.
+//!
+//! Applying an entry is not idempotent. An entry must never be applied to a state that includes its
+//! own output or that of later entries, because its conditions would see future values. The applied
+//! state is a row that records, among other things, which entry was applied last. The driver (the
+//! code that performs I/O for the state machine) must pass [`StateMachine::new`] an applied state
+//! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
+//! entry.
+//!
+//! An entry that removes the header of a [collection](crate::shard::collection) also writes a
+//! garbage marker, whichever command it holds. The leader reclaims the marked elements later.
+//!
+//! # Time
+//!
+//! Values expire by the group's time, [`AppliedState::time_ms`], which advances to the time in each
+//! command. It is separate from the revision, so that [`Operation::ResetTime`] can set it back
+//! while versions and fencing tokens keep increasing (decision 0046 in `docs/decisions`).
+//!
+//! # Snapshots
+//!
+//! Merging by version also allows a snapshot to be taken while entries are being applied. The
+//! sender starts to read the rows one by one after entry A has been applied. By the time it is
+//! done, some later entry B has been applied. The sender then adds to the snapshot every row with a
+//! revision above that of A, and the applied state as of B. Merged by version, these rows are the
+//! state after B. The receiver discards its previous rows first.
+//!
+//! # Driver responsibilities
+//!
+//! 1. Apply committed entries in order, against rows that reflect all earlier entries. Output that
+//!    is not stored yet must be overlaid on the stored rows.
+//! 2. Write the rows of a batch and [`AppliedState::to_row`] as one WAL record, before any later
+//!    batch. [`ApplyBatch`](crate::shard::apply_batch::ApplyBatch) collects them.
+//! 3. After an error, retry the same entry. An error leaves the state machine unchanged.
+
+mod effects;
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;
+mod two_phase;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use self::effects::plan_writes;
+use self::two_phase::TwoPhaseStep;
+use crate::plant;
+use crate::raft::entry::{Entry, Payload};
+use crate::shard::applied_state::AppliedState;
+use crate::shard::apply_batch::EntryRows;
+use crate::shard::collection::header::CollectionId;
+use crate::shard::command::{
+    Action, Command, Operation, Precondition, SessionTag, TxnOp, max_cached_call_reply_bytes,
+};
+use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable};
+use crate::shard::digest::StateDigest;
+use crate::shard::rejection::{ValueError, WriteRejection};
+use crate::shard::replaced::ReplacedValue;
+use crate::shard::reply::{CommandReply, TxnOpResult, TxnOpResults};
+use crate::shard::row_source::RowSource;
+use crate::shard::session_expiry::SessionUsage;
+use crate::shard::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
+use crate::shard::stored::StoredValue;
+use crate::shard::value::{ActionOutcome, parse_integer_value, reject_collection};
+use crate::shard::verification::{DigestPage, DigestSample, Verification};
+use crate::time::clock_skew::ConfirmedTime;
+use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
+
+/// The result of applying one Raft log entry: the reply to the client and the rows to store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ApplyOutcome {
+    /// The reply to the client, or `None` if the entry is not a command.
+    pub reply: Option<CommandReply>,
+    /// The changed rows, one per key, versioned with the entry's revision.
+    pub rows: EntryRows,
+}
+
+/// An error from applying an entry. The state machine is unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApplyError<E> {
+    /// Reading rows from storage failed. The same log entry can be applied again.
+    #[error("cannot apply Raft log entry {index}: reading from storage failed: {source}")]
+    ReadFailed {
+        /// The Raft log index of the entry that was not applied.
+        index: LogIndex,
+        /// The error that storage returned.
+        source: E,
+    },
+    /// The entry does not directly follow the last applied entry.
+    #[error("cannot apply Raft log entry {index}: entry {expected} must be applied next")]
+    OutOfOrder {
+        /// The Raft log index of the entry that was passed in.
+        index: LogIndex,
+        /// The index that directly follows the last applied entry.
+        expected: LogIndex,
+    },
+}
+
+/// The key-value state machine of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StateMachine {
+    /// The keyspace that the group replicates. Commands for any other keyspace are rejected.
+    keyspace: KeyspaceId,
+    applied: AppliedState,
+    sessions: SessionTable,
+    transactions: TransactionTable,
+    verification: Verification,
+}
+
+impl StateMachine {
+    /// Restores a state machine from its persisted applied state and sessions.
+    pub fn new(
+        keyspace: KeyspaceId,
+        applied: AppliedState,
+        sessions: impl Iterator<Item = Session>,
+        limits: SessionLimits,
+    ) -> StateMachine {
+        let verification = Verification::new(applied.digest);
+        StateMachine {
+            keyspace,
+            applied,
+            sessions: SessionTable::new(sessions, limits),
+            transactions: TransactionTable::default(),
+            verification,
+        }
+    }
+
+    /// Restores the persisted state of the transactions across shards.
+    #[must_use]
+    pub fn with_transactions(self, transactions: TransactionTable) -> StateMachine {
+        StateMachine { transactions, ..self }
+    }
+
+    /// Returns the transactions across shards in which this shard takes part.
+    pub fn transactions(&self) -> &TransactionTable {
+        &self.transactions
+    }
+
+    /// Returns the keys that applying `command` as the next entry may read.
+    pub fn keys_read_by(&self, command: &Command) -> Vec<(KeyspaceId, Key)> {
+        if let Operation::CrossShard(step) = &command.operation
+            && let CrossShardCommand::Resolve(resolutions) = &**step
+        {
+            return self
+                .keys_written_by(resolutions)
+                .map(|key| (self.keyspace, key.clone()))
+                .collect();
+        }
+        if let Operation::Effects { writes, .. } = &command.operation {
+            let rows = writes.iter();
+            return rows
+                .map(|(table, key, _)| (table.keyspace(self.keyspace), key.clone()))
+                .collect();
+        }
+        command.keys_to_read().collect()
+    }
+
+    /// Returns the keys that the committed transactions among `resolutions` write.
+    fn keys_written_by<'a>(
+        &'a self,
+        resolutions: &'a [Resolution],
+    ) -> impl Iterator<Item = &'a Key> {
+        let prepared =
+            resolutions.iter().filter_map(|resolution| self.transactions.committed_by(resolution));
+        prepared.flat_map(|prepared| prepared.writes.iter().map(|(key, _)| key))
+    }
+
+    /// Returns the digest of the rows that are kept in memory: sessions and transactions.
+    fn internal_digest(&self) -> StateDigest {
+        self.sessions.digest() + self.transactions.digest()
+    }
+
+    /// Returns the group's metadata as of the last applied entry, such as its log position,
+    /// revision and membership.
+    pub fn applied_state(&self) -> &AppliedState {
+        &self.applied
+    }
+
+    /// Starts a new generation of the Raft group, with `voters` as its only members. A group gets a
+    /// new generation when an operator forcibly recovers it after it has lost its majority.
+    pub fn start_next_generation(&mut self, voters: BTreeMap<ReplicaId, NodeId>, now: Timestamp) {
+        self.applied = self.applied.after_forced_recovery(voters, now);
+    }
+
+    /// Returns the size and age of the session table, or `None` if there are no sessions. The
+    /// leader uses this to schedule [`Operation::ExpireSessions`].
+    pub fn session_usage(&self) -> Option<SessionUsage> {
+        self.sessions.usage()
+    }
+
+    /// Returns what this replica knows about the integrity of its rows.
+    pub fn verification(&self) -> &Verification {
+        &self.verification
+    }
+
+    /// Makes the next page of the verification scan the first one.
+    pub fn restart_scan(&mut self) {
+        self.verification.restart_scan();
+    }
+
+    /// Marks the replica as corrupt, because a command or a read needed a row that failed its
+    /// checksum. The replica is then repaired as if a scan had found the row.
+    pub fn on_unreadable_row(&mut self) {
+        self.verification.on_unreadable_row();
+    }
+
+    /// Discards the result of the last scan if it found no corruption, and restarts the scan. The
+    /// replica reports itself as unverified until the new scan has finished.
+    pub fn require_new_scan(&mut self) {
+        self.verification.require_new_scan();
+    }
+
+    /// Adds the next page to the verification scan, and returns whether the scan is complete. The
+    /// page must reflect all applied entries.
+    ///
+    /// Sessions and transactions are not scanned. Their tables represent their rows, because they
+    /// were loaded from them.
+    pub fn add_scan_page(&mut self, page: DigestPage) -> bool {
+        self.verification.add_page(page, self.applied.digest - self.internal_digest())
+    }
+
+    /// Accepts the loss that the last scan found, by making the digest match the stored rows.
+    /// Returns `false` if there is no such loss or some rows are unreadable.
+    ///
+    /// The change is not replicated. The other replicas adopt it by being rebuilt from this one.
+    pub fn accept_stored_rows(&mut self) -> bool {
+        let Some(difference) = self.verification.accept_stored_rows() else { return false };
+        self.applied.digest -= difference;
+        true
+    }
+
+    /// Applies the next entry.
+    ///
+    /// # Errors
+    /// Fails if the entry is out of order or its rows cannot be read. The state machine is then
+    /// unchanged.
+    pub fn apply<R: RowSource>(
+        &mut self,
+        entry: &Entry,
+        rows: &R,
+    ) -> Result<ApplyOutcome, ApplyError<R::Error>> {
+        let index = entry.index;
+        let expected = self.applied.position.index.next();
+        if index != expected {
+            return Err(ApplyError::OutOfOrder { index, expected });
+        }
+        // Advance the revision (the sequence number that orders this group's changes) even for
+        // entries that carry no timestamp. The row that stores the applied state is versioned with
+        // the revision, so its version must increase with every entry.
+        let mut revision = self.applied.revision.next(Timestamp(0));
+        let mut outcome = ApplyOutcome::default();
+        plant!(TimeJumpsOnElection if matches!(entry.payload, Payload::Empty), {
+            const LEAP_MS: u64 = 10_000;
+            revision = revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS));
+            self.applied.time_ms += LEAP_MS;
+        });
+        match &entry.payload {
+            Payload::Empty => {}
+            Payload::Membership(membership) => {
+                self.applied.membership = membership.clone();
+                self.applied.membership_index = index;
+            }
+            Payload::Command(bytes) => match Command::decode_shared(bytes) {
+                Ok(command) => {
+                    // Use the leader's timestamp as the revision. If the leader's clock is behind,
+                    // use the previous revision plus one, so that revisions strictly increase.
+                    revision = self.applied.revision.next(command.timestamp);
+                    if let Operation::RaiseRevision { floor } = command.operation {
+                        revision = revision.max(self.applied.revision.next(Timestamp(floor.0)));
+                    }
+                    let internal_before = self.internal_digest();
+                    let executed = self.execute_command(&command, revision, rows);
+                    outcome =
+                        executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
+                    self.applied.digest += self.internal_digest() - internal_before;
+                    let proposed_ms = self.applied.time_ms.max(command.ttl_start_ms);
+                    self.applied.feed.on_applied(index, revision, proposed_ms, &mut outcome.rows);
+                }
+                // An undecodable command is a no-op. To keep replicas identical, a leader must not
+                // propose a new command format until every replica supports it.
+                Err(error) => outcome.reply = Some(malformed_command_reply(error.to_string())),
+            },
+        }
+        debug_assert!(
+            revision > self.applied.revision || revision.0 == u64::MAX,
+            "invariant: every entry increases the revision"
+        );
+        self.applied.position = entry.position();
+        self.applied.tombstones.on_applied(revision, &outcome.rows);
+        self.applied.revision = revision;
+        self.verification.on_entry_applied(DigestSample { index, digest: self.applied.digest });
+        Ok(outcome)
+    }
+
+    /// Executes or rejects a command.
+    fn execute_command<R: RowSource>(
+        &mut self,
+        command: &Command,
+        revision: Revision,
+        rows: &R,
+    ) -> Result<ApplyOutcome, R::Error> {
+        let mut time_ms = self.applied.time_ms.max(command.timestamp.wall_ms());
+        if let Operation::CrossShard(step) = &command.operation {
+            let changed = EntryRows::new();
+            return TwoPhaseStep { machine: self, command, rows, revision, time_ms, changed }
+                .run(step);
+        }
+        if let Operation::Effects { writes, reply } = &command.operation {
+            let reply = CommandReply::Called { revision, reply: reply.clone() };
+            let planned = plan_writes(writes, self.keyspace, revision, time_ms, rows)?;
+            self.applied.time_ms = time_ms;
+            return Ok(self.apply_effects(command, planned, reply, revision));
+        }
+        let early_reply = self.reply_without_executing(command, time_ms);
+        if let Some(reply) = early_reply.or_else(|| self.lock_conflict(&command.operation, time_ms))
+        {
+            self.applied.time_ms = time_ms;
+            return Ok(ApplyOutcome { reply: Some(reply), rows: EntryRows::new() });
+        }
+        // Do all fallible reads before mutating any state, so that the entry can be retried after
+        // an error.
+        let mut changed = EntryRows::new();
+        let reply = match &command.operation {
+            Operation::Write(ops) => {
+                let txn = self.start_execution(command, ops, revision, time_ms, rows);
+                txn.run(ops, |row, replaced| self.add_changed_row(row, replaced, &mut changed))?
+            }
+            Operation::DeleteRange { keys, atomic } => {
+                let batch = rows.range_batch(self.keyspace, keys)?;
+                batch.delete(self.keyspace, *atomic, revision, time_ms, |row, replaced| {
+                    self.add_changed_row(row, replaced, &mut changed);
+                })
+            }
+            Operation::CrossShard(_) | Operation::Effects { .. } => unreachable!("executed above"),
+            Operation::RaiseWatermark { watermark } => {
+                self.applied.tombstones.raise_watermark(*watermark);
+                CommandReply::without_results(revision)
+            }
+            Operation::SetFeed { generation, is_enabled } => {
+                self.applied.feed.apply_settings(*generation, *is_enabled);
+                CommandReply::without_results(revision)
+            }
+            Operation::HoldTombstones { holder, above } => {
+                self.applied.tombstones.place_hold(*holder, *above, time_ms);
+                CommandReply::without_results(revision)
+            }
+            Operation::ResetTime => {
+                let before_ms = time_ms;
+                if self.applied.is_time_ahead(command.ttl_start_ms) {
+                    time_ms = command.timestamp.wall_ms();
+                }
+                let count = i64::try_from(before_ms - time_ms).unwrap_or(i64::MAX);
+                let results = [TxnOpResult { count, ..TxnOpResult::default() }].into();
+                CommandReply::Written { revision, results }
+            }
+            Operation::RaiseRevision { floor } => {
+                // The revision is below the floor only if the floor is impossibly high.
+                self.applied.session_watermarks.record_restore(revision.min(*floor).wall_ms());
+                CommandReply::without_results(revision)
+            }
+            Operation::ExpireSessions { .. } => CommandReply::without_results(revision),
+        };
+        self.applied.time_ms = time_ms;
+        // Cache the reply in the client's session, even if it is a rejection, so that a retry of
+        // the command gets the same result.
+        if let Some(tag) = command.session {
+            let watermarks = &mut self.applied.session_watermarks;
+            self.sessions.cache_reply(tag, &reply, revision, watermarks, &mut changed);
+        }
+        // Expire idle sessions only after caching the reply above. Caching marks the command's own
+        // session as used, so a command never expires its own session.
+        match command.operation {
+            Operation::DeleteRange { .. } => {}
+            Operation::CrossShard(_) | Operation::Effects { .. } => {}
+            Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
+            Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
+            Operation::SetFeed { .. } => {}
+            Operation::ExpireSessions { idle_since, max_bytes } => {
+                let watermarks = &mut self.applied.session_watermarks;
+                let rows =
+                    self.sessions.expire_sessions(idle_since, max_bytes, revision, watermarks);
+                changed.extend(rows);
+            }
+        }
+        Ok(ApplyOutcome { reply: Some(reply), rows: changed })
+    }
+
+    /// Returns a rejection if the operation needs a key that a prepared transaction has locked.
+    fn lock_conflict(&self, operation: &Operation, time_ms: u64) -> Option<CommandReply> {
+        plant!(WritesIgnoreLocks, return None);
+        let conflicts = match operation {
+            Operation::DeleteRange { keys, .. } => {
+                self.transactions.is_any_locked(|key| keys.contains(key))
+            }
+            _ => self.transactions.conflicts_with(operation.ops(), time_ms),
+        };
+        conflicts.then_some(CommandReply::Rejected(WriteRejection::Conflict))
+    }
+
+    /// Starts the execution of `ops`, which belong to `command`. `time_ms` is the group's time.
+    fn start_execution<'a, R>(
+        &self,
+        command: &Command,
+        ops: &'a [TxnOp],
+        revision: Revision,
+        time_ms: u64,
+        rows: &'a R,
+    ) -> TxnExecution<'a, R> {
+        let max_value_bytes = u64::from(command.max_value_bytes);
+        // Never start a TTL before the group's time, which would shorten it.
+        let time =
+            ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
+        let watermark = self.applied.tombstones.watermark;
+        let keys = KeyState::for_ops(ops);
+        TxnExecution { rows, revision, watermark, time, max_value_bytes, keys }
+    }
+
+    /// Adds the row of a user key or an element to `changed` and to the digests. Also adds a garbage
+    /// marker if the row replaces the header of a collection with something else.
+    fn add_changed_row(&mut self, row: Row, replaced: ReplacedValue, changed: &mut EntryRows) {
+        let stored = StoredValue::from_record(&row.record).unwrap_or_default();
+        let change = StateDigest::of_value_in(row.keyspace, &row.key, &stored) - replaced.digest;
+        self.applied.digest += change;
+        self.verification.on_row_changed(row.keyspace, &row.key, change);
+        if row.keyspace == KeyspaceId::ELEMENTS && CollectionId::of_garbage_key(&row.key).is_some()
+        {
+            let markers = self.applied.garbage_markers + u64::from(stored.value.is_some());
+            self.applied.garbage_markers = markers.saturating_sub(replaced.has_value.into());
+        }
+        changed.push(row);
+        plant!(RemovedHeaderNotMarked, return);
+        if let Some(id) = replaced.collection.filter(|id| stored.collection_id() != Some(*id)) {
+            let marker = StoredValue {
+                created: stored.modified,
+                modified: stored.modified,
+                value: Some(Bytes::new()),
+                ..StoredValue::default()
+            };
+            // IDs are never reused, so the marker does not exist yet and need not be read.
+            let record = marker.to_record();
+            let row = Row { keyspace: KeyspaceId::ELEMENTS, key: id.garbage_key(), record };
+            self.add_changed_row(row, ReplacedValue::default(), changed);
+        }
+    }
+
+    /// Writes the rows of an [`Operation::Effects`], and caches the call's reply.
+    fn apply_effects(
+        &mut self,
+        command: &Command,
+        planned: Vec<(Row, ReplacedValue)>,
+        reply: CommandReply,
+        revision: Revision,
+    ) -> ApplyOutcome {
+        let mut changed = EntryRows::with_capacity(planned.len() + 1);
+        for (row, replaced) in planned {
+            self.add_changed_row(row, replaced, &mut changed);
+        }
+        // An earlier call of the same turn may have evicted the session. It must then stay unknown,
+        // because its other replies are gone.
+        if let Some(tag) = command.session
+            && self.check_session(tag, self.applied.time_ms).is_none()
+        {
+            let extra = max_cached_call_reply_bytes(command.max_value_bytes);
+            let watermarks = &mut self.applied.session_watermarks;
+            self.sessions.cache_large_reply(tag, &reply, extra, revision, watermarks, &mut changed);
+        }
+        ApplyOutcome { reply: Some(reply), rows: changed }
+    }
+
+    /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
+    /// command is not executed if it accesses another keyspace, is a retry of an executed
+    /// command, or fails the session table's checks, for example because its session has expired.
+    fn reply_without_executing(&self, command: &Command, time_ms: u64) -> Option<CommandReply> {
+        if let Some(keyspace) = find_other_keyspace(&command.operation, self.keyspace) {
+            let detail = format!("the group does not replicate keyspace {}", keyspace.0);
+            return Some(malformed_command_reply(detail));
+        }
+        plant!(DedupeOnlyBeforePropose, return None);
+        self.check_session(command.session?, time_ms)
+    }
+
+    /// Returns `None` if a request with this session tag is new and may be executed. Otherwise,
+    /// returns its cached reply or a rejection.
+    ///
+    /// `time_ms` must not exceed the group's time at the entry that executes the request.
+    pub fn check_session(&self, tag: SessionTag, time_ms: u64) -> Option<CommandReply> {
+        let error = match self.sessions.check_command(tag) {
+            Ok(SessionDecision::Execute) => return None,
+            Ok(SessionDecision::Duplicate(reply)) => return Some(reply),
+            // The session is either new or forgotten. In the latter case, the command may be a
+            // retry whose cached reply was discarded, so executing it is not safe.
+            Ok(SessionDecision::Open) => {
+                self.applied.session_watermarks.check_new_session(tag, time_ms).err()?
+            }
+            Err(error) => error,
+        };
+        Some(CommandReply::Rejected(error.into()))
+    }
+}
+
+fn malformed_command_reply(detail: String) -> CommandReply {
+    CommandReply::Rejected(WriteRejection::Malformed { detail })
+}
+
+/// Returns the first keyspace other than `own` that the operation accesses, if any.
+fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<KeyspaceId> {
+    operation.ops().iter().map(|op| op.keyspace).find(|keyspace| *keyspace != own)
+}
+
+/// The size limit for one transaction. It applies to the combined size of the returned values and
+/// the updated sets.
+///
+/// Returned values are limited because the reply must fit in one message between nodes. Sets are
+/// limited because updating a large set is slow and delays all Raft groups on the node. The limit
+/// affects which commands succeed, so it must be the same on all replicas and may only change
+/// together with the command format version.
+pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
+
+/// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
+/// none take effect.
+struct TxnExecution<'a, R> {
+    rows: &'a R,
+    revision: Revision,
+    /// The revision up to which tombstones may have been removed from `rows`.
+    watermark: Revision,
+    /// The group's time, and the time from which the transaction's TTLs count.
+    time: ConfirmedTime,
+    max_value_bytes: u64,
+    keys: KeyStates<'a>,
+}
+
+/// The distinct keys of a transaction, in order.
+type KeyStates<'a> = SmallVec<[KeyState<'a>; 2]>;
+
+/// What a transaction has done to one key so far.
+struct KeyState<'a> {
+    id: (KeyspaceId, &'a Key),
+    /// The stored value. A transaction reads every key before it writes it.
+    replaced: ReplacedValue,
+    /// The buffered write. A set that an update left unchanged is also buffered, but with its old
+    /// revision.
+    written: Option<StoredValue>,
+}
+
+impl KeyState<'_> {
+    /// Returns the initial state of each distinct key of `ops`.
+    fn for_ops(ops: &[TxnOp]) -> KeyStates<'_> {
+        let replaced = ReplacedValue::default();
+        let mut keys = KeyStates::with_capacity(ops.len());
+        for op in ops {
+            keys.push(KeyState { id: (op.keyspace, &op.key), replaced, written: None });
+        }
+        keys.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+        keys.dedup_by(|a, b| a.id == b.id);
+        keys
+    }
+}
+
+impl<'a, R: RowSource> TxnExecution<'a, R> {
+    /// Executes the operations in order, and returns the reply.
+    ///
+    /// Once all operations have succeeded, calls `write` with each changed row in key order, and
+    /// with the value that the row replaces. If any operation is rejected, the reply
+    /// is that rejection and there are no rows.
+    fn run(
+        mut self,
+        ops: &'a [TxnOp],
+        mut write: impl FnMut(Row, ReplacedValue),
+    ) -> Result<CommandReply, R::Error> {
+        let mut results = TxnOpResults::with_capacity(ops.len());
+        let mut result_bytes = 0;
+        for (op_index, op) in ops.iter().enumerate() {
+            let result = self.execute_op(op_index, op)?.and_then(|result| {
+                result_bytes += match op.action {
+                    Action::UpdateSet(_) => result.value_bytes,
+                    _ => result.previous.as_ref().map_or(0, |value| value.len() as u64),
+                };
+                let bytes = result_bytes;
+                let max_bytes = MAX_TXN_RESULT_BYTES;
+                let too_large = WriteRejection::ValueTooLarge { op_index, bytes, max_bytes };
+                if bytes > max_bytes { Err(too_large) } else { Ok(result) }
+            });
+            match result {
+                Ok(result) => results.push(result),
+                Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
+            }
+        }
+        // Determine the revision to report in the reply. It is normally this entry's revision.
+        // However, a set update that adds and removes nothing leaves the set at its old revision
+        // and writes no row. If the transaction made only such updates, report the latest revision
+        // among those sets.
+        let written = self.keys.iter().filter_map(|state| state.written.as_ref());
+        let revision = written.map(|stored| stored.modified).max().unwrap_or(self.revision);
+        for KeyState { id: (keyspace, key), replaced, written } in self.keys {
+            if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
+                let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
+                write(row, replaced);
+            }
+        }
+        Ok(CommandReply::Written { revision, results })
+    }
+
+    /// Reads the current state of the operation's key and executes the operation. The outer `Err`
+    /// means that storage could not be read. The inner `Err` means that the operation was rejected.
+    fn execute_op(
+        &mut self,
+        op_index: usize,
+        op: &'a TxnOp,
+    ) -> Result<Result<TxnOpResult, WriteRejection>, R::Error> {
+        let slot = self.keys.binary_search_by(|state| state.id.cmp(&(op.keyspace, &op.key)));
+        let slot = slot.expect("invariant: every key of the transaction has a state");
+        // Earlier writes in this transaction take precedence over stored rows.
+        let buffered = self.keys[slot].written.as_ref();
+        plant!(EarlierOperationsInvisible, let buffered = None);
+        let before = match buffered {
+            Some(stored) => Some(stored.clone()),
+            None => self.rows.stored_value(op.keyspace, &op.key)?.inspect(|stored| {
+                self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
+            }),
+        };
+        Ok(self.apply_op(op_index, &op.action, slot, before))
+    }
+
+    /// Executes one operation against the key's stored state, and buffers the write in
+    /// `self.keys[slot]`.
+    fn apply_op(
+        &mut self,
+        op_index: usize,
+        action: &Action,
+        slot: usize,
+        stored: Option<StoredValue>,
+    ) -> Result<TxnOpResult, WriteRejection> {
+        let had_value = stored.as_ref().is_some_and(|stored| stored.value.is_some());
+        // A key without a value may have been deleted at any revision up to the watermark. Assume
+        // the latest, so that the outcome is the same whether or not this replica has removed the
+        // tombstone yet.
+        let last_written = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
+        let last_modified = if had_value { last_written } else { last_written.max(self.watermark) };
+        plant!(RemovedTombstoneForgotten, let last_modified = last_written);
+        // Decide whether the value has expired using the group's time, not the local clock, so that
+        // all replicas agree.
+        let old_expiry = stored.as_ref().and_then(|stored| stored.expires_at);
+        let before = stored.filter(|stored| stored.is_live_at(self.time.reached_ms));
+        let wrong_value = |problem| WriteRejection::WrongValue { op_index, problem };
+        if !is_action_allowed(action, before.as_ref(), last_modified).map_err(wrong_value)? {
+            return Err(WriteRejection::ConditionFailed { op_index, current: before });
+        }
+        let outcome = ActionOutcome::for_action(action, before.as_ref(), self.time.ttl_start_ms);
+        let ActionOutcome { value, kind, expires_at, count, elements } =
+            outcome.map_err(wrong_value)?;
+        let created = before.as_ref().map_or(self.revision, |before| before.created);
+        // A set update that adds and removes nothing keeps the set's revision.
+        let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;
+        let modified = if is_unchanged { last_modified } else { self.revision };
+        let after = StoredValue { created, modified, value, kind, expires_at };
+        // Setting an expiry in the past deletes the value.
+        let after = Some(after).filter(|after| after.is_live_at(self.time.reached_ms));
+        let result =
+            TxnOpResult { count, elements, ..build_op_result(action, before, after.as_ref()) };
+        let bytes = result.value_bytes;
+        let max_bytes = self.max_value_bytes;
+        // Skip the size limit for actions that do not change the value's bytes (reads, checks and
+        // expiry changes). The value may have been written when the limit was higher.
+        let keeps_value = action.is_read_only() || action.changes_only_expiry();
+        if bytes > max_bytes && !keeps_value {
+            return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
+        }
+        // Decide whether to write a row. Deleting a key that has no value writes nothing. If the
+        // stored value has expired, even a read writes a tombstone, so that all replicas drop the
+        // value at the same log entry.
+        let has_expired = had_value && !result.existed;
+        let changes = !action.is_read_only() && (result.existed || after.is_some());
+        if changes || has_expired {
+            let revision = self.revision;
+            let tombstone = StoredValue {
+                created: revision,
+                modified: revision,
+                expires_at: old_expiry.filter(|_| has_expired),
+                ..StoredValue::default()
+            };
+            self.keys[slot].written = Some(after.unwrap_or(tombstone));
+        }
+        Ok(result)
+    }
+}
+
+/// Builds the result of an action from the key's value before and after it.
+fn build_op_result(
+    action: &Action,
+    before: Option<StoredValue>,
+    after: Option<&StoredValue>,
+) -> TxnOpResult {
+    let reported = if action.returns_value() { before.as_ref() } else { after };
+    let value = after.and_then(|after| after.value.as_ref());
+    TxnOpResult {
+        existed: before.is_some(),
+        created: after.map(|after| after.created),
+        value_bytes: value.map_or(0, |value| value.len() as u64),
+        kind: reported.map(|reported| reported.kind).unwrap_or_default(),
+        expires_at: after.and_then(|after| after.expires_at),
+        previous: before.and_then(|stored| stored.value).filter(|_| action.returns_value()),
+        ..TxnOpResult::default()
+    }
+}
+
+/// Returns whether the condition or the bounds of `action` hold, if it has any. See
+/// [`condition_holds`] for the other parameters.
+fn is_action_allowed(
+    action: &Action,
+    before: Option<&StoredValue>,
+    last_modified: Revision,
+) -> Result<bool, ValueError> {
+    match action {
+        Action::CompareAndSet { expect, .. } | Action::Check(expect) => {
+            condition_holds(expect, before, last_modified)
+        }
+        Action::BoundedAdd { by, bounds } => {
+            plant!(BoundsCheckedBeforeAdding, let by = &0);
+            Ok(bounds.allows_sum(parse_integer_value(before)?, *by))
+        }
+        _ => Ok(true),
+    }
+}
+
+/// Returns whether the condition `expect` holds for a key. `before` is the key's current value, or
+/// `None` if it has no value or the value has expired. `last_modified` is the revision of the key's
+/// last change, which may have been a deletion. A comparison fails with an error if the value is
+/// not an integer.
+fn condition_holds(
+    expect: &Precondition,
+    before: Option<&StoredValue>,
+    last_modified: Revision,
+) -> Result<bool, ValueError> {
+    Ok(match (expect, before) {
+        (Precondition::Absent, before) => before.is_none(),
+        (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
+        (Precondition::Compare(comparison, number), before) => {
+            comparison.holds(parse_integer_value(before)?, *number)
+        }
+        (_, None) => false,
+        (Precondition::Present, Some(_)) => true,
+        (Precondition::Revision(revision), Some(before)) => before.modified == *revision,
+        (Precondition::Value(value), Some(before)) => {
+            reject_collection(Some(before))?;
+            before.value.as_ref() == Some(value)
+        }
+    })
+}

@@ -1,0 +1,239 @@
+//! Executes the commands of transactions across shards. [`crate::shard::cross_shard`] describes the
+//! protocol.
+//!
+//! As for any command, all rows are read before any state changes, so that the entry can be applied
+//! again after a read error.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::plant;
+use crate::shard::apply_batch::EntryRows;
+use crate::shard::command::{Command, TxnOp};
+use crate::shard::cross_shard::{
+    CrossShardCommand, CrossShardReply, KeyLock, MAX_CROSS_SHARD_BYTES, Participant,
+    PreparedTransaction, Resolution, TransactionId,
+};
+use crate::shard::machine::{ApplyOutcome, StateMachine};
+use crate::shard::rejection::WriteRejection;
+use crate::shard::replaced::ReplacedValue;
+use crate::shard::reply::{CommandReply, TxnOpResult};
+use crate::shard::row_source::RowSource;
+use crate::shard::stored::StoredValue;
+use crate::types::{PartitionId, Revision, Row};
+
+/// The execution of one [`CrossShardCommand`].
+pub(super) struct TwoPhaseStep<'a, R> {
+    pub(super) machine: &'a mut StateMachine,
+    pub(super) command: &'a Command,
+    pub(super) rows: &'a R,
+    pub(super) revision: Revision,
+    /// The group's time, including that of the command.
+    pub(super) time_ms: u64,
+    pub(super) changed: EntryRows,
+}
+
+impl<R: RowSource> TwoPhaseStep<'_, R> {
+    pub(super) fn run(mut self, step: &CrossShardCommand) -> Result<ApplyOutcome, R::Error> {
+        let revision = self.revision;
+        let reply = match step {
+            CrossShardCommand::Prepare { id, home, ops } => self.prepare(*id, *home, ops)?,
+            CrossShardCommand::Commit { id, participants, ops, results } => {
+                CommandReply::CrossShard(self.commit(*id, participants, ops, results)?)
+            }
+            CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
+                let reply = CommandReply::Rejected(rejection.clone());
+                self.cache_in_session(&reply);
+                reply
+            }),
+            CrossShardCommand::Recover { id, shard } => {
+                CommandReply::CrossShard(CrossShardReply::Recovered(self.recover(*id, *shard)))
+            }
+            CrossShardCommand::Resolve(resolutions) => {
+                self.resolve(resolutions)?;
+                CommandReply::without_results(revision)
+            }
+            CrossShardCommand::Forget(ids) => {
+                self.machine.transactions.forget(ids, revision, &mut self.changed);
+                CommandReply::without_results(revision)
+            }
+            CrossShardCommand::Pause(duration_ms) => {
+                let until_ms = match duration_ms {
+                    0 => 0,
+                    _ => self.command.ttl_start_ms.saturating_add(u64::from(*duration_ms)),
+                };
+                let transactions = &mut self.machine.transactions;
+                transactions.pause_until(until_ms, revision, &mut self.changed);
+                CommandReply::CrossShard(CrossShardReply::Activity(transactions.activity()))
+            }
+        };
+        self.machine.applied.time_ms = self.time_ms;
+        Ok(ApplyOutcome { reply: Some(reply), rows: self.changed })
+    }
+
+    fn prepare(
+        &mut self,
+        id: TransactionId,
+        home: PartitionId,
+        ops: &[TxnOp],
+    ) -> Result<CommandReply, R::Error> {
+        if let Some(reply) = self.earlier_reply() {
+            return Ok(reply);
+        }
+        let transactions = &self.machine.transactions;
+        if !transactions.can_prepare(id, self.command.ttl_start_ms)
+            || transactions.conflicts_with(ops, self.time_ms)
+        {
+            return Ok(CommandReply::Rejected(WriteRejection::Conflict));
+        }
+        let mut writes = Vec::new();
+        let execution =
+            self.machine.start_execution(self.command, ops, self.revision, self.time_ms, self.rows);
+        let reply = execution.run(ops, |row, _| {
+            let stored = StoredValue::from_record(&row.record);
+            writes.push((row.key, stored.expect("invariant: the state machine's rows are valid")));
+        })?;
+        let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
+        let mut locks = BTreeMap::new();
+        for op in ops {
+            let stored = self.rows.stored_value(op.keyspace, &op.key)?.unwrap_or_default();
+            let expires_at = stored.expires_at.filter(|_| stored.is_live_at(self.time_ms));
+            let lock = KeyLock { is_exclusive: false, expires_at };
+            locks.entry(op.key.clone()).or_insert(lock).is_exclusive |= !op.action.is_read_only();
+        }
+        let prepared = PreparedTransaction { home, locks, writes };
+        let bytes = prepared.value_bytes() as u64;
+        let max_bytes = MAX_CROSS_SHARD_BYTES;
+        if bytes > max_bytes {
+            let op_index = 0;
+            return Ok(CommandReply::Rejected(WriteRejection::ValueTooLarge {
+                op_index,
+                bytes,
+                max_bytes,
+            }));
+        }
+        self.machine.transactions.prepare(id, prepared, self.revision, &mut self.changed);
+        Ok(CommandReply::Written { revision: self.revision, results })
+    }
+
+    fn commit(
+        &mut self,
+        id: TransactionId,
+        participants: &[Participant],
+        ops: &[TxnOp],
+        prepared: &[Option<TxnOpResult>],
+    ) -> Result<CrossShardReply, R::Error> {
+        let conflict = CommandReply::Rejected(WriteRejection::Conflict);
+        let transactions = &self.machine.transactions;
+        if let Some(participants) = transactions.decision(id) {
+            let is_committed = !participants.is_empty();
+            let reply = Box::new(self.earlier_reply().unwrap_or(conflict));
+            return Ok(CrossShardReply::Decided { is_committed, reply });
+        }
+        let is_fenced = id.started <= transactions.fence();
+        plant!(TransactionFenceIgnored, let is_fenced = false);
+        if is_fenced {
+            return Ok(CrossShardReply::Fenced(transactions.fence()));
+        }
+        let earlier = self.earlier_reply();
+        plant!(TransactionRetryExecuted, let earlier = None);
+        let mut is_committed = false;
+        let reply = match earlier {
+            Some(reply) => reply,
+            None if transactions.conflicts_with(ops, self.time_ms) => conflict,
+            None => {
+                let command = self.command;
+                let revision = self.revision;
+                let execution =
+                    self.machine.start_execution(command, ops, revision, self.time_ms, self.rows);
+                let reply = execution.run(ops, |row, replaced| {
+                    self.machine.add_changed_row(row, replaced, &mut self.changed);
+                })?;
+                is_committed = matches!(reply, CommandReply::Written { .. });
+                let reply = merge_results(reply, prepared);
+                self.cache_in_session(&reply);
+                reply
+            }
+        };
+        // Record a cancellation too. The participants will release their locks, so a delayed
+        // duplicate of this command must not commit.
+        let participants = if is_committed { participants.to_vec() } else { Vec::new() };
+        let transactions = &mut self.machine.transactions;
+        transactions.decide(id, participants, self.revision, &mut self.changed);
+        if is_committed {
+            transactions.record_commit(self.revision, &mut self.changed);
+        }
+        Ok(CrossShardReply::Decided { is_committed, reply: Box::new(reply) })
+    }
+
+    fn recover(&mut self, id: TransactionId, shard: PartitionId) -> Option<Revision> {
+        let transactions = &mut self.machine.transactions;
+        let decision = transactions.decision(id);
+        plant!(RecoveryIgnoresDecision, let decision = None);
+        let Some(participants) = decision else {
+            transactions.raise_fence(id.started, self.revision, &mut self.changed);
+            return None;
+        };
+        let participant = participants.iter().find(|participant| participant.shard == shard);
+        participant.map(|participant| participant.prepared_at)
+    }
+
+    fn resolve(&mut self, resolutions: &[Resolution]) -> Result<(), R::Error> {
+        let keyspace = self.machine.keyspace;
+        let mut replaced = BTreeMap::new();
+        for key in self.machine.keys_written_by(resolutions) {
+            let stored = self.rows.stored_value(keyspace, key)?.unwrap_or_default();
+            replaced.insert(key.clone(), ReplacedValue::new(key, &stored));
+        }
+        let revision = self.revision;
+        for resolution in resolutions {
+            let is_committed = self.machine.transactions.committed_by(resolution).is_some();
+            let prepared =
+                self.machine.transactions.release(resolution.id, revision, &mut self.changed);
+            let Some(prepared) = prepared.filter(|_| is_committed) else { continue };
+            for (key, stored) in prepared.writes {
+                // The writes take effect now, so they get this revision and not that of the prepare.
+                let record = StoredValue { modified: revision, ..stored }.to_record();
+                // Several transactions that read the same expired value each write its tombstone.
+                let replaced = replaced.remove(&key).unwrap_or_default();
+                let row = Row { keyspace, key, record };
+                self.machine.add_changed_row(row, replaced, &mut self.changed);
+            }
+            self.machine.transactions.record_commit(revision, &mut self.changed);
+        }
+        Ok(())
+    }
+
+    /// Returns the cached reply if the command is a retry, or a rejection if it must not be executed.
+    fn earlier_reply(&self) -> Option<CommandReply> {
+        self.machine.reply_without_executing(self.command, self.time_ms)
+    }
+
+    fn cache_in_session(&mut self, reply: &CommandReply) {
+        let Some(tag) = self.command.session else { return };
+        let StateMachine { sessions, applied, .. } = &mut *self.machine;
+        let watermarks = &mut applied.session_watermarks;
+        sessions.cache_reply(tag, reply, self.revision, watermarks, &mut self.changed);
+    }
+}
+
+/// Converts the reply to the home shard's operations into the reply to the whole transaction.
+/// `prepared` has the participants' results, and `None` for each operation of the home shard.
+fn merge_results(reply: CommandReply, prepared: &[Option<TxnOpResult>]) -> CommandReply {
+    match reply {
+        CommandReply::Written { revision, results } => {
+            let mut own = results.into_iter();
+            let results =
+                prepared.iter().filter_map(|result| result.clone().or_else(|| own.next()));
+            CommandReply::Written { revision, results: results.collect() }
+        }
+        CommandReply::Rejected(rejection) => {
+            let indexes: Vec<usize> =
+                (0..prepared.len()).filter(|index| prepared[*index].is_none()).collect();
+            CommandReply::Rejected(rejection.renumbered(&indexes))
+        }
+        _ => reply,
+    }
+}

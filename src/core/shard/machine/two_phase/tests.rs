@@ -1,0 +1,125 @@
+use bytes::Bytes;
+
+use super::*;
+use crate::shard::command::{Action, Operation};
+use crate::shard::machine::model::{InMemoryReplica, KEYSPACE};
+use crate::shard::sessions::SessionLimits;
+use crate::types::{Expiry, Key, Timestamp};
+
+const ID: TransactionId = TransactionId { started: Timestamp(5), nonce: 1 };
+const SHARD: PartitionId = PartitionId(1);
+const CONFLICT: CommandReply = CommandReply::Rejected(WriteRejection::Conflict);
+
+fn op(action: Action) -> TxnOp {
+    TxnOp { keyspace: KEYSPACE, key: Key::from("k"), action }
+}
+
+fn apply(replica: &mut InMemoryReplica, operation: Operation) -> CommandReply {
+    replica.apply_command(&Command { max_value_bytes: 100, ..Command::new(operation) })
+}
+
+fn step(replica: &mut InMemoryReplica, step: CrossShardCommand) -> CommandReply {
+    apply(replica, Operation::CrossShard(Box::new(step)))
+}
+
+fn prepare(replica: &mut InMemoryReplica, action: Action) -> Revision {
+    let ops = [op(action)].into();
+    let reply = step(replica, CrossShardCommand::Prepare { id: ID, home: PartitionId(0), ops });
+    let CommandReply::Written { revision, .. } = reply else { panic!("{reply:?}") };
+    revision
+}
+
+fn resolve(replica: &mut InMemoryReplica, committed: Option<Revision>) {
+    step(replica, CrossShardCommand::Resolve(vec![Resolution { id: ID, committed }]));
+}
+
+fn commit(replica: &mut InMemoryReplica) -> CrossShardReply {
+    let participants = vec![Participant { shard: SHARD, prepared_at: Revision(7) }];
+    let ops = [op(Action::Add(1))].into();
+    let command = CrossShardCommand::Commit { id: ID, participants, ops, results: vec![None] };
+    let reply = step(replica, command);
+    assert_eq!(CommandReply::decode(&reply.encode()).as_ref(), Ok(&reply));
+    let CommandReply::CrossShard(reply) = reply else { panic!("{reply:?}") };
+    reply
+}
+
+fn recover(replica: &mut InMemoryReplica) -> CommandReply {
+    step(replica, CrossShardCommand::Recover { id: ID, shard: SHARD })
+}
+
+fn value(replica: &InMemoryReplica) -> Option<Bytes> {
+    replica.table.stored_value(KEYSPACE, &Key::from("k")).unwrap()?.value
+}
+
+fn new_replica() -> InMemoryReplica {
+    InMemoryReplica::new(SessionLimits::default())
+}
+
+#[test]
+fn prepared_write_locks_its_key_across_a_restart() {
+    let mut replica = new_replica();
+    let prepared_at = prepare(&mut replica, Action::Add(1));
+    let restored = replica.table.restore_state_machine(SessionLimits::default());
+    assert_eq!(restored.transactions(), replica.machine.transactions());
+    replica.machine = restored;
+    assert_eq!(value(&replica), None);
+    assert_eq!(apply(&mut replica, Operation::Write([op(Action::Read)].into())), CONFLICT);
+    resolve(&mut replica, Some(prepared_at));
+    assert_eq!(value(&replica), Some("1".into()));
+    assert!(!replica.machine.transactions().has_pending());
+}
+
+#[test]
+fn prepared_read_allows_reads_but_not_writes() {
+    let mut replica = new_replica();
+    prepare(&mut replica, Action::Read);
+    assert_ne!(apply(&mut replica, Operation::Write([op(Action::Read)].into())), CONFLICT);
+    assert_eq!(apply(&mut replica, Operation::Write([op(Action::Add(1))].into())), CONFLICT);
+}
+
+#[test]
+fn prepared_read_blocks_other_reads_only_once_the_value_has_expired() {
+    const EXPIRY_MS: u64 = 1000;
+    let mut replica = new_replica();
+    let put = [Action::Put("v".into()), Action::SetExpiry(Some(Expiry(EXPIRY_MS)))];
+    apply(&mut replica, Operation::Write(put.into_iter().map(op).collect()));
+    let prepared_at = prepare(&mut replica, Action::Read);
+    let restored = replica.table.restore_state_machine(SessionLimits::default());
+    let table = restored.transactions();
+    for (time_ms, is_blocked) in [(EXPIRY_MS - 1, false), (EXPIRY_MS, true)] {
+        assert_eq!(table.blocks_read(&Key::from("k"), prepared_at, time_ms), is_blocked);
+        assert_eq!(table.conflicts_with(&[op(Action::Read)], time_ms), is_blocked);
+    }
+}
+
+#[test]
+fn duplicate_prepare_is_not_applied_again() {
+    let mut replica = new_replica();
+    let original = prepare(&mut replica, Action::Add(1));
+    resolve(&mut replica, Some(original));
+    prepare(&mut replica, Action::Add(1));
+    resolve(&mut replica, Some(original));
+    assert_eq!(value(&replica), Some("1".into()));
+    assert!(!replica.machine.transactions().has_pending());
+}
+
+#[test]
+fn recovery_prevents_a_late_commit() {
+    let mut home = new_replica();
+    assert_eq!(recover(&mut home), CommandReply::CrossShard(CrossShardReply::Recovered(None)));
+    assert_eq!(commit(&mut home), CrossShardReply::Fenced(ID.started));
+    assert_eq!(value(&home), None);
+}
+
+#[test]
+fn duplicate_commit_is_not_applied_even_after_the_decision_is_forgotten() {
+    let mut home = new_replica();
+    for _ in 0..2 {
+        assert!(matches!(commit(&mut home), CrossShardReply::Decided { is_committed: true, .. }));
+    }
+    let committed = CrossShardReply::Recovered(Some(Revision(7)));
+    assert_eq!(recover(&mut home), CommandReply::CrossShard(committed));
+    step(&mut home, CrossShardCommand::Forget(vec![ID]));
+    assert_eq!(commit(&mut home), CrossShardReply::Fenced(ID.started));
+    assert_eq!(value(&home), Some("1".into()));
+}

@@ -1,0 +1,56 @@
+//! The replicated key-value state machine that the Raft group of each shard of a strong keyspace
+//! runs.
+//!
+//! * [`command`]: the commands stored in the Raft log.
+//! * `effects`: the encoding of the rows that a procedure wrote.
+//! * [`reply`] and `rejection`: the results of commands.
+//! * `machine`: applies log entries and returns the changed rows.
+//! * [`cross_shard`]: two-phase commit for transactions across shards.
+//! * `sessions` and `cached_replies`: deduplication of retried commands (Ongaro 2014, section 6.3).
+//! * [`session_expiry`] and [`session_watermarks`]: when sessions are forgotten, and how their
+//!   retries are rejected afterwards.
+//! * [`stored`]: the row format of values, which are read through [`row_source`].
+//! * [`applied_state`]: the row that records the last applied entry.
+//! * [`apply_batch`]: batching of rows across entries.
+//! * [`digest`] and [`verification`]: detection of corrupt replicas.
+//! * `value`: the effect of each action on a value.
+//! * `replaced`: the summary of a value that a write replaces.
+//! * [`integer`]: numeric conditions and the bounds of increments.
+//! * [`range_delete`]: the batch of values that a range delete removes.
+//! * `expiry`: the index of values that expire next.
+//! * [`feed`]: the stored history of changes, from which watches resume.
+//! * [`tombstones`]: the watermark behind which tombstones are removed.
+//!
+//! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
+//! `docs/decisions` describes how those rows are made durable.
+
+pub mod applied_state;
+pub mod apply_batch;
+mod cached_replies;
+pub(crate) mod codec;
+pub mod collection;
+pub mod command;
+pub mod cross_shard;
+pub mod digest;
+mod effects;
+pub mod expiry;
+pub mod feed;
+pub mod integer;
+pub mod machine;
+pub mod procedure;
+pub mod range_delete;
+mod rejection;
+mod replaced;
+pub mod reply;
+pub mod row_source;
+pub mod session_expiry;
+pub mod session_watermarks;
+pub mod sessions;
+pub mod stored;
+pub mod tombstones;
+pub mod value;
+pub mod verification;
+pub mod watch;
+
+pub use codec::StoredValueError;
+pub use rejection::{ForwardRejection, SessionError, ValueError, WriteRejection};

@@ -1,0 +1,69 @@
+//! The request that runs a procedure at a shard's leader, and the leader's response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cluster::access::KeyPermissions;
+use crate::shard::SessionError;
+use crate::shard::command::SessionTag;
+use crate::shard::procedure::ProcedureId;
+use crate::shard::procedure::transaction::DeniedAccess;
+
+/// The maximum time for which a leader parks a call. A caller that wants to wait longer calls again,
+/// which also checks its permissions again and detects a deposed leader.
+pub const MAX_CALL_WAIT: Duration = Duration::from_secs(2);
+
+/// What a call may do. Each mode includes the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CallMode {
+    /// The call only reads. It needs no session, and the leader denies its writes.
+    ReadOnly,
+    /// The call writes in order to remove data, so it is accepted on a full disk.
+    FreesSpace,
+    /// The call may write anything.
+    Write,
+}
+
+/// A request to execute a procedure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Call {
+    /// The procedure to execute.
+    pub procedure: ProcedureId,
+    /// The input, in the procedure's own format.
+    pub input: Bytes,
+    /// The keys that the caller may access. A read-only call may write none.
+    pub permissions: KeyPermissions,
+    /// The tag by which retries are recognized. A session has one call in flight at a time.
+    pub session: Option<SessionTag>,
+    /// Whether an earlier attempt of the call may still reach a leader. The reply is then cached in
+    /// the session even if nothing is written, so that the earlier attempt cannot take effect later.
+    pub is_retry: bool,
+    /// How long the leader may park the call. It is capped at [`MAX_CALL_WAIT`].
+    pub max_wait: Duration,
+    /// The time after which the caller gives up. The leader does not start the call later.
+    pub time_left: Duration,
+}
+
+/// A leader's response to a [`Call`]. Only [`CallResponse::Replied`] and
+/// [`CallResponse::ReplyDiscarded`] show that the call was executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallResponse {
+    /// The call was executed, and its writes are committed.
+    Replied {
+        /// The procedure's reply.
+        reply: Bytes,
+        /// The first access that the caller was denied, for the audit log.
+        denied: Option<DeniedAccess>,
+        /// Whether the call has a log entry, which keeps its session from expiring.
+        is_logged: bool,
+    },
+    /// An earlier attempt took effect, but its reply was too large to cache.
+    ReplyDiscarded,
+    /// A prepared transaction locks one of the keys. The call can be retried shortly.
+    Locked,
+    /// The shard rejected the call's session.
+    SessionRejected(SessionError),
+    /// The procedure is not registered on the leader, or it panicked.
+    Failed,
+}

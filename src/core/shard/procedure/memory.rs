@@ -1,0 +1,175 @@
+//! An in-memory shard, for testing procedures without a node.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::access::Permission;
+use crate::listing::{Direction, KeyRange};
+use crate::shard::procedure::rows::{
+    Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+};
+use crate::shard::procedure::transaction::{
+    AbortReason, CallEnvironment, CallLimits, ShardTransaction,
+};
+use crate::types::{Key, Revision};
+
+/// A shard whose rows are in memory. It is also its own [`CallEnvironment`].
+///
+/// It does not remove expired values, or the elements of deleted collections.
+#[derive(Debug)]
+pub struct MemoryShard {
+    keys: BTreeMap<Key, RowState>,
+    elements: BTreeMap<Key, RowState>,
+    revision: Revision,
+    /// The current Unix time in milliseconds.
+    pub time_ms: u64,
+    /// The limits of each call.
+    pub limits: CallLimits,
+    /// The permissions that the caller lacks. It has all others.
+    pub denied: BTreeSet<(Permission, Key)>,
+    /// The keys that prepared transactions have locked.
+    pub locked: BTreeSet<Key>,
+    /// The keys that parked calls wait for.
+    pub awaited: BTreeSet<Key>,
+    /// Whether the keyspace has no other shards.
+    pub is_only_shard: bool,
+    /// The number of rows that reads have visited, including tombstones.
+    pub rows_read: Cell<u64>,
+    /// The running time of the current call. It advances by 1 ms whenever it is read.
+    elapsed_ms: Cell<u64>,
+    calls: u64,
+}
+
+impl Default for MemoryShard {
+    fn default() -> MemoryShard {
+        MemoryShard {
+            keys: BTreeMap::new(),
+            elements: BTreeMap::new(),
+            revision: Revision(0),
+            time_ms: 1_700_000_000_000,
+            limits: CallLimits {
+                max_key_bytes: 1024,
+                max_value_bytes: 1 << 20,
+                max_write_bytes: 12 << 20,
+                max_reply_bytes: 28 << 20,
+            },
+            denied: BTreeSet::new(),
+            locked: BTreeSet::new(),
+            awaited: BTreeSet::new(),
+            is_only_shard: true,
+            rows_read: Cell::new(0),
+            elapsed_ms: Cell::new(0),
+            calls: 0,
+        }
+    }
+}
+
+impl MemoryShard {
+    /// Runs `call` in a transaction and applies its writes.
+    ///
+    /// # Errors
+    /// Fails without writing if the call is aborted.
+    pub fn transact<T>(
+        &mut self,
+        call: impl FnOnce(&mut ShardTransaction<'_>) -> T,
+    ) -> Result<T, AbortReason> {
+        self.calls += 1;
+        self.elapsed_ms.set(0);
+        let seed = self.calls.wrapping_mul(0xd6e8_feb8_6659_fd93);
+        let mut transaction = ShardTransaction::new(&*self, &*self, seed);
+        let output = call(&mut transaction);
+        let effects = transaction.finish()?;
+        self.apply(&effects.writes);
+        Ok(output)
+    }
+
+    /// Applies writes with the next revision.
+    pub fn apply(&mut self, writes: &WriteSet) {
+        self.revision.0 += 1;
+        for (table, key, value) in writes.iter() {
+            let row = RowState { value: value.cloned(), modified: Modified::At(self.revision) };
+            match table {
+                Table::Keys => self.keys.insert(key.clone(), row),
+                Table::Elements => self.elements.insert(key.clone(), row),
+            };
+        }
+    }
+
+    /// Returns the number of rows in a table, excluding tombstones.
+    pub fn row_count(&self, table: Table) -> usize {
+        self.table(table).values().filter(|row| row.value.is_some()).count()
+    }
+
+    fn table(&self, table: Table) -> &BTreeMap<Key, RowState> {
+        match table {
+            Table::Keys => &self.keys,
+            Table::Elements => &self.elements,
+        }
+    }
+
+    fn count_read(&self) {
+        self.rows_read.set(self.rows_read.get() + 1);
+    }
+}
+
+impl ShardRows for MemoryShard {
+    fn get(&self, table: Table, key: &Key) -> Result<RowState, ReadFailed> {
+        self.count_read();
+        Ok(self.table(table).get(key).cloned().unwrap_or_default())
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        keys: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Vec<(Key, Value)>, ReadFailed> {
+        let rows = direction.iterate(keys.select(self.table(table)));
+        let rows = rows.inspect(|_| self.count_read());
+        let values = rows.filter_map(|(key, row)| Some((key.clone(), row.value.clone()?)));
+        Ok(values.take(limit).collect())
+    }
+
+    fn key_count(&self) -> u64 {
+        self.row_count(Table::Keys) as u64
+    }
+}
+
+impl CallEnvironment for MemoryShard {
+    fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    fn ttl_start_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    fn limits(&self) -> CallLimits {
+        self.limits
+    }
+
+    fn owns_key(&self, _key: &Key) -> bool {
+        true
+    }
+
+    fn is_only_shard(&self) -> bool {
+        self.is_only_shard
+    }
+
+    fn is_allowed(&self, permission: Permission, key: &Key) -> bool {
+        !self.denied.contains(&(permission, key.clone()))
+    }
+
+    fn is_locked(&self, key: &Key, _is_write: bool) -> bool {
+        self.locked.contains(key)
+    }
+
+    fn is_awaited(&self, key: &Key) -> bool {
+        self.awaited.contains(key)
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        self.elapsed_ms.replace(self.elapsed_ms.get() + 1)
+    }
+}

@@ -1,0 +1,103 @@
+//! Procedures: code that runs at a shard's leader, and whose effects Raft replicates.
+//!
+//! An ordinary command is replicated first and executed by every replica, so it must be
+//! deterministic and cheap. A procedure is executed once, by the leader, and only the rows that it
+//! writes go into the Raft log. It may therefore read any number of rows, use randomness and run a
+//! script. The Redis commands are one procedure. See decision 0078 in `docs/decisions`.
+//!
+//! * [`rows`] defines the rows that a procedure reads and writes.
+//! * [`transaction`] is the interface that a procedure uses. It checks permissions and limits, and
+//!   buffers the writes.
+//! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
+//!   parks those that wait for a key, and [`turn`] executes them.
+//! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
+//! * `memory` is an in-memory shard for tests.
+
+pub mod call;
+#[cfg(any(test, feature = "testing"))]
+pub mod memory;
+pub mod rows;
+pub mod scheduler;
+#[cfg(test)]
+mod tests;
+pub mod tombstone_runs;
+pub mod transaction;
+pub mod turn;
+pub mod waits;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::types::Key;
+
+/// Code that reads and writes the rows of one shard atomically.
+pub trait Procedure: Send + Sync {
+    /// Executes one call. The format of `input` and of the reply is up to the procedure.
+    ///
+    /// The writes of the call take effect together or not at all. If the transaction is
+    /// [aborted](ShardTransaction::abort_reason), they are discarded along with the output. A call
+    /// may be executed several times before it takes effect, so it must have no other side effects.
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput;
+}
+
+/// The result of executing a call.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProcedureOutput {
+    /// The reply, which the caller receives once the writes are committed.
+    pub reply: Bytes,
+    /// If not empty, the call could not make progress and wrote nothing. The leader may hold it, and
+    /// execute it again when one of these keys is given a value. If it stops waiting, it returns
+    /// `reply`. The leader assumes that the other calls that wait for these keys are blocked too.
+    pub wait_for: Vec<Key>,
+}
+
+/// Identifies a procedure in a call. The numbers are part of the peer protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProcedureId(pub u8);
+
+impl ProcedureId {
+    /// The built-in procedure that [removes unreachable
+    /// elements](crate::shard::collection::garbage).
+    pub const RECLAIM_GARBAGE: ProcedureId = ProcedureId(0);
+    /// The Redis commands, which the binary registers.
+    pub const REDIS: ProcedureId = ProcedureId(1);
+    /// The built-in procedure that [reads and loads elements](crate::shard::collection::requests).
+    pub const ELEMENTS: ProcedureId = ProcedureId(2);
+    /// The built-in procedure that [restores collections](crate::shard::collection::staging).
+    pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
+}
+
+/// The procedures that a node can execute. Cloning is cheap.
+#[derive(Clone, Default)]
+pub struct ProcedureRegistry(Arc<BTreeMap<ProcedureId, Arc<dyn Procedure>>>);
+
+impl ProcedureRegistry {
+    /// Adds a procedure, replacing any other with the same ID.
+    #[must_use]
+    pub fn with(mut self, id: ProcedureId, procedure: impl Procedure + 'static) -> Self {
+        Arc::make_mut(&mut self.0).insert(id, Arc::new(procedure));
+        self
+    }
+
+    /// Returns the procedure with this ID.
+    pub fn get(&self, id: ProcedureId) -> Option<&dyn Procedure> {
+        self.0.get(&id).map(|procedure| &**procedure)
+    }
+}
+
+impl fmt::Debug for ProcedureRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+/// Two registries are equal if they have the same IDs.
+impl PartialEq for ProcedureRegistry {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.keys().eq(other.0.keys())
+    }
+}

@@ -1,0 +1,432 @@
+//! Decides when a leader executes calls, and when the group's other proposals may enter the log.
+//!
+//! A scheduler belongs to one term of one leader, and cycles through three phases:
+//!
+//! 1. Calls are queued. Other proposals are *held* from now on, so the log stops growing.
+//! 2. The whole log is applied. A [turn](crate::shard::procedure::turn) executes the queued calls.
+//! 3. The turn's entries are appended, followed by the held proposals.
+//!
+//! Calls and other proposals thus alternate, and neither can starve the other. The writes of a turn
+//! are valid only directly after the entry that the turn saw. If anything else was appended in the
+//! meantime, the turn is discarded and its calls are queued again.
+//!
+//! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
+//! proposal. All times are in ticks.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::plant;
+use crate::raft::entry::LogPosition;
+use crate::shard::ForwardRejection;
+use crate::shard::procedure::call::{Call, CallResponse};
+use crate::shard::procedure::turn::{CallOutcome, TurnCall, TurnOutput};
+use crate::shard::procedure::waits::{AwaitedKeys, WaitList, Waiter};
+use crate::types::{ClientId, Key, ROW_OVERHEAD_BYTES};
+
+/// The maximum number of calls in one turn.
+const MAX_TURN_CALLS: usize = 1024;
+
+/// The maximum number of woken calls in one turn, which leaves space for queued calls.
+const MAX_WOKEN_CALLS: usize = MAX_TURN_CALLS / 2;
+
+/// The limits on the calls that wait for a turn.
+const MAX_QUEUED: Usage = Usage { count: 8192, bytes: 64 << 20 };
+
+/// The limits on the parked calls.
+const MAX_PARKED: Usage = Usage { count: 16_384, bytes: 32 << 20 };
+
+/// The limits on the held proposals.
+const MAX_HELD: Usage = Usage { count: 8192, bytes: 16 << 20 };
+
+/// The number and the total size of the items in a queue.
+#[derive(Clone, Copy, Debug)]
+struct Usage {
+    count: usize,
+    bytes: usize,
+}
+
+impl Usage {
+    fn has_reached(self, limit: Usage) -> bool {
+        self.count >= limit.count || self.bytes >= limit.bytes
+    }
+}
+
+/// A call that a leader has received and not responded to.
+#[derive(Debug)]
+pub struct PendingCall<R> {
+    /// The request.
+    pub call: Arc<Call>,
+    /// The recipient of the response.
+    pub requester: R,
+    /// The tick until which the call may be parked.
+    pub wait_until: u64,
+    /// The tick from which the call is no longer started.
+    pub expires_at: u64,
+}
+
+/// A call with its place in the order of arrival.
+#[derive(Debug)]
+struct ScheduledCall<R> {
+    ticket: u64,
+    pending: PendingCall<R>,
+}
+
+impl<R> ScheduledCall<R> {
+    fn client(&self) -> Option<ClientId> {
+        self.pending.call.session.map(|tag| tag.client)
+    }
+
+    fn input_bytes(&self) -> usize {
+        self.pending.call.input.len()
+    }
+}
+
+/// A call of the running turn.
+#[derive(Debug)]
+struct RunningCall<R> {
+    scheduled: ScheduledCall<R>,
+    /// The keys that the call was parked on. Empty if it came from the queue.
+    wait_keys: Vec<Key>,
+    /// Whether the caller has gone, so that the call must not be parked or executed again.
+    is_cancelled: bool,
+}
+
+#[derive(Debug)]
+struct RunningTurn<R> {
+    /// The last entry whose effects the turn sees.
+    base: LogPosition,
+    calls: Vec<RunningCall<R>>,
+}
+
+/// The result of a call that can be sent without waiting for the log.
+pub type ImmediateResult = Result<CallResponse, ForwardRejection>;
+
+/// A call whose response must wait for the commit of its turn, or for confirmed leadership if the
+/// turn has no entries.
+#[derive(Debug)]
+pub struct ExecutedCall<R> {
+    /// The recipient of the response.
+    pub requester: R,
+    /// The response.
+    pub response: CallResponse,
+    /// The command to append for the call, if any.
+    pub entry: Option<Bytes>,
+}
+
+/// The calls and held proposals of one leader in one term.
+#[derive(Debug)]
+pub struct CallScheduler<R, P> {
+    queue: VecDeque<ScheduledCall<R>>,
+    queued_bytes: usize,
+    running: Option<RunningTurn<R>>,
+    parked: WaitList<ScheduledCall<R>>,
+    /// The ticket of each session's parked call.
+    parked_sessions: BTreeMap<ClientId, u64>,
+    parked_bytes: usize,
+    held: Vec<P>,
+    held_bytes: usize,
+    /// The results that the driver has not taken yet.
+    results: Vec<(R, ImmediateResult)>,
+    next_ticket: u64,
+}
+
+impl<R, P> Default for CallScheduler<R, P> {
+    fn default() -> Self {
+        CallScheduler {
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            running: None,
+            parked: WaitList::default(),
+            parked_sessions: BTreeMap::new(),
+            parked_bytes: 0,
+            held: Vec::new(),
+            held_bytes: 0,
+            results: Vec::new(),
+            next_ticket: 0,
+        }
+    }
+}
+
+impl<R, P> CallScheduler<R, P> {
+    /// Queues a call for the next turn, or rejects it if the queue is full.
+    pub fn submit(&mut self, pending: PendingCall<R>) {
+        if (Usage { count: self.queue.len(), bytes: self.queued_bytes }).has_reached(MAX_QUEUED) {
+            return self.reject(pending, ForwardRejection::Overloaded);
+        }
+        let scheduled = ScheduledCall { ticket: self.next_ticket, pending };
+        self.next_ticket += 1;
+        self.queued_bytes += scheduled.input_bytes();
+        self.queue.push_back(scheduled);
+    }
+
+    /// Rejects the queued and parked calls that `is_abandoned` selects. Those in the running turn
+    /// may still complete, but are not parked.
+    pub fn cancel(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
+        for ticket in self.parked.find(|scheduled| is_abandoned(&scheduled.pending)) {
+            self.reject_parked(ticket);
+        }
+        for _ in 0..self.queue.len() {
+            let Some(scheduled) = self.queue.pop_front() else { break };
+            if is_abandoned(&scheduled.pending) {
+                self.queued_bytes -= scheduled.input_bytes();
+                self.reject(scheduled.pending, ForwardRejection::Expired);
+            } else {
+                self.queue.push_back(scheduled);
+            }
+        }
+        for call in self.running.iter_mut().flat_map(|turn| &mut turn.calls) {
+            call.is_cancelled |= is_abandoned(&call.scheduled.pending);
+        }
+    }
+
+    /// Returns whether other proposals must be [held](Self::hold) instead of being appended.
+    pub fn is_holding_proposals(&self) -> bool {
+        plant!(TurnKeptAfterLogChanged, return false);
+        self.running.is_some() || self.has_runnable_calls()
+    }
+
+    /// Holds a proposal of the given size until the end of the next turn.
+    ///
+    /// # Errors
+    /// Returns the proposal if too many are held.
+    pub fn hold(&mut self, proposal: P, bytes: usize) -> Result<(), P> {
+        if (Usage { count: self.held.len(), bytes: self.held_bytes }).has_reached(MAX_HELD) {
+            return Err(proposal);
+        }
+        self.held_bytes += bytes;
+        self.held.push(proposal);
+        Ok(())
+    }
+
+    /// Returns the held proposals in order. The driver appends them after each turn's entries, and
+    /// whenever proposals are not being held.
+    pub fn take_held_proposals(&mut self) -> Vec<P> {
+        self.held_bytes = 0;
+        std::mem::take(&mut self.held)
+    }
+
+    /// Returns the results that can be sent immediately.
+    pub fn take_results(&mut self) -> Vec<(R, ImmediateResult)> {
+        std::mem::take(&mut self.results)
+    }
+
+    /// Records that an applied entry has written a value to `key`, which wakes its waiters.
+    pub fn on_key_written(&mut self, key: &Key) {
+        self.parked.on_key_written(key);
+    }
+
+    /// Returns the next tick at which [`tick`](Self::tick) has work to do.
+    pub fn next_deadline(&self) -> Option<u64> {
+        let wait_ends = self.parked.next_deadline().map(|(deadline, _)| deadline);
+        let expires_at = self.queue.front().map(|scheduled| scheduled.pending.expires_at);
+        wait_ends.into_iter().chain(expires_at).min()
+    }
+
+    /// Ends the waits that are over, and rejects calls that have been queued for too long.
+    ///
+    /// A call whose wait is over is executed once more, because its earlier reply was never
+    /// confirmed.
+    pub fn tick(&mut self, now: u64) {
+        while let Some((deadline, ticket)) = self.parked.next_deadline()
+            && deadline <= now
+            && let Some(Waiter { item, .. }) = self.unpark(ticket)
+        {
+            self.queued_bytes += item.input_bytes();
+            self.queue.push_back(item);
+        }
+        while self.queue.front().is_some_and(|first| first.pending.expires_at <= now)
+            && let Some(expired) = self.pop_queued()
+        {
+            self.reject(expired.pending, ForwardRejection::Expired);
+        }
+    }
+
+    /// Returns whether the driver has something to do. `is_log_applied` is whether every entry in
+    /// the leader's log has been applied.
+    pub fn has_work(&self, now: u64, is_log_applied: bool) -> bool {
+        is_log_applied && self.is_turn_due()
+            || !self.results.is_empty()
+            || !self.held.is_empty() && !self.is_holding_proposals()
+            || self.next_deadline().is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Returns whether a turn should start as soon as the whole log is applied.
+    pub fn is_turn_due(&self) -> bool {
+        self.running.is_none() && self.has_runnable_calls()
+    }
+
+    /// Starts a turn that sees the state after `base`, which must be both the last entry of the log
+    /// and the last applied entry. Returns its calls. No turn is started if there are none.
+    ///
+    /// `preempt` returns the result of a call that must not be executed, such as a retry of a call
+    /// that has taken effect.
+    pub fn start_turn(
+        &mut self,
+        base: LogPosition,
+        now: u64,
+        preempt: impl Fn(&PendingCall<R>) -> Option<ImmediateResult>,
+    ) -> Vec<TurnCall> {
+        debug_assert!(self.running.is_none(), "invariant: one turn runs at a time");
+        let mut woken = self.parked.select_waiters_to_wake(MAX_WOKEN_CALLS).into_iter();
+        let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
+        let mut running = Vec::with_capacity(capacity);
+        let mut calls = Vec::with_capacity(capacity);
+        let mut clients = BTreeSet::new();
+        let mut postponed = Vec::new();
+        while calls.len() < MAX_TURN_CALLS {
+            // Woken calls go first, so that a new call cannot take what they have waited for.
+            let waiter = woken.find_map(|ticket| self.unpark(ticket));
+            let woken_by = waiter.as_ref().map(|waiter| self.parked.ready_keys_of(waiter));
+            let next = waiter.map(|waiter| (waiter.item, waiter.keys));
+            let next = next.or_else(|| Some((self.pop_queued()?, Vec::new())));
+            let Some((scheduled, wait_keys)) = next else { break };
+            let pending = &scheduled.pending;
+            let expired = (pending.expires_at <= now).then_some(Err(ForwardRejection::Expired));
+            if let Some(result) = expired.or_else(|| preempt(pending)) {
+                self.results.push((scheduled.pending.requester, result));
+            } else if scheduled.client().is_some_and(|client| !clients.insert(client)) {
+                // The session table does not reflect this turn, so it cannot show yet whether the
+                // session's other call makes this one a duplicate.
+                postponed.push(scheduled);
+            } else {
+                let call = Arc::clone(&pending.call);
+                let may_wait = now < pending.wait_until;
+                calls.push(TurnCall { call, may_wait, woken_by: woken_by.unwrap_or_default() });
+                running.push(RunningCall { scheduled, wait_keys, is_cancelled: false });
+            }
+        }
+        self.requeue(postponed);
+        self.running = (!calls.is_empty()).then_some(RunningTurn { base, calls: running });
+        calls
+    }
+
+    /// Ends the running turn. `last` is the last entry of the log.
+    ///
+    /// Returns the executed calls, whose entries the driver must append in order before anything
+    /// else. Returns `None` if the turn is discarded.
+    pub fn finish_turn(
+        &mut self,
+        last: LogPosition,
+        output: TurnOutput,
+    ) -> Option<Vec<ExecutedCall<R>>> {
+        let RunningTurn { base, calls } = self.running.take()?;
+        let is_valid = base == last;
+        plant!(TurnKeptAfterLogChanged, let is_valid = true);
+        let TurnOutput { outcomes, exhausted_keys } =
+            if is_valid { output } else { TurnOutput::default() };
+        let mut executed = Vec::with_capacity(outcomes.len());
+        let mut outcomes = outcomes.into_iter();
+        let mut unexecuted = Vec::new();
+        for RunningCall { scheduled, wait_keys, is_cancelled } in calls {
+            match outcomes.next() {
+                Some(CallOutcome::Executed { response, entry }) => {
+                    let requester = scheduled.pending.requester;
+                    executed.push(ExecutedCall { requester, response, entry });
+                }
+                Some(CallOutcome::Rejected(result)) => {
+                    self.results.push((scheduled.pending.requester, result));
+                }
+                _ if is_cancelled => self.reject(scheduled.pending, ForwardRejection::Expired),
+                Some(CallOutcome::Blocked(keys)) => self.park(scheduled, keys),
+                Some(CallOutcome::StillBlocked) => self.park(scheduled, wait_keys),
+                None => unexecuted.push(scheduled),
+            }
+        }
+        self.requeue(unexecuted);
+        exhausted_keys.iter().for_each(|key| self.parked.on_key_exhausted(key));
+        is_valid.then_some(executed)
+    }
+
+    /// Ends the scheduler's term. Returns the requesters of all calls, none of which has taken
+    /// effect, and the held proposals. Results that were not taken are included.
+    pub fn into_unfinished(mut self) -> (Vec<R>, Vec<P>) {
+        self.cancel(|_| true);
+        let running = self.running.into_iter().flat_map(|turn| turn.calls);
+        let running = running.map(|call| call.scheduled.pending.requester);
+        let others = self.results.into_iter().map(|(requester, _)| requester);
+        (running.chain(others).collect(), self.held)
+    }
+
+    /// Returns the keys that parked calls wait for.
+    pub fn awaited_keys(&self) -> AwaitedKeys {
+        self.parked.awaited_keys()
+    }
+
+    /// Returns the number of parked calls.
+    pub fn parked_count(&self) -> usize {
+        self.parked.len()
+    }
+
+    /// Returns the number of held proposals, and of calls that are queued or running.
+    pub fn active_count(&self) -> usize {
+        let running = self.running.as_ref().map_or(0, |turn| turn.calls.len());
+        self.queue.len() + running + self.held.len()
+    }
+
+    fn has_runnable_calls(&self) -> bool {
+        !self.queue.is_empty() || self.parked.has_ready_keys()
+    }
+
+    fn pop_queued(&mut self) -> Option<ScheduledCall<R>> {
+        self.queue.pop_front().inspect(|scheduled| self.queued_bytes -= scheduled.input_bytes())
+    }
+
+    /// Puts calls back at the front of the queue, in order.
+    fn requeue(&mut self, calls: Vec<ScheduledCall<R>>) {
+        for scheduled in calls.into_iter().rev() {
+            self.queued_bytes += scheduled.input_bytes();
+            self.queue.push_front(scheduled);
+        }
+    }
+
+    fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<Key>) {
+        if (Usage { count: self.parked.len(), bytes: self.parked_bytes }).has_reached(MAX_PARKED) {
+            return self.reject(scheduled.pending, ForwardRejection::Overloaded);
+        }
+        let ticket = scheduled.ticket;
+        if let Some(client) = scheduled.client() {
+            // Only a session's latest attempt has a caller that still waits for it.
+            match self.parked_sessions.get(&client) {
+                Some(&other) if other > ticket => {
+                    return self.reject(scheduled.pending, ForwardRejection::Expired);
+                }
+                Some(&other) => self.reject_parked(other),
+                None => {}
+            }
+            self.parked_sessions.insert(client, ticket);
+        }
+        let waiter = Waiter { deadline: scheduled.pending.wait_until, item: scheduled, keys };
+        self.parked_bytes += parked_bytes(&waiter);
+        self.parked.insert(ticket, waiter);
+    }
+
+    fn unpark(&mut self, ticket: u64) -> Option<Waiter<ScheduledCall<R>>> {
+        let waiter = self.parked.remove(ticket)?;
+        self.parked_bytes -= parked_bytes(&waiter);
+        if let Some(client) = waiter.item.client() {
+            self.parked_sessions.remove(&client);
+        }
+        Some(waiter)
+    }
+
+    fn reject_parked(&mut self, ticket: u64) {
+        if let Some(waiter) = self.unpark(ticket) {
+            self.reject(waiter.item.pending, ForwardRejection::Expired);
+        }
+    }
+
+    fn reject(&mut self, pending: PendingCall<R>, rejection: ForwardRejection) {
+        self.results.push((pending.requester, Err(rejection)));
+    }
+}
+
+fn parked_bytes<R>(waiter: &Waiter<ScheduledCall<R>>) -> usize {
+    let keys = waiter.keys.iter().map(|key| key.as_bytes().len() + ROW_OVERHEAD_BYTES);
+    waiter.item.input_bytes() + keys.sum::<usize>()
+}

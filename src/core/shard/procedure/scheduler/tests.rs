@@ -1,0 +1,333 @@
+//! Tests of the scheduler together with turns. Requesters and held proposals are numbers.
+
+use std::time::Duration;
+
+use super::*;
+use crate::cluster::access::KeyPermissions;
+use crate::ring::Partitioning;
+use crate::shard::command::{Command, Operation, SessionTag};
+use crate::shard::procedure::memory::MemoryShard;
+use crate::shard::procedure::rows::{Table, Value};
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::shard::procedure::turn::{TurnContext, TurnResources, TurnTime};
+use crate::shard::procedure::{Procedure, ProcedureId, ProcedureOutput, ProcedureRegistry};
+use crate::types::{Expiry, PartitionId};
+
+/// A semaphore. The value of the key `k` has one byte for each permit.
+struct Permits;
+
+impl Procedure for Permits {
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        let key = Key::from("k");
+        let before = transaction.get(&key).ok().flatten().map_or(0, |value| value.bytes.len());
+        let mut wait_for = Vec::new();
+        let mut value = match &input[..] {
+            b"add" | b"add with ttl" => Some(Value::string(vec![0; before + 1])),
+            b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
+            b"large" => Some(Value::string(vec![0; 1 << 20])),
+            b"panic" => panic!("the procedure has a bug"),
+            _ => None,
+        };
+        match (&input[..], &mut value) {
+            (b"take", None) => wait_for.push(key.clone()),
+            (b"add with ttl", Some(value)) => {
+                value.expires_at = Some(Expiry(transaction.environment().ttl_start_ms() + 10));
+            }
+            _ => {}
+        }
+        if let Some(value) = value {
+            let _denied = transaction.put(&key, value);
+        }
+        ProcedureOutput { reply: vec![before as u8].into(), wait_for }
+    }
+}
+
+struct Unlimited;
+
+impl TurnResources for Unlimited {
+    fn now_ms(&self) -> u64 {
+        0
+    }
+
+    fn track_reply(&self, reply: Bytes) -> Option<Bytes> {
+        Some(reply)
+    }
+}
+
+/// A leader whose entries are committed and applied at once.
+struct Leader {
+    scheduler: CallScheduler<u64, u64>,
+    shard: MemoryShard,
+    context: TurnContext,
+    last: LogPosition,
+    now: u64,
+}
+
+const WAIT_TICKS: u64 = 40;
+const TIMEOUT_TICKS: u64 = 100;
+
+/// Returns a call in the session `client`.
+fn call(client: u64, input: &'static str) -> Call {
+    let client = ClientId(client);
+    let tag = SessionTag { client, started_ms: 0, sequence: 1, acknowledged: 0, request: None };
+    Call {
+        procedure: ProcedureId::REDIS,
+        input: input.into(),
+        permissions: KeyPermissions::All,
+        session: Some(tag),
+        is_retry: false,
+        max_wait: Duration::ZERO,
+        time_left: Duration::ZERO,
+    }
+}
+
+impl Leader {
+    fn new() -> Leader {
+        let shard = MemoryShard::default();
+        let context = TurnContext {
+            procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, Permits),
+            partitioning: Partitioning::new(1).unwrap(),
+            shard: PartitionId(0),
+            locks: BTreeMap::new(),
+            awaited_keys: Default::default(),
+            time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
+            limits: shard.limits,
+            seed: 1,
+        };
+        let last = LogPosition::default();
+        Leader { scheduler: CallScheduler::default(), shard, context, last, now: 0 }
+    }
+
+    fn submit_call(&mut self, requester: u64, call: Call) {
+        let wait_until = self.now + WAIT_TICKS;
+        let expires_at = self.now + TIMEOUT_TICKS;
+        let call = Arc::new(call);
+        self.scheduler.submit(PendingCall { call, requester, wait_until, expires_at });
+    }
+
+    fn submit(&mut self, requester: u64, input: &'static str) {
+        self.submit_call(requester, call(requester, input));
+    }
+
+    fn start_turn(&mut self) -> TurnOutput {
+        let calls = self.scheduler.start_turn(self.last, self.now, |_| None);
+        self.context.execute(&calls, &self.shard, &Unlimited)
+    }
+
+    /// Returns the requester and the reply of each executed call.
+    fn finish_turn(&mut self, output: TurnOutput) -> Option<Vec<(u64, u8)>> {
+        let executed = self.scheduler.finish_turn(self.last, output)?;
+        let replies = executed.into_iter().map(|ExecutedCall { requester, response, entry }| {
+            if let Some(entry) = entry {
+                self.apply(&entry);
+            }
+            let CallResponse::Replied { reply, .. } = response else { panic!("{response:?}") };
+            (requester, reply[0])
+        });
+        Some(replies.collect())
+    }
+
+    fn apply(&mut self, entry: &Bytes) {
+        self.last.index = self.last.index.next();
+        if let Operation::Effects { writes, .. } = Command::decode(entry).unwrap().operation {
+            self.shard.apply(&writes);
+            writes.table(Table::Keys).keys().for_each(|key| self.scheduler.on_key_written(key));
+        }
+    }
+
+    fn run_turn(&mut self) -> Vec<(u64, u8)> {
+        let output = self.start_turn();
+        self.finish_turn(output).unwrap_or_default()
+    }
+
+    fn run_until_idle(&mut self) -> Vec<(u64, u8)> {
+        let turns = std::iter::from_fn(|| self.scheduler.is_turn_due().then(|| self.run_turn()));
+        turns.take(1000).flatten().collect()
+    }
+
+    fn entry_count(&self) -> u64 {
+        self.last.index.0
+    }
+}
+
+#[test]
+fn calls_of_a_turn_see_each_other_and_only_writes_get_entries() {
+    let mut leader = Leader::new();
+    (1..).zip(["add", "read", "add", "read"]).for_each(|(id, input)| leader.submit(id, input));
+    assert!(!leader.scheduler.has_work(0, false), "the log is not applied yet");
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 1), (3, 1), (4, 2)]);
+    assert_eq!(leader.entry_count(), 2);
+    assert!(!leader.scheduler.has_work(0, true));
+}
+
+#[test]
+fn turn_is_discarded_and_repeated_if_the_log_has_changed() {
+    let mut leader = Leader::new();
+    leader.submit(1, "add");
+    let output = leader.start_turn();
+    leader.submit(2, "add");
+    leader.last.index = leader.last.index.next();
+    assert_eq!(leader.finish_turn(output), None);
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 1)]);
+}
+
+#[test]
+fn proposals_are_held_only_for_pending_calls_and_up_to_a_limit() {
+    let mut leader = Leader::new();
+    assert!(!leader.scheduler.is_holding_proposals());
+    leader.submit(1, "take");
+    assert!(leader.scheduler.is_holding_proposals());
+    assert_eq!(leader.scheduler.hold(7, MAX_HELD.bytes), Ok(()));
+    assert_eq!(leader.scheduler.hold(8, 1), Err(8));
+    let output = leader.start_turn();
+    assert!(leader.scheduler.is_holding_proposals());
+    leader.finish_turn(output);
+    assert!(!leader.scheduler.is_holding_proposals(), "a parked call holds nothing");
+    assert!(leader.scheduler.has_work(0, false));
+    assert_eq!(leader.scheduler.take_held_proposals(), [7]);
+    assert_eq!(leader.scheduler.hold(8, 1), Ok(()));
+    assert_eq!(leader.scheduler.into_unfinished(), (vec![1], vec![8]));
+}
+
+#[test]
+fn second_attempt_of_a_call_waits_for_the_session_table() {
+    let mut leader = Leader::new();
+    leader.submit_call(1, call(9, "add"));
+    leader.submit_call(2, call(9, "add"));
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    let cached = Ok(CallResponse::ReplyDiscarded);
+    assert!(leader.scheduler.start_turn(leader.last, 0, |_| Some(cached.clone())).is_empty());
+    assert_eq!(leader.scheduler.take_results(), [(2, cached)]);
+    assert!(!leader.scheduler.is_holding_proposals());
+}
+
+#[test]
+fn retry_gets_an_entry_even_if_it_writes_nothing() {
+    let mut leader = Leader::new();
+    leader.submit_call(1, Call { is_retry: true, ..call(1, "read") });
+    leader.submit_call(2, Call { is_retry: true, session: None, ..call(2, "read") });
+    leader.run_turn();
+    assert_eq!(leader.entry_count(), 1);
+}
+
+#[test]
+fn observed_expiry_is_logged_once_per_turn() {
+    let mut leader = Leader::new();
+    leader.submit(1, "add with ttl");
+    leader.run_turn();
+    leader.context.time.confirmed_ms = Some(200);
+    (2..5).for_each(|id| leader.submit(id, "read"));
+    assert_eq!(leader.run_turn(), [(2, 0), (3, 0), (4, 0)]);
+    assert_eq!(leader.entry_count(), 2);
+    leader.context.time.applied_ms = 200;
+    leader.submit(5, "read");
+    leader.run_turn();
+    assert_eq!(leader.entry_count(), 2, "the group's time has passed the expiry");
+}
+
+#[test]
+fn failed_calls_do_not_affect_the_rest_of_their_turn() {
+    let mut leader = Leader::new();
+    leader.context.time.confirmed_ms = None;
+    leader.submit(1, "panic");
+    leader.submit_call(2, Call { procedure: ProcedureId(200), ..call(2, "add") });
+    leader.submit(3, "add with ttl");
+    leader.submit_call(4, Call { permissions: KeyPermissions::ReadAll, ..call(4, "add") });
+    leader.submit(5, "add");
+    assert_eq!(leader.run_turn(), [(4, 0), (5, 0)]);
+    let failed = Ok(CallResponse::Failed);
+    let expected = [(1, failed.clone()), (2, failed), (3, Err(ForwardRejection::TimeUnconfirmed))];
+    assert_eq!(leader.scheduler.take_results(), expected);
+}
+
+#[test]
+fn shared_lock_blocks_only_writes() {
+    let mut leader = Leader::new();
+    leader.context.locks.insert(Key::from("k"), false);
+    leader.submit(1, "read");
+    leader.submit(2, "add");
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    assert_eq!(leader.scheduler.take_results(), [(2, Ok(CallResponse::Locked))]);
+}
+
+#[test]
+fn large_turn_ends_early_and_the_other_calls_keep_their_order() {
+    let mut leader = Leader::new();
+    (1..=3).for_each(|id| leader.submit(id, "large"));
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 0)]);
+    leader.submit(4, "read");
+    assert_eq!(leader.run_turn(), [(3, 0), (4, 0)]);
+}
+
+#[test]
+fn longest_waiters_are_served_first_and_the_others_are_not_executed() {
+    let mut leader = Leader::new();
+    (1..=100).for_each(|id| leader.submit(id, "take"));
+    leader.submit(200, "add");
+    assert_eq!(leader.run_turn(), [(200, 0)]);
+    leader.submit(101, "take");
+    let output = leader.start_turn();
+    let executed = output.outcomes.iter().filter(|outcome| **outcome != CallOutcome::StillBlocked);
+    assert_eq!(executed.count(), 3, "the first two waiters and the new call");
+    assert_eq!(leader.finish_turn(output), Some(vec![(1, 1)]));
+    (201..=250).for_each(|id| leader.submit(id, "add"));
+    let served = leader.run_until_idle().into_iter().map(|(id, _)| id).filter(|id| *id < 200);
+    assert_eq!(served.collect::<Vec<_>>(), Vec::from_iter(2..=51));
+    assert_eq!(leader.scheduler.parked_count(), 50);
+}
+
+#[test]
+fn waiters_that_leave_do_not_strand_the_others() {
+    let mut leader = Leader::new();
+    (1..=40).for_each(|id| leader.submit(id, "take"));
+    leader.submit(100, "add");
+    leader.run_turn();
+    let is_gone = |pending: &PendingCall<u64>| {
+        (pending.requester < 40).then_some(Err(ForwardRejection::Expired))
+    };
+    while leader.scheduler.parked_count() > 16 {
+        assert!(leader.scheduler.start_turn(leader.last, 0, is_gone).is_empty());
+    }
+    leader.scheduler.cancel(|pending| pending.requester < 40);
+    assert_eq!(leader.run_until_idle(), [(40, 1)]);
+}
+
+#[test]
+fn call_is_executed_again_when_its_wait_ends() {
+    let mut leader = Leader::new();
+    leader.submit(1, "take");
+    assert_eq!(leader.run_turn(), []);
+    assert_eq!(leader.scheduler.next_deadline(), Some(WAIT_TICKS));
+    leader.now = WAIT_TICKS;
+    leader.scheduler.tick(leader.now);
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    assert_eq!(leader.scheduler.next_deadline(), None);
+}
+
+#[test]
+fn cancelled_and_superseded_calls_are_not_parked() {
+    let mut leader = Leader::new();
+    leader.submit(1, "take");
+    leader.submit(2, "take");
+    let output = leader.start_turn();
+    leader.submit(3, "take");
+    leader.scheduler.cancel(|pending| pending.requester != 2);
+    leader.finish_turn(output);
+    leader.submit_call(4, call(2, "take"));
+    leader.submit(5, "add");
+    assert_eq!(leader.run_until_idle(), [(5, 0), (4, 1)]);
+    let expired = [3, 1, 2].map(|id| (id, Err(ForwardRejection::Expired)));
+    assert_eq!(leader.scheduler.take_results(), expired);
+    assert_eq!((leader.scheduler.parked_bytes, leader.scheduler.queued_bytes), (0, 0));
+}
+
+#[test]
+fn queue_is_bounded_and_drops_calls_that_have_timed_out() {
+    let mut leader = Leader::new();
+    let count = MAX_QUEUED.count as u64;
+    (0..=count).for_each(|id| leader.submit(id, "add"));
+    assert_eq!(leader.scheduler.take_results(), [(count, Err(ForwardRejection::Overloaded))]);
+    leader.scheduler.tick(TIMEOUT_TICKS);
+    assert_eq!(leader.scheduler.take_results().len(), MAX_QUEUED.count);
+    assert!(!leader.scheduler.is_holding_proposals());
+}

@@ -1,0 +1,585 @@
+//! The interface through which a procedure reads and writes a shard.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::cluster::access::Permission;
+use crate::listing::{Direction, KeyRange};
+use crate::rng::SplitMix64;
+use crate::shard::procedure::rows::{
+    Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+};
+use crate::types::Key;
+
+/// A transaction compares the time with its deadline after the work of reading this many rows.
+const DEADLINE_CHECK_ROWS: usize = 1024;
+
+/// Processing this many bytes counts as much work as reading one row.
+const BYTES_PER_ROW: usize = 256;
+
+/// The maximum size of the undo log. The limit on writes does not bound it, because that limit
+/// counts only the last version of each row.
+const MAX_UNDO_BYTES: usize = 128 << 20;
+
+/// The size limits of one call, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallLimits {
+    /// The maximum length of a key in [`Table::Keys`].
+    pub max_key_bytes: usize,
+    /// The maximum size of a value, or of one element of a collection.
+    pub max_value_bytes: usize,
+    /// The maximum [cost](WriteSet::cost_bytes) of the writes, which must fit into one log entry.
+    pub max_write_bytes: usize,
+    /// The maximum size of the reply.
+    pub max_reply_bytes: usize,
+}
+
+/// What the leader provides to a call besides the rows.
+pub trait CallEnvironment {
+    /// Returns the Unix time in milliseconds by which values expire. It is constant during a call.
+    fn time_ms(&self) -> u64;
+
+    /// Returns the Unix time in milliseconds from which a new TTL counts. It is at least
+    /// [`time_ms`](Self::time_ms).
+    fn ttl_start_ms(&self) -> u64;
+
+    /// Returns the size limits.
+    fn limits(&self) -> CallLimits;
+
+    /// Returns whether `key` hashes to this shard.
+    fn owns_key(&self, key: &Key) -> bool;
+
+    /// Returns whether the keyspace has no other shards.
+    fn is_only_shard(&self) -> bool;
+
+    /// Returns whether the caller has `permission` on `key`. A permission on the empty key implies
+    /// that permission on all keys.
+    fn is_allowed(&self, permission: Permission, key: &Key) -> bool;
+
+    /// Returns whether a prepared transaction across shards holds a lock that conflicts with
+    /// reading `key`, or with writing it if `is_write` is true.
+    fn is_locked(&self, key: &Key, is_write: bool) -> bool;
+
+    /// Returns whether a parked call waits for `key` to be written.
+    fn is_awaited(&self, key: &Key) -> bool;
+
+    /// Returns the number of milliseconds for which the call has been running.
+    fn elapsed_ms(&self) -> u64;
+}
+
+/// Why a read or write failed. The procedure may report the error in its reply and continue, except
+/// after [`TransactionError::Aborted`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransactionError {
+    /// The whole call has been aborted, and its output will be discarded.
+    #[error("the call was aborted")]
+    Aborted,
+    /// The caller lacks a permission.
+    #[error("permission denied: no {permission} permission on key {}", .key.quoted())]
+    PermissionDenied {
+        /// The missing permission.
+        permission: Permission,
+        /// The key that was accessed.
+        key: Key,
+    },
+    /// The caller has a permission on only some keys, or on none.
+    #[error("permission denied: the request requires the {0} permission on the whole keyspace")]
+    KeyspacePermissionDenied(Permission),
+    /// The call needs all keys of a keyspace that has several shards.
+    #[error("the request accesses all keys, but the keyspace has several shards")]
+    SeveralShards,
+    /// The call has passed its [deadline](ShardTransaction::replace_deadline).
+    #[error("the request ran for too long and had no effect; split it into smaller requests")]
+    DeadlineExceeded,
+    /// The key belongs to another shard.
+    #[error("key {} belongs to another shard; give the keys the same hash tag", .key.quoted())]
+    OtherShard {
+        /// The key that was accessed.
+        key: Key,
+    },
+    /// The key to write is empty or too long.
+    #[error("key has {bytes} bytes, but must have between 1 and {max_bytes}")]
+    InvalidKeyLength {
+        /// The length of the key.
+        bytes: usize,
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The value to write is too large.
+    #[error("value has {bytes} bytes, but the limit is {max_bytes}; see --max-value-size")]
+    ValueTooLarge {
+        /// The size of the value.
+        bytes: usize,
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The writes of the call no longer fit into one log entry.
+    #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
+    WritesTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The call has overwritten more of its own writes than can be kept for a rollback.
+    #[error(
+        "the request overwrites more than {max_bytes} bytes of its own writes; split it into \
+         smaller requests"
+    )]
+    UndoLogTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+}
+
+/// Why a call cannot complete. Nothing that it wrote takes effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AbortReason {
+    /// Storage could not be read.
+    ReadFailed,
+    /// The key is locked by a prepared transaction. The call can be retried once that is resolved.
+    Locked(Key),
+}
+
+/// A position in a transaction's writes, to which it can [roll back](ShardTransaction::rollback).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Savepoint(usize);
+
+/// What a finished call did.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CallEffects {
+    /// The rows to replicate.
+    pub writes: WriteSet,
+    /// Whether the call treated a stored value as absent because it had expired. The group's time
+    /// must then be advanced through the log before the reply is sent, or a new leader with a slower
+    /// clock could return the value again.
+    pub saw_expired_value: bool,
+    /// The first access that the caller's permissions did not allow.
+    pub denied: Option<DeniedAccess>,
+}
+
+/// An access to a key that the caller's permissions do not allow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeniedAccess {
+    /// The key.
+    pub key: Key,
+    /// Whether the missing permission is [`Permission::Write`], and not [`Permission::Read`].
+    pub is_write: bool,
+}
+
+/// The write that a row had before a later one replaced it.
+struct UndoRecord {
+    table: Table,
+    key: Key,
+    previous_write: Option<Option<Value>>,
+}
+
+impl UndoRecord {
+    fn size_bytes(&self) -> usize {
+        let previous_value = self.previous_write.as_ref().and_then(Option::as_ref);
+        let value_bytes = previous_value.map_or(0, |value| value.bytes.len());
+        size_of::<UndoRecord>() + self.key.as_bytes().len() + value_bytes
+    }
+}
+
+/// One call's view of a shard. Reads see the call's own writes, and do not see expired values.
+///
+/// The methods for keys check the caller's permissions. The methods for elements do not, because
+/// elements are only reachable through the key of their collection.
+pub struct ShardTransaction<'a> {
+    rows: &'a dyn ShardRows,
+    environment: &'a dyn CallEnvironment,
+    rng: SplitMix64,
+    writes: WriteSet,
+    undo_log: Vec<UndoRecord>,
+    undo_bytes: usize,
+    abort_reason: std::cell::OnceCell<AbortReason>,
+    saw_expired_value: Cell<bool>,
+    denied: std::cell::OnceCell<DeniedAccess>,
+    deadline_ms: u64,
+    /// The work since the deadline was last checked, in rows.
+    unchecked_rows: Cell<usize>,
+}
+
+impl<'a> ShardTransaction<'a> {
+    /// Starts a transaction. `seed` must be unpredictable and differ between calls.
+    pub fn new(rows: &'a dyn ShardRows, environment: &'a dyn CallEnvironment, seed: u64) -> Self {
+        ShardTransaction {
+            rows,
+            environment,
+            rng: SplitMix64(seed),
+            writes: WriteSet::default(),
+            undo_log: Vec::new(),
+            undo_bytes: 0,
+            abort_reason: std::cell::OnceCell::new(),
+            saw_expired_value: Cell::new(false),
+            denied: std::cell::OnceCell::new(),
+            deadline_ms: u64::MAX,
+            unchecked_rows: Cell::new(0),
+        }
+    }
+
+    /// Sets the [running time](CallEnvironment::elapsed_ms) after which reads fail, and returns the
+    /// previous one. A new transaction has no deadline.
+    pub fn replace_deadline(&mut self, deadline_ms: u64) -> u64 {
+        std::mem::replace(&mut self.deadline_ms, deadline_ms)
+    }
+
+    /// Counts the work of processing one item of `bytes` bytes, and checks the deadline at
+    /// intervals. Reads call this for every row.
+    ///
+    /// # Errors
+    /// Fails if the deadline has passed.
+    pub fn charge_work(&self, bytes: usize) -> Result<(), TransactionError> {
+        let rows = self.unchecked_rows.get() + 1 + bytes / BYTES_PER_ROW;
+        let is_check_due = rows >= DEADLINE_CHECK_ROWS;
+        if is_check_due {
+            self.check_deadline()?;
+        }
+        self.unchecked_rows.set(if is_check_due { 0 } else { rows });
+        Ok(())
+    }
+
+    /// Checks the deadline, regardless of how much work has been counted.
+    ///
+    /// # Errors
+    /// Fails if the deadline has passed.
+    pub fn check_deadline(&self) -> Result<(), TransactionError> {
+        if self.environment.elapsed_ms() > self.deadline_ms {
+            return Err(TransactionError::DeadlineExceeded);
+        }
+        Ok(())
+    }
+
+    /// Returns the time, the limits and the caller's permissions.
+    pub fn environment(&self) -> &'a dyn CallEnvironment {
+        self.environment
+    }
+
+    /// Returns the call's random number generator.
+    pub fn rng(&mut self) -> &mut SplitMix64 {
+        &mut self.rng
+    }
+
+    /// Returns the value of a key. Requires the read permission.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, or if the call is aborted.
+    pub fn get(&self, key: &Key) -> Result<Option<Value>, TransactionError> {
+        Ok(self.get_state(key)?.value)
+    }
+
+    /// Like [`get`](Self::get), but also returns when the key last changed.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, or if the call is aborted.
+    pub fn get_state(&self, key: &Key) -> Result<RowState, TransactionError> {
+        self.check_access(Permission::Read, key)?;
+        self.read_live(key)
+    }
+
+    /// Returns the value of a key that is about to be written. Requires only the write permission,
+    /// so the procedure must not reveal the content of the value.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, or if the call is aborted.
+    pub fn get_for_write(&self, key: &Key) -> Result<Option<Value>, TransactionError> {
+        self.check_access(Permission::Write, key)?;
+        Ok(self.read_live(key)?.value)
+    }
+
+    /// Writes a key. A value that has already expired deletes the key.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, if a limit is exceeded, or if the call is aborted.
+    pub fn put(&mut self, key: &Key, value: Value) -> Result<(), TransactionError> {
+        self.check_access(Permission::Write, key)?;
+        let bytes = key.as_bytes().len();
+        let max_bytes = self.environment.limits().max_key_bytes;
+        if bytes == 0 || bytes > max_bytes {
+            return Err(TransactionError::InvalidKeyLength { bytes, max_bytes });
+        }
+        self.check_value_size(value.bytes.len())?;
+        if !value.is_live_at(self.environment.time_ms()) {
+            return self.delete(key).map(drop);
+        }
+        self.write(Table::Keys, key.clone(), Some(value))
+    }
+
+    /// Deletes a key, and returns whether it had a value. The elements of a collection are reclaimed
+    /// in the background.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, if a limit is exceeded, or if the call is aborted.
+    pub fn delete(&mut self, key: &Key) -> Result<bool, TransactionError> {
+        let existed = self.get_for_write(key)?.is_some();
+        if existed {
+            self.write(Table::Keys, key.clone(), None)?;
+        }
+        Ok(existed)
+    }
+
+    /// Returns the first `limit` keys in the range that the caller may read, with their values.
+    /// Fewer are returned only if the range has no more.
+    ///
+    /// # Errors
+    /// Fails if the call is aborted.
+    pub fn scan_keys(
+        &self,
+        keys: &KeyRange,
+        limit: usize,
+    ) -> Result<Vec<(Key, Value)>, TransactionError> {
+        let mut found = Vec::new();
+        let mut unread = keys.clone();
+        while found.len() < limit {
+            let page = self.view().scan(Table::Keys, &unread, Direction::Forward, limit);
+            let page = self.abort_if_failed(page)?;
+            let is_last_page = page.len() < limit;
+            if let Some((last_key, _)) = page.last() {
+                unread = unread.after(last_key, Direction::Forward);
+            }
+            for (key, value) in page {
+                self.charge_work(value.bytes.len())?;
+                if found.len() < limit
+                    && self.environment.is_allowed(Permission::Read, &key)
+                    && self.is_live(&value)
+                {
+                    self.check_access(Permission::Read, &key)?;
+                    found.push((key, value));
+                }
+            }
+            if is_last_page {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the number of keys in the shard, including expired keys that are not removed yet.
+    pub fn key_count(&self) -> u64 {
+        self.view().key_count()
+    }
+
+    /// Returns the value of an element row.
+    ///
+    /// # Errors
+    /// Fails if the call is aborted.
+    pub fn get_element(&self, key: &Key) -> Result<Option<Bytes>, TransactionError> {
+        let row = self.abort_if_failed(self.view().get(Table::Elements, key))?;
+        self.charge_work(row.value.as_ref().map_or(0, |value| value.bytes.len()))?;
+        Ok(row.value.map(|value| value.bytes))
+    }
+
+    /// Writes an element row. The caller checks the size of user data with
+    /// [`check_value_size`](Self::check_value_size).
+    ///
+    /// # Errors
+    /// Fails if the writes exceed their limit.
+    pub fn put_element(&mut self, key: Key, value: Bytes) -> Result<(), TransactionError> {
+        self.write(Table::Elements, key, Some(Value::string(value)))
+    }
+
+    /// Deletes an element row.
+    ///
+    /// # Errors
+    /// Fails if the writes exceed their limit.
+    pub fn delete_element(&mut self, key: Key) -> Result<(), TransactionError> {
+        self.write(Table::Elements, key, None)
+    }
+
+    /// Returns the first `limit` element rows in a range. Fewer are returned only if the range has
+    /// no more.
+    ///
+    /// # Errors
+    /// Fails if the call is aborted.
+    pub fn scan_elements(
+        &self,
+        keys: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Vec<(Key, Bytes)>, TransactionError> {
+        let rows = self.view().scan(Table::Elements, keys, direction, limit);
+        let rows = self.abort_if_failed(rows)?;
+        for (key, value) in &rows {
+            self.charge_work(key.as_bytes().len() + value.bytes.len())?;
+        }
+        Ok(rows.into_iter().map(|(key, value)| (key, value.bytes)).collect())
+    }
+
+    /// Checks the size of a value or element against the limit.
+    ///
+    /// # Errors
+    /// Fails if it is too large.
+    pub fn check_value_size(&self, bytes: usize) -> Result<(), TransactionError> {
+        let max_bytes = self.environment.limits().max_value_bytes;
+        if bytes > max_bytes {
+            return Err(TransactionError::ValueTooLarge { bytes, max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Checks that the key is in this shard, that the caller has `permission` on it, and that it is
+    /// not locked.
+    ///
+    /// # Errors
+    /// Fails if one of these does not hold. A lock aborts the call.
+    pub fn check_access(&self, permission: Permission, key: &Key) -> Result<(), TransactionError> {
+        if self.abort_reason().is_some() {
+            return Err(TransactionError::Aborted);
+        }
+        if !self.environment.is_allowed(permission, key) {
+            let is_write = permission == Permission::Write;
+            self.denied.get_or_init(|| DeniedAccess { key: key.clone(), is_write });
+            return Err(TransactionError::PermissionDenied { permission, key: key.clone() });
+        }
+        if !self.environment.owns_key(key) {
+            return Err(TransactionError::OtherShard { key: key.clone() });
+        }
+        if self.environment.is_locked(key, permission == Permission::Write) {
+            return Err(self.abort(AbortReason::Locked(key.clone())));
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller has `permission` on all keys of the keyspace.
+    ///
+    /// # Errors
+    /// Fails if it does not.
+    pub fn check_keyspace_access(&self, permission: Permission) -> Result<(), TransactionError> {
+        let key = Key::default();
+        if !self.environment.is_allowed(permission, &key) {
+            let is_write = permission == Permission::Write;
+            self.denied.get_or_init(|| DeniedAccess { key, is_write });
+            return Err(TransactionError::KeyspacePermissionDenied(permission));
+        }
+        Ok(())
+    }
+
+    /// Returns the current position in the writes.
+    pub fn savepoint(&self) -> Savepoint {
+        Savepoint(self.undo_log.len())
+    }
+
+    /// Returns the keys that were written or deleted since `savepoint`, once for each write.
+    pub fn keys_written_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &Key> {
+        let records = self.undo_log.iter().skip(savepoint.0);
+        records.filter(|record| record.table == Table::Keys).map(|record| &record.key)
+    }
+
+    /// Discards all writes since `savepoint`.
+    pub fn rollback(&mut self, savepoint: Savepoint) {
+        let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
+        self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
+        for UndoRecord { table, key, previous_write } in undone.into_iter().rev() {
+            match previous_write {
+                Some(value) => self.writes.insert(table, key, value),
+                None => self.writes.remove(table, &key),
+            };
+        }
+    }
+
+    /// Returns the memory that is held to allow a rollback. It grows with every write, even if the
+    /// same row is written again.
+    pub fn undo_bytes(&self) -> usize {
+        self.undo_bytes
+    }
+
+    /// Returns the writes so far.
+    pub fn writes(&self) -> &WriteSet {
+        &self.writes
+    }
+
+    /// Returns why the call was aborted, if it was.
+    pub fn abort_reason(&self) -> Option<&AbortReason> {
+        self.abort_reason.get()
+    }
+
+    /// Ends the transaction and returns its effects.
+    ///
+    /// # Errors
+    /// Fails if the call was aborted.
+    pub fn finish(mut self) -> Result<CallEffects, AbortReason> {
+        self.discard_unreachable_elements();
+        match self.abort_reason.into_inner() {
+            Some(reason) => Err(reason),
+            None => Ok(CallEffects {
+                writes: self.writes,
+                saw_expired_value: self.saw_expired_value.get(),
+                denied: self.denied.into_inner(),
+            }),
+        }
+    }
+
+    /// Discards the new elements of each collection whose header the call wrote and then removed.
+    /// If the call also created the collection, no garbage marker would ever cover them.
+    fn discard_unreachable_elements(&mut self) {
+        let superseded = self.undo_log.iter().filter_map(|undo| undo.previous_write.as_ref());
+        let mut removed: BTreeSet<_> =
+            superseded.flatten().filter_map(Value::element_prefix).copied().collect();
+        let stored = self.writes.table(Table::Keys).values().flatten();
+        for prefix in stored.filter_map(Value::element_prefix) {
+            removed.remove(prefix);
+        }
+        for prefix in removed {
+            let elements = KeyRange::with_prefix(&prefix);
+            let writes = elements.select(self.writes.table(Table::Elements));
+            let puts = writes.filter(|(_, value)| value.is_some());
+            for key in puts.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+                self.writes.remove(Table::Elements, &key);
+            }
+        }
+    }
+
+    fn view(&self) -> PendingRows<'_> {
+        PendingRows { base: self.rows, writes: &self.writes }
+    }
+
+    fn read_live(&self, key: &Key) -> Result<RowState, TransactionError> {
+        if key.as_bytes().is_empty() {
+            return Ok(RowState { value: None, modified: Modified::Never });
+        }
+        let row = self.abort_if_failed(self.view().get(Table::Keys, key))?;
+        self.charge_work(row.value.as_ref().map_or(0, |value| value.bytes.len()))?;
+        Ok(RowState { value: row.value.filter(|value| self.is_live(value)), ..row })
+    }
+
+    fn is_live(&self, value: &Value) -> bool {
+        let is_live = value.is_live_at(self.environment.time_ms());
+        if !is_live {
+            self.saw_expired_value.set(true);
+        }
+        is_live
+    }
+
+    fn write(
+        &mut self,
+        table: Table,
+        key: Key,
+        value: Option<Value>,
+    ) -> Result<(), TransactionError> {
+        let before = self.savepoint();
+        let previous_write = self.writes.insert(table, key.clone(), value);
+        let record = UndoRecord { table, key, previous_write };
+        self.undo_bytes += record.size_bytes();
+        self.undo_log.push(record);
+        let max_bytes = self.environment.limits().max_write_bytes;
+        if self.writes.cost_bytes() > max_bytes {
+            self.rollback(before);
+            return Err(TransactionError::WritesTooLarge { max_bytes });
+        }
+        if self.undo_bytes > MAX_UNDO_BYTES {
+            self.rollback(before);
+            return Err(TransactionError::UndoLogTooLarge { max_bytes: MAX_UNDO_BYTES });
+        }
+        Ok(())
+    }
+
+    fn abort_if_failed<T>(&self, read: Result<T, ReadFailed>) -> Result<T, TransactionError> {
+        read.map_err(|ReadFailed| self.abort(AbortReason::ReadFailed))
+    }
+
+    fn abort(&self, reason: AbortReason) -> TransactionError {
+        self.abort_reason.get_or_init(|| reason);
+        TransactionError::Aborted
+    }
+}

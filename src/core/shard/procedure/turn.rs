@@ -1,0 +1,327 @@
+//! Executes the calls of one turn in order, and turns their writes into log entries.
+//!
+//! Each call sees the writes of the earlier calls in its turn. The entries are therefore valid only
+//! as a sequence that directly follows the state that the turn has read, which the
+//! [scheduler](crate::shard::procedure::scheduler) ensures.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::cluster::access::Permission;
+use crate::plant;
+use crate::ring::Partitioning;
+use crate::rng::SplitMix64;
+use crate::shard::ForwardRejection;
+use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
+use crate::shard::procedure::call::{Call, CallResponse};
+use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
+use crate::shard::procedure::transaction::{
+    AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
+};
+use crate::shard::procedure::waits::AwaitedKeys;
+use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
+use crate::types::{Key, PartitionId, Timestamp};
+
+/// The maximum cost of one call's writes.
+pub const MAX_CALL_WRITE_BYTES: usize = 12 << 20;
+
+/// The maximum size of a call's reply, which must fit into one message between nodes.
+pub const MAX_CALL_REPLY_BYTES: usize = 28 << 20;
+
+/// The maximum size of a call's writes and reply together. A reply that does not fit is not
+/// replicated, so a retry cannot return it.
+const MAX_ENTRY_BYTES: usize = 13 << 20;
+
+/// A turn ends once its entries and replies reach this size. Together with one more entry of the
+/// maximum size, they stay below Raft's limit on uncommitted entries.
+const MAX_TURN_BYTES: usize = 2 << 20;
+
+/// A turn ends once it has run for this long, because it delays the group's other proposals.
+const MAX_TURN_TIME_MS: u64 = 50;
+
+/// A call that is part of a turn.
+#[derive(Clone, Debug)]
+pub struct TurnCall {
+    /// The request.
+    pub call: Arc<Call>,
+    /// Whether the call is parked if it cannot make progress.
+    pub may_wait: bool,
+    /// The keys whose writes have woken the call. Empty unless the call was parked.
+    pub woken_by: Vec<Key>,
+}
+
+/// The time of a turn, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct TurnTime {
+    /// The group's time before the turn.
+    pub applied_ms: u64,
+    /// The time that the members' clocks confirm, if enough of them are known.
+    pub confirmed_ms: Option<u64>,
+    /// The time from which new TTLs count. It is only an estimate without a confirmed time.
+    pub ttl_start_ms: u64,
+}
+
+/// The shard's state, other than its rows, that all calls of a turn share.
+#[derive(Clone, Debug)]
+pub struct TurnContext {
+    /// The procedures that calls may name.
+    pub procedures: ProcedureRegistry,
+    /// The division of the keyspace into shards.
+    pub partitioning: Partitioning,
+    /// The shard that executes the turn.
+    pub shard: PartitionId,
+    /// The keys that prepared transactions lock, and whether each lock also blocks reads.
+    pub locks: BTreeMap<Key, bool>,
+    /// The keys that calls outside of this turn wait for.
+    pub awaited_keys: AwaitedKeys,
+    /// The time.
+    pub time: TurnTime,
+    /// The limits of each call.
+    pub limits: CallLimits,
+    /// The seed from which the calls' random numbers are derived.
+    pub seed: u64,
+}
+
+/// The node's resources that a turn uses.
+pub trait TurnResources {
+    /// Returns the monotonic time in milliseconds.
+    fn now_ms(&self) -> u64;
+
+    /// Charges a reply to the memory budget until it is dropped. Returns `None` if it does not fit.
+    fn track_reply(&self, reply: Bytes) -> Option<Bytes>;
+}
+
+/// What a turn did with one call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallOutcome {
+    /// The call is complete. The response must wait until the turn is committed or confirmed.
+    Executed {
+        /// The response to the caller.
+        response: CallResponse,
+        /// The encoded command to propose, if the call needs a log entry.
+        entry: Option<Bytes>,
+    },
+    /// The call had no effect, and the caller can be notified immediately.
+    Rejected(Result<CallResponse, ForwardRejection>),
+    /// The call cannot make progress until one of these keys is written.
+    Blocked(Vec<Key>),
+    /// The call was woken but not executed, because an earlier call is blocked on the same keys.
+    StillBlocked,
+}
+
+/// The result of a turn.
+#[derive(Clone, Debug, Default)]
+pub struct TurnOutput {
+    /// The outcomes of the first calls. The others were not executed, because the turn had reached
+    /// its limit on size or time.
+    pub outcomes: Vec<CallOutcome>,
+    /// The keys on which a call was blocked, and that no later call has written.
+    pub exhausted_keys: BTreeSet<Key>,
+}
+
+impl TurnContext {
+    /// Executes `calls` against `rows`, until all are done or the turn reaches a limit.
+    pub fn execute(
+        &self,
+        calls: &[TurnCall],
+        rows: &dyn ShardRows,
+        resources: &dyn TurnResources,
+    ) -> TurnOutput {
+        let mut turn = Turn {
+            context: self,
+            rows,
+            resources,
+            rng: SplitMix64(self.seed),
+            writes: WriteSet::default(),
+            exhausted_keys: BTreeSet::new(),
+            bytes: 0,
+            is_time_logged: self.time_ms() == self.time.applied_ms,
+        };
+        let mut outcomes = Vec::with_capacity(calls.len());
+        let started_ms = resources.now_ms();
+        let mut now_ms = started_ms;
+        for call in calls {
+            outcomes.push(turn.run_call(call, now_ms));
+            now_ms = resources.now_ms();
+            if turn.bytes >= MAX_TURN_BYTES || now_ms >= started_ms + MAX_TURN_TIME_MS {
+                break;
+            }
+        }
+        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys }
+    }
+
+    /// Returns the group's time once an entry of this turn is applied.
+    fn time_ms(&self) -> u64 {
+        self.time.time_ms()
+    }
+}
+
+impl TurnTime {
+    /// Returns the group's time once an entry with this time is applied.
+    pub fn time_ms(self) -> u64 {
+        self.applied_ms.max(self.confirmed_ms.unwrap_or(0))
+    }
+}
+
+/// A turn that is being executed.
+struct Turn<'a> {
+    context: &'a TurnContext,
+    rows: &'a dyn ShardRows,
+    resources: &'a dyn TurnResources,
+    rng: SplitMix64,
+    /// The writes of the calls so far.
+    writes: WriteSet,
+    exhausted_keys: BTreeSet<Key>,
+    /// The size of the entries and replies so far.
+    bytes: usize,
+    /// Whether the turn's time is in the log, or in one of the turn's entries.
+    is_time_logged: bool,
+}
+
+impl Turn<'_> {
+    fn run_call(&mut self, turn_call: &TurnCall, started_ms: u64) -> CallOutcome {
+        let TurnCall { call, may_wait, woken_by } = turn_call;
+        if !woken_by.is_empty() && woken_by.iter().all(|key| self.exhausted_keys.contains(key)) {
+            return CallOutcome::StillBlocked;
+        }
+        let (output, effects) = match self.run_procedure(call, started_ms) {
+            Ok(result) => result,
+            Err(rejection) => return CallOutcome::Rejected(rejection),
+        };
+        if *may_wait && !output.wait_for.is_empty() && effects.writes.is_empty() {
+            self.exhausted_keys.extend(output.wait_for.iter().cloned());
+            return CallOutcome::Blocked(output.wait_for);
+        }
+        let Some(reply) = self.resources.track_reply(output.reply) else {
+            return CallOutcome::Rejected(Err(ForwardRejection::Overloaded));
+        };
+        let CallEffects { writes, saw_expired_value, denied } = effects;
+        let must_fence_attempts = call.is_retry && call.session.is_some();
+        let is_logged = !writes.is_empty() || must_fence_attempts;
+        let entry = if is_logged {
+            self.add_writes(&writes);
+            Some(self.encode_effects(call, writes, &reply))
+        } else if saw_expired_value && !self.is_time_logged {
+            Some(self.encode_entry(Command::new(Operation::Write(TxnOps::new()))))
+        } else {
+            None
+        };
+        self.bytes += reply.len() + entry.as_ref().map_or(0, Bytes::len);
+        CallOutcome::Executed {
+            response: CallResponse::Replied { reply, denied, is_logged },
+            entry,
+        }
+    }
+
+    /// Runs the call's procedure. Fails with the response for the caller if the call is aborted.
+    fn run_procedure(
+        &mut self,
+        call: &Call,
+        started_ms: u64,
+    ) -> Result<(ProcedureOutput, CallEffects), Result<CallResponse, ForwardRejection>> {
+        let context = self.context;
+        let procedure = context.procedures.get(call.procedure).ok_or(Ok(CallResponse::Failed))?;
+        let resources = self.resources;
+        let has_read_ttl_start = Cell::new(false);
+        let environment = Environment { context, call, resources, started_ms, has_read_ttl_start };
+        let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
+        plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
+        let mut transaction = ShardTransaction::new(rows, &environment, self.rng.next_u64());
+        // A panic leaves no shared state behind, because a procedure changes only its transaction.
+        let execute = AssertUnwindSafe(|| procedure.execute(&call.input, &mut transaction));
+        let output = catch_unwind(execute).or(Err(Ok(CallResponse::Failed)))?;
+        let effects = transaction.finish().map_err(|reason| match reason {
+            AbortReason::ReadFailed => Err(ForwardRejection::Storage),
+            AbortReason::Locked(_) => Ok(CallResponse::Locked),
+        })?;
+        let mut values = effects.writes.table(Table::Keys).values().flatten();
+        if context.time.confirmed_ms.is_none()
+            && environment.has_read_ttl_start.get()
+            && values.any(|value| value.expires_at.is_some())
+        {
+            return Err(Err(ForwardRejection::TimeUnconfirmed));
+        }
+        Ok((output, effects))
+    }
+
+    /// Makes a call's writes visible to the later calls.
+    fn add_writes(&mut self, writes: &WriteSet) {
+        self.writes.extend(writes);
+        for key in writes.table(Table::Keys).keys() {
+            self.exhausted_keys.remove(key);
+        }
+    }
+
+    fn encode_effects(&mut self, call: &Call, writes: WriteSet, reply: &Bytes) -> Bytes {
+        let max_value_bytes = self.context.limits.max_value_bytes.try_into().unwrap_or(u32::MAX);
+        let is_cached = call.session.is_some()
+            && reply.len() <= max_cached_call_reply_bytes(max_value_bytes)
+            && reply.len() + writes.cost_bytes() <= MAX_ENTRY_BYTES;
+        let operation = Operation::Effects { writes, reply: is_cached.then(|| reply.clone()) };
+        let session = call.session;
+        self.encode_entry(Command { session, max_value_bytes, ..Command::new(operation) })
+    }
+
+    fn encode_entry(&mut self, command: Command) -> Bytes {
+        self.is_time_logged = true;
+        let TurnTime { confirmed_ms, ttl_start_ms, .. } = self.context.time;
+        let timestamp = Timestamp::from_wall_ms(confirmed_ms.unwrap_or(0));
+        Command { timestamp, ttl_start_ms, ..command }.encode()
+    }
+}
+
+/// The environment of one call.
+struct Environment<'a> {
+    context: &'a TurnContext,
+    call: &'a Call,
+    resources: &'a dyn TurnResources,
+    started_ms: u64,
+    /// Whether the call may have started a TTL, which requires a confirmed time.
+    has_read_ttl_start: Cell<bool>,
+}
+
+impl CallEnvironment for Environment<'_> {
+    fn time_ms(&self) -> u64 {
+        self.context.time_ms()
+    }
+
+    fn ttl_start_ms(&self) -> u64 {
+        self.has_read_ttl_start.set(true);
+        self.context.time.ttl_start_ms.max(self.time_ms())
+    }
+
+    fn limits(&self) -> CallLimits {
+        self.context.limits
+    }
+
+    fn owns_key(&self, key: &Key) -> bool {
+        let partitioning = self.context.partitioning;
+        partitioning.partition_count() == 1
+            || partitioning.partition_for_key(key) == self.context.shard
+    }
+
+    fn is_only_shard(&self) -> bool {
+        self.context.partitioning.partition_count() == 1
+    }
+
+    fn is_allowed(&self, permission: Permission, key: &Key) -> bool {
+        self.call.permissions.allows(permission, key)
+    }
+
+    fn is_locked(&self, key: &Key, is_write: bool) -> bool {
+        plant!(CallsIgnoreLocks, return false);
+        self.context.locks.get(key).is_some_and(|blocks_reads| is_write || *blocks_reads)
+    }
+
+    fn is_awaited(&self, key: &Key) -> bool {
+        self.context.awaited_keys.contains(key)
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        self.resources.now_ms().saturating_sub(self.started_ms)
+    }
+}

@@ -1,0 +1,150 @@
+//! Deletes the first batch of values in a key range with one command.
+//!
+//! The batch is selected when the command is applied, so it includes every write that precedes the
+//! command in the log. All replicas must select the same batch. Its limits therefore count only
+//! stored values, and not tombstones, which each replica removes at a different time.
+
+use bytes::Bytes;
+
+use crate::shard::replaced::ReplacedValue;
+use crate::shard::reply::CommandReply;
+use crate::shard::stored::StoredValue;
+use crate::types::{Key, KeyspaceId, Revision, Row};
+
+/// The maximum number of keys that one command deletes. Other Raft groups wait while it is applied.
+///
+/// Both limits affect the outcome of commands, so they may only change together with the command
+/// format version.
+pub const MAX_BATCH_KEYS: usize = 1000;
+
+/// A batch ends once its keys and values reach this size. Every replica reads the values in order to
+/// update its digest, and the group applies nothing else in the meantime.
+pub const MAX_BATCH_BYTES: usize = 16 << 20;
+
+/// A value that a range delete removes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct BatchEntry {
+    key: Key,
+    /// The stored value with its bytes omitted, so that a batch needs little memory.
+    metadata: StoredValue,
+    replaced: ReplacedValue,
+}
+
+/// The first stored values of a range, up to the limits of one command.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeBatch {
+    entries: Vec<BatchEntry>,
+    bytes: usize,
+    has_more: bool,
+}
+
+impl RangeBatch {
+    /// Adds the next row of the range, unless it is a tombstone. Rows must be added in key order.
+    pub fn add_row(&mut self, key: Key, stored: StoredValue) {
+        let Some(value) = &stored.value else { return };
+        if self.entries.len() == MAX_BATCH_KEYS || self.bytes >= MAX_BATCH_BYTES {
+            self.has_more = true;
+            return;
+        }
+        self.bytes += key.as_bytes().len() + value.len();
+        let replaced = ReplacedValue::new(&key, &stored);
+        let metadata = StoredValue { value: Some(Bytes::new()), ..stored };
+        self.entries.push(BatchEntry { key, metadata, replaced });
+    }
+
+    /// Returns whether the range has a value that did not fit. Further rows then have no effect.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Deletes the batch, unless `atomic` is set and the range has more values. Calls `write` with
+    /// each tombstone, and with the value that it replaces.
+    ///
+    /// Values that have expired by the group's time `time_ms` are replaced too, but not counted.
+    pub(super) fn delete(
+        self,
+        keyspace: KeyspaceId,
+        atomic: bool,
+        revision: Revision,
+        time_ms: u64,
+        mut write: impl FnMut(Row, ReplacedValue),
+    ) -> CommandReply {
+        let reached = self.entries.last().filter(|_| self.has_more).map(|last| last.key.clone());
+        if atomic && self.has_more {
+            return CommandReply::RangeDeleted { deleted: 0, reached };
+        }
+        let tombstone =
+            StoredValue { created: revision, modified: revision, ..StoredValue::default() };
+        let mut deleted = 0;
+        for BatchEntry { key, metadata, replaced } in self.entries {
+            let is_live = metadata.is_live_at(time_ms);
+            deleted += u32::from(is_live);
+            let expired_at = metadata.expires_at.filter(|_| !is_live);
+            write(
+                Row { keyspace, key, record: tombstone.to_record().with_expiry(expired_at) },
+                replaced,
+            );
+        }
+        CommandReply::RangeDeleted { deleted, reached }
+    }
+}
+
+impl FromIterator<(Key, StoredValue)> for RangeBatch {
+    fn from_iter<I: IntoIterator<Item = (Key, StoredValue)>>(rows: I) -> RangeBatch {
+        let mut batch = RangeBatch::default();
+        rows.into_iter().for_each(|(key, stored)| batch.add_row(key, stored));
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Expiry;
+
+    fn numbered_key(number: usize) -> Key {
+        Key::from(format!("{number:04}"))
+    }
+
+    fn value_of_size(bytes: usize) -> StoredValue {
+        StoredValue { value: Some(vec![0; bytes].into()), ..StoredValue::default() }
+    }
+
+    /// Deletes a range with these values. Returns the reply, and the number of tombstones.
+    fn delete(values: Vec<StoredValue>, atomic: bool) -> (CommandReply, usize) {
+        let batch: RangeBatch = (0..).map(numbered_key).zip(values).collect();
+        let mut tombstones = 0;
+        let reply = batch.delete(KeyspaceId(1), atomic, Revision(9), 100, |_, _| tombstones += 1);
+        assert_eq!(CommandReply::decode(&reply.encode()).as_ref(), Ok(&reply));
+        (reply, tombstones)
+    }
+
+    fn reply(deleted: u32, reached: Option<usize>) -> CommandReply {
+        CommandReply::RangeDeleted { deleted, reached: reached.map(numbered_key) }
+    }
+
+    #[test]
+    fn batch_ends_at_either_limit() {
+        assert_eq!(delete(vec![value_of_size(1); 1000], true), (reply(1000, None), 1000));
+        assert_eq!(delete(vec![value_of_size(1); 1001], false), (reply(1000, Some(999)), 1000));
+        assert_eq!(delete(vec![value_of_size(1 << 20); 17], false), (reply(16, Some(15)), 16));
+    }
+
+    #[test]
+    fn atomic_delete_of_more_than_a_batch_changes_nothing() {
+        assert_eq!(delete(vec![value_of_size(1); 1001], true), (reply(0, Some(999)), 0));
+    }
+
+    #[test]
+    fn tombstones_do_not_count_toward_the_limit() {
+        let mut values = vec![StoredValue::default(); 2000];
+        values[1000] = value_of_size(1);
+        assert_eq!(delete(values, true), (reply(1, None), 1));
+    }
+
+    #[test]
+    fn expired_value_is_replaced_but_not_counted() {
+        let expired = StoredValue { expires_at: Some(Expiry(100)), ..value_of_size(1) };
+        assert_eq!(delete(vec![expired, value_of_size(1)], false), (reply(1, None), 2));
+    }
+}

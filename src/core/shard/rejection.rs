@@ -1,0 +1,430 @@
+//! The reasons why a command is rejected, and their encoding in a reply. Also the reasons why a
+//! request fails before or after the state machine applies it.
+
+use bytes::BufMut;
+
+use crate::shard::codec::{
+    DecodeError, Reader, bytes_len, put_bytes, put_option, put_tagged_bytes,
+};
+use crate::shard::command::SESSION_WINDOW;
+use crate::shard::stored::{StoredValue, ValueKind};
+use crate::types::{NodeId, Revision};
+
+/// The reason why a command was rejected without changing anything.
+///
+/// Rejections are deterministic across replicas. `op_index` is the zero-based index of the
+/// operation in its transaction.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WriteRejection {
+    /// The condition of a compare-and-set or check operation did not hold, or the result of an
+    /// increment would be outside its bounds.
+    #[error("the condition of operation {op_index} failed")]
+    ConditionFailed {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The key's value when the condition was evaluated, including earlier writes of the same
+        /// transaction. `None` if the key had no value.
+        ///
+        /// If the reply was too large to cache in full, a retry gets the value's revisions but not
+        /// its bytes. The client must then read the key to get the bytes.
+        current: Option<StoredValue>,
+    },
+    /// An operation would exceed the value size limit, or the transaction's results would exceed
+    /// `MAX_TXN_RESULT_BYTES` in total.
+    #[error(
+        "operation {op_index} would produce a value of {bytes} bytes; the limit is {max_bytes}"
+    )]
+    ValueTooLarge {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The size in bytes of the new value, or of the results up to and including this
+        /// operation.
+        bytes: u64,
+        /// The limit that was exceeded, in bytes.
+        max_bytes: u64,
+    },
+    /// The operation cannot be applied to the key's current value, for example because the value
+    /// has the wrong type.
+    #[error("operation {op_index} cannot be applied: {problem}")]
+    WrongValue {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// Why the operation cannot be applied to the value.
+        problem: ValueError,
+    },
+    /// A transaction across shards has locked one of the keys, or the shard accepts no prepares at
+    /// the moment. The rejection is not cached in the session, so the command can be sent again.
+    #[error("a key is locked by another transaction")]
+    Conflict,
+    /// The command failed the deduplication check of its client session.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// The command cannot be decoded or is not allowed, for example because it refers to a keyspace
+    /// that the group does not replicate.
+    #[error("invalid command: {detail}")]
+    Malformed {
+        /// A human-readable description of the problem.
+        detail: String,
+    },
+}
+
+/// The reason why an action cannot be applied to a key's current value. The discriminants are part
+/// of the reply encoding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// A string or integer operation, such as an append or increment, was applied to a set.
+    #[error("the value is a set, but the operation requires a string or an integer")]
+    IsSet = 1,
+    /// A set update was applied to a value that is not a set.
+    #[error("the value is not a set, but the operation requires one")]
+    NotASet = 2,
+    /// An increment or a comparison was applied to a value that is not a signed 64-bit integer in
+    /// canonical decimal form. For example, `+1` and `01` are rejected.
+    #[error("the value is not a signed 64-bit decimal integer")]
+    NotAnInteger = 3,
+    /// The result of an increment or decrement would not fit in an `i64`.
+    #[error("the result would overflow a signed 64-bit integer")]
+    Overflow = 4,
+    /// An operation on the content of a value was applied to a collection.
+    #[error(
+        "the value is a Redis hash, list, set or sorted set; use the Redis protocol to access its \
+         elements"
+    )]
+    IsCollection = 5,
+    /// The elements of a value were requested, but it is not a collection.
+    #[error("the value is not a Redis hash, list, set or sorted set; read it with get")]
+    NotACollection = 6,
+}
+
+impl ValueError {
+    pub(super) const ALL: [ValueError; 6] = [
+        Self::IsSet,
+        Self::NotASet,
+        Self::NotAnInteger,
+        Self::Overflow,
+        Self::IsCollection,
+        Self::NotACollection,
+    ];
+}
+
+/// The reason why the state machine's deduplication check rejected a command. The check compares
+/// the command's sequence number with the state that the group keeps for the client's session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SessionError {
+    /// The group does not know the session, and may have forgotten it. This attempt was not
+    /// executed, but an earlier attempt may have been.
+    #[error(
+        "the session is unknown or has expired, so this attempt (sequence number {sequence}) was \
+         not executed; check whether an earlier attempt was applied, then open a new session with \
+         a new ID and the start time {usable_start_ms}"
+    )]
+    Unknown {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+        /// A start time that the group accepts for a new session, in Unix milliseconds.
+        usable_start_ms: u64,
+    },
+    /// The session was not opened, because its start time is too far ahead of the group's time.
+    #[error(
+        "this attempt was not executed, because the session's start time {started_ms} is ahead of \
+         the cluster's time; open a new session with a new ID and the start time \
+         {usable_start_ms} (Unix milliseconds)"
+    )]
+    StartInFuture {
+        /// The start time in the rejected command.
+        started_ms: u64,
+        /// A start time that the group accepts for a new session.
+        usable_start_ms: u64,
+    },
+    /// The group knows the session ID with a different start time.
+    #[error(
+        "this attempt was not executed, because the session was opened with the start time \
+         {started_ms}; send the same start time with every write of a session"
+    )]
+    StartChanged {
+        /// The start time with which the session was opened.
+        started_ms: u64,
+    },
+    /// The client has already acknowledged this command, so its reply was discarded.
+    #[error(
+        "the result for sequence number {sequence} is no longer stored, because the client has \
+         acknowledged all results up to {acknowledged}; use a higher sequence number for a new \
+         write"
+    )]
+    Acknowledged {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+        /// The sequence number up to which the client has acknowledged all results. It is at least
+        /// `sequence`.
+        acknowledged: u64,
+    },
+    /// The command's sequence number is more than `SESSION_WINDOW` ahead of the last acknowledged
+    /// one. The window limits the number of replies that a session caches.
+    #[error(
+        "sequence number {sequence} is more than {SESSION_WINDOW} ahead of the last acknowledged \
+         one ({acknowledged}); acknowledge the results of earlier writes first"
+    )]
+    WindowExceeded {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+        /// The sequence number up to which the client has acknowledged all results.
+        acknowledged: u64,
+    },
+    /// The client already used this sequence number for a different request in the same session.
+    #[error(
+        "this request was not executed, because sequence number {sequence} was already used for a \
+         different request; use a new sequence number"
+    )]
+    Reused {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+    },
+}
+
+impl SessionError {
+    /// Returns a start time that the group accepts, if the client must open a new session.
+    pub fn usable_start_ms(self) -> Option<u64> {
+        match self {
+            SessionError::Unknown { usable_start_ms, .. }
+            | SessionError::StartInFuture { usable_start_ms, .. } => Some(usable_start_ms),
+            _ => None,
+        }
+    }
+}
+
+// The byte that identifies each kind of rejection in an encoded reply. Kind 1 is a successful
+// reply; see `reply.rs`.
+const KIND_CONDITION_FAILED: u8 = 2;
+const KIND_VALUE_TOO_LARGE: u8 = 3;
+const KIND_SESSION_UNKNOWN: u8 = 5;
+const KIND_SESSION_ACKNOWLEDGED: u8 = 6;
+const KIND_SESSION_WINDOW_EXCEEDED: u8 = 7;
+const KIND_MALFORMED: u8 = 8;
+const KIND_SESSION_REUSED: u8 = 9;
+const KIND_WRONG_VALUE: u8 = 10;
+const KIND_SESSION_START_IN_FUTURE: u8 = 11;
+const KIND_SESSION_START_CHANGED: u8 = 12;
+const KIND_CONFLICT: u8 = 13;
+
+impl WriteRejection {
+    /// Returns the index of the rejected operation, if the rejection concerns one.
+    pub(super) fn op_index(&self) -> Option<usize> {
+        match self {
+            WriteRejection::ConditionFailed { op_index, .. }
+            | WriteRejection::ValueTooLarge { op_index, .. }
+            | WriteRejection::WrongValue { op_index, .. } => Some(*op_index),
+            _ => None,
+        }
+    }
+
+    /// Converts the rejection of one shard's operations to that of the whole transaction. `indexes`
+    /// holds the position of each of these operations in the transaction.
+    pub(super) fn renumbered(mut self, indexes: &[usize]) -> WriteRejection {
+        if let WriteRejection::ConditionFailed { op_index, .. }
+        | WriteRejection::ValueTooLarge { op_index, .. }
+        | WriteRejection::WrongValue { op_index, .. } = &mut self
+        {
+            *op_index = indexes.get(*op_index).copied().unwrap_or_default();
+        }
+        self
+    }
+
+    /// Returns the number of bytes that [`WriteRejection::encode`] writes.
+    pub(super) fn encoded_len(&self) -> usize {
+        // Rejections are rare, so they are measured by encoding them. Only the current value of a
+        // key can be large, and it is not copied for this.
+        let mut out = Vec::new();
+        let WriteRejection::ConditionFailed { op_index, current: Some(current) } = self else {
+            self.encode(&mut out);
+            return out.len();
+        };
+        let without_value = Some(StoredValue { value: None, ..*current });
+        WriteRejection::ConditionFailed { op_index: *op_index, current: without_value }
+            .encode(&mut out);
+        out.len() + current.value.as_ref().map_or(0, bytes_len)
+    }
+
+    /// Writes the rejection's kind and fields.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            WriteRejection::ConditionFailed { op_index, current } => {
+                put_kind_and_numbers(KIND_CONDITION_FAILED, &[*op_index as u64], out);
+                put_option(current.as_ref(), out, put_stored_value);
+            }
+            WriteRejection::Conflict => out.put_u8(KIND_CONFLICT),
+            WriteRejection::WrongValue { op_index, problem } => {
+                put_kind_and_numbers(KIND_WRONG_VALUE, &[*op_index as u64], out);
+                out.put_u8(*problem as u8);
+            }
+            WriteRejection::ValueTooLarge { op_index, bytes, max_bytes } => {
+                put_kind_and_numbers(
+                    KIND_VALUE_TOO_LARGE,
+                    &[*op_index as u64, *bytes, *max_bytes],
+                    out,
+                );
+            }
+            WriteRejection::Session(SessionError::Unknown { sequence, usable_start_ms }) => {
+                put_kind_and_numbers(KIND_SESSION_UNKNOWN, &[*sequence, *usable_start_ms], out);
+            }
+            WriteRejection::Session(SessionError::StartInFuture {
+                started_ms,
+                usable_start_ms,
+            }) => {
+                let numbers = [*started_ms, *usable_start_ms];
+                put_kind_and_numbers(KIND_SESSION_START_IN_FUTURE, &numbers, out);
+            }
+            WriteRejection::Session(SessionError::StartChanged { started_ms }) => {
+                put_kind_and_numbers(KIND_SESSION_START_CHANGED, &[*started_ms], out);
+            }
+            WriteRejection::Session(SessionError::Acknowledged { sequence, acknowledged }) => {
+                put_kind_and_numbers(KIND_SESSION_ACKNOWLEDGED, &[*sequence, *acknowledged], out);
+            }
+            WriteRejection::Session(SessionError::WindowExceeded { sequence, acknowledged }) => {
+                put_kind_and_numbers(
+                    KIND_SESSION_WINDOW_EXCEEDED,
+                    &[*sequence, *acknowledged],
+                    out,
+                );
+            }
+            WriteRejection::Session(SessionError::Reused { sequence }) => {
+                put_kind_and_numbers(KIND_SESSION_REUSED, &[*sequence], out);
+            }
+            WriteRejection::Malformed { detail } => {
+                put_tagged_bytes(KIND_MALFORMED, detail.as_bytes(), out)
+            }
+        }
+    }
+
+    /// Decodes a rejection from `reader`. `kind` is the byte, already read, that identifies the
+    /// type of rejection.
+    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<WriteRejection, DecodeError> {
+        Ok(match kind {
+            KIND_CONDITION_FAILED => {
+                let op_index = read_op_index(reader)?;
+                let current = reader.read_option("a key's current value", read_stored_value)?;
+                WriteRejection::ConditionFailed { op_index, current }
+            }
+            KIND_CONFLICT => WriteRejection::Conflict,
+            KIND_WRONG_VALUE => {
+                let op_index = read_op_index(reader)?;
+                let number = reader.read_u8()?;
+                let problem = ValueError::ALL.into_iter().find(|error| *error as u8 == number);
+                let unknown = DecodeError::UnknownKind { what: "a value error", kind: number };
+                WriteRejection::WrongValue { op_index, problem: problem.ok_or(unknown)? }
+            }
+            KIND_VALUE_TOO_LARGE => WriteRejection::ValueTooLarge {
+                op_index: read_op_index(reader)?,
+                bytes: reader.read_u64()?,
+                max_bytes: reader.read_u64()?,
+            },
+            KIND_SESSION_UNKNOWN => {
+                let sequence = reader.read_u64()?;
+                SessionError::Unknown { sequence, usable_start_ms: reader.read_u64()? }.into()
+            }
+            KIND_SESSION_START_IN_FUTURE => {
+                let started_ms = reader.read_u64()?;
+                let usable_start_ms = reader.read_u64()?;
+                SessionError::StartInFuture { started_ms, usable_start_ms }.into()
+            }
+            KIND_SESSION_START_CHANGED => {
+                SessionError::StartChanged { started_ms: reader.read_u64()? }.into()
+            }
+            KIND_SESSION_ACKNOWLEDGED => {
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
+                SessionError::Acknowledged { sequence, acknowledged }.into()
+            }
+            KIND_SESSION_WINDOW_EXCEEDED => {
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
+                SessionError::WindowExceeded { sequence, acknowledged }.into()
+            }
+            KIND_SESSION_REUSED => SessionError::Reused { sequence: reader.read_u64()? }.into(),
+            KIND_MALFORMED => {
+                let detail = String::from_utf8(reader.read_bytes()?.into());
+                let reason = "a rejection message is not valid UTF-8";
+                let detail = detail.map_err(|_| DecodeError::Malformed { reason })?;
+                WriteRejection::Malformed { detail }
+            }
+            kind => return Err(DecodeError::UnknownKind { what: "a reply", kind }),
+        })
+    }
+}
+
+fn put_kind_and_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
+    out.put_u8(kind);
+    numbers.iter().for_each(|number| out.put_u64_le(*number));
+}
+
+/// Writes a value with its revisions and its expiry.
+pub(super) fn put_stored_value(stored: &StoredValue, out: &mut Vec<u8>) {
+    out.put_u64_le(stored.created.0);
+    out.put_u64_le(stored.modified.0);
+    put_option(stored.value.as_ref(), out, |value, out| put_bytes(value, out));
+    out.put_u8(stored.kind as u8);
+    put_option(stored.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
+}
+
+pub(super) fn read_stored_value(reader: &mut Reader<'_>) -> Result<StoredValue, DecodeError> {
+    let created = Revision(reader.read_u64()?);
+    let modified = Revision(reader.read_u64()?);
+    let value = reader.read_option("a stored value", Reader::read_bytes)?;
+    let kind = ValueKind::read(reader)?;
+    let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
+    Ok(StoredValue { created, modified, value, kind, expires_at })
+}
+
+fn read_op_index(reader: &mut Reader<'_>) -> Result<usize, DecodeError> {
+    usize::try_from(reader.read_u64()?)
+        .map_err(|_| DecodeError::Malformed { reason: "an operation index is out of range" })
+}
+
+/// The reason why a forwarded request failed. The request had no effect, unless
+/// [`ForwardRejection::may_have_taken_effect`] returns true.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ForwardRejection {
+    /// The receiver is not the group's leader. The sender can retry on the leader.
+    #[error("the node is not the group's leader")]
+    NotLeader {
+        /// The current leader, if the node knows it.
+        leader: Option<NodeId>,
+    },
+    /// The receiver hosts no replica of the group, so the sender must try another node.
+    #[error("the node has no replica of the group")]
+    NotReplica,
+    /// The receiver has no capacity for the request. It is safe to retry after a backoff.
+    #[error("the node is overloaded")]
+    Overloaded,
+    /// The deadline passed before processing started.
+    #[error("the deadline expired before the request was processed")]
+    Expired,
+    /// The command was appended to the log, but its outcome is unknown. It may still be applied.
+    #[error("the outcome is unknown; the command may still be applied")]
+    Unknown,
+    /// A different entry was committed at the command's log index, so the command will never be
+    /// applied.
+    #[error("the command was replaced in the Raft log and was not applied")]
+    Lost,
+    /// A storage error. The node's server log has the details.
+    #[error("storage error on the node; see its server log for details")]
+    Storage,
+    /// The node is shutting down or has not joined the cluster yet.
+    #[error("the node is not serving requests")]
+    NotServing,
+    /// The command needs the current time, and the leader knows too few clocks to confirm it.
+    #[error(
+        "the leader cannot start a TTL because it has clock readings from fewer than half of the \
+         members; reconnect or remove the members that are down"
+    )]
+    TimeUnconfirmed,
+    /// The command was applied, but its response did not fit in the leader's memory budget.
+    #[error("the response did not fit in the leader's memory budget (--max-pending-bytes)")]
+    ResponseDropped,
+}
+
+impl ForwardRejection {
+    /// Returns whether the request may have taken effect although it failed.
+    pub fn may_have_taken_effect(self) -> bool {
+        matches!(self, ForwardRejection::Unknown | ForwardRejection::ResponseDropped)
+    }
+}

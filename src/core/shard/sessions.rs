@@ -1,0 +1,411 @@
+//! Client sessions, which deduplicate retried commands (Ongaro 2014, section 6.3).
+//!
+//! A client numbers the commands of a session from 1, in a single sequence across all Raft groups.
+//! Each group caches the replies to the commands that it executed until the client acknowledges
+//! them. A client may use at most [`SESSION_WINDOW`] sequence numbers above the acknowledged one. A
+//! group can therefore classify every sequence number:
+//!
+//! * Acknowledged: the command was executed or the client abandoned it. From now on, it is never
+//!   executed.
+//! * Unacknowledged, with a cached reply: the command was executed, and the reply is returned
+//!   again.
+//! * Unacknowledged, without a cached reply: the command was not executed yet.
+//!
+//! This classification is only correct if an unacknowledged reply is never discarded unless its
+//! whole session is. To bound memory, a large reply is instead cached without its values or
+//! per-operation results. The client can detect that they are missing.
+//!
+//! The session table is replicated state and changes only through log entries. A session is opened
+//! by whichever of its commands reaches the group first. Nothing is remembered about an expired
+//! session individually. Instead, [`SessionWatermarks`] keeps its later commands from opening it
+//! again. Clients choose a new ID for each session, and abandon a session after
+//! [`SessionError::Unknown`].
+//!
+//! With authentication enabled, sessions are scoped to a user, so another user who sends the same
+//! client ID cannot use up the session's sequence numbers. A reply is always cached with the
+//! fingerprint (a hash) of its request, and is never returned for a different request.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+
+use bytes::BufMut;
+
+use crate::shard::apply_batch::EntryRows;
+use crate::shard::cached_replies::{CachedReplies, CachedReply};
+use crate::shard::codec::{DecodeError, Reader, RowError};
+use crate::shard::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
+use crate::shard::digest::StateDigest;
+use crate::shard::rejection::SessionError;
+use crate::shard::reply::CommandReply;
+use crate::shard::session_expiry::{MAX_EXPIRED_PER_ENTRY, SessionUsage};
+use crate::shard::session_watermarks::SessionWatermarks;
+use crate::shard::stored::{StoredValue, encode_internal_record};
+use crate::types::{ClientId, KeyspaceId, Record, Revision, Row, Timestamp};
+
+/// The estimated memory use of a session without its cached replies. It includes the session's
+/// entries in the table, and the spare capacity of its [`CachedReplies`].
+pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
+
+/// Hard limits on the size of a Raft group's table of client sessions.
+///
+/// Normally the leader expires sessions before these limits are reached. See
+/// [`session_expiry`](crate::shard::session_expiry).
+///
+/// The limits affect which commands are executed, so they must be the same on all replicas. Nodes
+/// use the defaults, which may only change together with the command format version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionLimits {
+    /// The maximum number of sessions per group. The least recently used ones are evicted.
+    pub(crate) max_sessions: usize,
+    /// The maximum total size of a group's cached replies. When it is exceeded, the least recently
+    /// used sessions are evicted.
+    pub(crate) max_replies_bytes: usize,
+    /// The size above which a reply is truncated before it is cached.
+    pub(crate) max_reply_bytes: usize,
+}
+
+impl Default for SessionLimits {
+    fn default() -> Self {
+        SessionLimits {
+            max_sessions: 100_000,
+            max_replies_bytes: 64 << 20,
+            max_reply_bytes: 4 << 10,
+        }
+    }
+}
+
+/// The state of one client session: which commands the client has acknowledged, and the cached
+/// replies to the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Session {
+    pub(super) id: SessionId,
+    /// The start time that the client chose, in Unix milliseconds.
+    started_ms: u64,
+    opened: Revision,
+    last_used: Revision,
+    /// The client has acknowledged the replies to all commands up to this sequence number.
+    acknowledged: u64,
+    replies: CachedReplies,
+}
+
+const SESSION_ROW_DESCRIPTION: &str = "a client session";
+const VERSION: u8 = 2;
+
+impl Session {
+    /// Encodes the session as a row.
+    pub(crate) fn to_row(&self) -> Row {
+        let value_bytes = 1 + 2 * 8 + self.replies.encoded_len();
+        let record = encode_internal_record(self.opened, self.last_used, value_bytes, |out| {
+            out.put_u8(VERSION);
+            out.put_u64_le(self.started_ms);
+            out.put_u64_le(self.acknowledged);
+            self.replies.encode(out);
+        });
+        build_session_row(self.id, record)
+    }
+
+    /// Decodes a row of [`KeyspaceId::SESSIONS`]. Returns `None` for the tombstone of an expired
+    /// session.
+    ///
+    /// # Errors
+    /// Fails if the row is not a valid session row.
+    pub fn from_row(row: &Row) -> Result<Option<Session>, RowError> {
+        let id = parse_session_id(row).ok_or_else(|| RowError::UnexpectedKey {
+            what: SESSION_ROW_DESCRIPTION,
+            keyspace: row.keyspace,
+            key: row.key.clone(),
+        })?;
+        let stored = StoredValue::from_record(&row.record)
+            .map_err(|source| RowError::Record { what: SESSION_ROW_DESCRIPTION, source })?;
+        let Some(value) = &stored.value else { return Ok(None) };
+        decode_session(id, &stored, value)
+            .map(Some)
+            .map_err(|source| RowError::Value { what: SESSION_ROW_DESCRIPTION, source })
+    }
+
+    fn digest(&self) -> StateDigest {
+        StateDigest::of_session(self.id.client.0, self.id.user, self.last_used)
+    }
+
+    /// Determines whether the command with this tag is new, a retry with a cached reply, or
+    /// invalid.
+    fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
+        // With another start time, the command may belong to a forgotten session that had the same
+        // ID. This session's replies do not show whether it was executed.
+        if tag.started_ms != self.started_ms {
+            return Err(SessionError::StartChanged { started_ms: self.started_ms });
+        }
+        let sequence = tag.sequence;
+        let acknowledged = self.acknowledged.max(tag.acknowledged);
+        if let Some(CachedReply { request, reply }) = self.replies.get(sequence) {
+            // Compare the hashes of the cached and the new request only if both are known.
+            let hashes = request.zip(tag.request);
+            let is_different_request =
+                hashes.is_some_and(|(request, sent)| request != sent.operation);
+            let reused = SessionError::Reused { sequence };
+            return if is_different_request {
+                Err(reused)
+            } else {
+                Ok(SessionDecision::Duplicate(reply))
+            };
+        }
+        check_sequence_in_window(sequence, acknowledged)?;
+        Ok(SessionDecision::Execute)
+    }
+}
+
+/// How the state machine must handle a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SessionDecision {
+    /// Execute the command.
+    Execute,
+    /// The command's session is not in the table. Execute the command and open the session, unless
+    /// [`SessionWatermarks::check_new_session`] rejects it.
+    Open,
+    /// The command is a duplicate. Return this cached reply.
+    Duplicate(CommandReply),
+}
+
+/// The session table of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SessionTable {
+    limits: SessionLimits,
+    sessions: BTreeMap<SessionId, Session>,
+    /// Session IDs in least recently used order.
+    by_last_use: BTreeSet<(Revision, SessionId)>,
+    /// The total size of all cached replies.
+    replies_bytes: usize,
+    /// The sum of the sessions' digests.
+    digest: StateDigest,
+}
+
+impl SessionTable {
+    pub(super) fn new(sessions: impl Iterator<Item = Session>, limits: SessionLimits) -> Self {
+        let mut table = SessionTable { limits, ..SessionTable::default() };
+        sessions.for_each(|session| table.insert(session));
+        table
+    }
+
+    pub(super) fn digest(&self) -> StateDigest {
+        self.digest
+    }
+
+    /// Returns the size and age of the table, or `None` if there are no sessions.
+    pub(super) fn usage(&self) -> Option<SessionUsage> {
+        let (oldest_use, _) = *self.by_last_use.first()?;
+        Some(SessionUsage { count: self.sessions.len(), bytes: self.estimated_bytes(), oldest_use })
+    }
+
+    fn estimated_bytes(&self) -> u64 {
+        (self.sessions.len() * SESSION_OVERHEAD_BYTES + self.replies_bytes) as u64
+    }
+
+    /// Decides whether a command should be executed. Does not modify the table.
+    pub(super) fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
+        let mut decisions =
+            self.sessions_matching_tag(tag).map(|session| session.check_command(tag)).peekable();
+        // An anonymous command matches the sessions of all users with its client ID. Execute the
+        // command only if the check succeeds for every matching session.
+        if decisions.peek().is_some() {
+            let execute = Ok(SessionDecision::Execute);
+            return decisions.find(|decision| *decision != execute).unwrap_or(execute);
+        }
+        check_sequence_in_window(tag.sequence, tag.acknowledged).map(|()| SessionDecision::Open)
+    }
+
+    /// Returns the sessions in which the command with this tag may have been executed before.
+    ///
+    /// There can be several while authentication is being enabled on the cluster, because one
+    /// attempt of a command may arrive with a user and another without.
+    fn sessions_matching_tag(&self, tag: SessionTag) -> impl Iterator<Item = &Session> {
+        let SessionId { client, user } = tag.id();
+        let all = SessionId { client, user: 0 }..=SessionId { client, user: u64::MAX };
+        let sessions = self.sessions.range(all).map(|(_, session)| session);
+        sessions.filter(move |session| user == 0 || [0, user].contains(&session.id.user))
+    }
+
+    /// Caches the reply to an executed command. Adds the session's row to `changed`, and
+    /// tombstones for any evicted sessions.
+    pub(super) fn cache_reply(
+        &mut self,
+        tag: SessionTag,
+        reply: &CommandReply,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+        changed: &mut EntryRows,
+    ) {
+        self.cache_large_reply(tag, reply, 0, revision, watermarks, changed);
+    }
+
+    /// Like [`cache_reply`](Self::cache_reply), but the reply may exceed the usual limit by
+    /// `extra_bytes`. All replies of the session share that allowance, because they are in one row.
+    pub(super) fn cache_large_reply(
+        &mut self,
+        tag: SessionTag,
+        reply: &CommandReply,
+        extra_bytes: usize,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+        changed: &mut EntryRows,
+    ) {
+        // Stay in the existing session even if authentication was enabled after it was opened. If
+        // the replies were split between two sessions, one could expire without the other, and a
+        // retry would find a session that lacks its reply.
+        let id = self.sessions_matching_tag(tag).next().map_or(tag.id(), |session| session.id);
+        let mut session = self.remove(id).unwrap_or_else(|| Session {
+            id,
+            started_ms: tag.started_ms,
+            opened: revision,
+            last_used: revision,
+            acknowledged: 0,
+            replies: CachedReplies::default(),
+        });
+        session.last_used = revision;
+        // Commands can arrive out of order, so this one may acknowledge less than an earlier one
+        // did. Never lower the acknowledged sequence number.
+        session.acknowledged = session.acknowledged.max(tag.acknowledged);
+        session.replies.discard_through(session.acknowledged);
+        let mut max_bytes = self.limits.max_reply_bytes;
+        if extra_bytes > 0 {
+            let large = session.replies.iter().map(|(_, cached)| cached.len());
+            let used_bytes: usize = large.map(|bytes| bytes.saturating_sub(max_bytes)).sum();
+            max_bytes += extra_bytes.saturating_sub(used_bytes);
+        }
+        let reply = reply.clone().truncated_to_fit(max_bytes);
+        let request = tag.request.map(|request| request.operation);
+        session.replies.insert(tag.sequence, &CachedReply { request, reply });
+        changed.push(session.to_row());
+        self.insert(session);
+        while self.is_over_limits() {
+            changed.extend(self.evict_lru_session(revision, watermarks));
+        }
+        debug_assert_eq!(
+            self.by_last_use.len(),
+            self.sessions.len(),
+            "invariant: the LRU order lists every session once"
+        );
+    }
+
+    /// Expires the sessions that were last used before `idle_since`, and then the least recently
+    /// used ones while the table's estimated size exceeds `max_bytes`. Returns their tombstones.
+    ///
+    /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
+    /// entry that is being applied. If that entry used a session, the session is not expired.
+    pub(super) fn expire_sessions(
+        &mut self,
+        idle_since: Timestamp,
+        max_bytes: u64,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+    ) -> Vec<Row> {
+        let expire_next = || {
+            let SessionUsage { bytes, oldest_use, .. } = self.usage()?;
+            let is_due = oldest_use < Revision(idle_since.0) || bytes > max_bytes;
+            if !is_due || oldest_use >= revision {
+                return None;
+            }
+            self.evict_lru_session(revision, watermarks)
+        };
+        std::iter::from_fn(expire_next).take(MAX_EXPIRED_PER_ENTRY).collect()
+    }
+
+    /// Returns whether the table exceeds its limits, so that a session must be evicted. Returns
+    /// `false` if only one session remains, because the command being applied is using it.
+    fn is_over_limits(&self) -> bool {
+        let over = self.sessions.len() > self.limits.max_sessions
+            || self.replies_bytes > self.limits.max_replies_bytes;
+        over && self.sessions.len() > 1
+    }
+
+    fn evict_lru_session(
+        &mut self,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+    ) -> Option<Row> {
+        let (_, id) = *self.by_last_use.first()?;
+        let session = self.remove(id)?;
+        watermarks.record_forgotten_session(id.user, session.started_ms);
+        Some(build_session_row(id, Record::new(revision.into(), None)))
+    }
+
+    fn insert(&mut self, session: Session) {
+        self.by_last_use.insert((session.last_used, session.id));
+        self.replies_bytes += session.replies.reply_bytes();
+        self.digest += session.digest();
+        self.sessions.insert(session.id, session);
+    }
+
+    fn remove(&mut self, id: SessionId) -> Option<Session> {
+        let session = self.sessions.remove(&id)?;
+        let was_listed = self.by_last_use.remove(&(session.last_used, id));
+        debug_assert!(was_listed, "invariant: a session is listed under its last use");
+        self.replies_bytes -= session.replies.reply_bytes();
+        self.digest -= session.digest();
+        debug_assert!(
+            !self.sessions.is_empty() || self.replies_bytes == 0,
+            "invariant: an empty session table has no cached replies"
+        );
+        Some(session)
+    }
+}
+
+/// Checks that `sequence` is above `acknowledged`, by at most [`SESSION_WINDOW`].
+fn check_sequence_in_window(sequence: u64, acknowledged: u64) -> Result<(), SessionError> {
+    match sequence.checked_sub(acknowledged) {
+        None | Some(0) => Err(SessionError::Acknowledged { sequence, acknowledged }),
+        Some(ahead) if ahead > SESSION_WINDOW => {
+            Err(SessionError::WindowExceeded { sequence, acknowledged })
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+fn build_session_row(id: SessionId, record: Record) -> Row {
+    Row { keyspace: KeyspaceId::SESSIONS, key: session_key(id), record }
+}
+
+/// Parses the session ID from a row's key. The inverse of [`session_key`].
+fn parse_session_id(row: &Row) -> Option<SessionId> {
+    let (client, user) = row.key.as_bytes().split_first_chunk::<8>()?;
+    let client = ClientId(u64::from_be_bytes(*client));
+    let user = match user {
+        [] => 0,
+        user => NonZeroU64::new(u64::from_be_bytes(user.try_into().ok()?))?.get(),
+    };
+    (row.keyspace == KeyspaceId::SESSIONS).then_some(SessionId { client, user })
+}
+
+fn decode_session(
+    id: SessionId,
+    stored: &StoredValue,
+    value: &[u8],
+) -> Result<Session, DecodeError> {
+    let mut reader = Reader::with_version_check(SESSION_ROW_DESCRIPTION, VERSION, value)?;
+    let started_ms = reader.read_u64()?;
+    let acknowledged = reader.read_u64()?;
+    let list: Vec<_> = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_slice()?)))?;
+    let list = reader.finish(list)?;
+    let mut replies = CachedReplies::default();
+    for (sequence, reply) in &list {
+        let reason = "a cached reply is outside the session's window";
+        check_sequence_in_window(*sequence, acknowledged)
+            .map_err(|_| DecodeError::Malformed { reason })?;
+        replies.insert(*sequence, &CachedReply::decode(reply)?);
+    }
+    if !list.is_sorted_by(|(a, _), (b, _)| a < b) {
+        return Err(DecodeError::Malformed {
+            reason: "a client session's cached replies are not in sequence number order",
+        });
+    }
+    Ok(Session {
+        id,
+        started_ms,
+        opened: stored.created,
+        last_used: stored.modified,
+        acknowledged,
+        replies,
+    })
+}

@@ -1,0 +1,216 @@
+//! The row format of values in strong keyspaces.
+//!
+//! A [`StoredValue`] is stored as an ordinary record. The record's version is the revision of the
+//! last change, with incarnation 0. The record's value is the creation revision (eight bytes,
+//! little-endian) followed by the user's bytes. The two top bits of the creation revision hold the
+//! [`ValueKind`]. A deleted key has a tombstone, as in a quorum keyspace.
+//!
+//! A value expires when the Raft group's time reaches the value's expiry time. That time is
+//! replicated state, so every replica expires a value at the same log entry (see decision 0046 in
+//! `docs/decisions`).
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::shard::codec::{DecodeError, Reader, StoredValueError};
+use crate::types::{Expiry, MergeStrategy, Record, Revision};
+
+/// The format of a value's bytes. The discriminants are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ValueKind {
+    /// Arbitrary bytes.
+    #[default]
+    String = 0,
+    /// A set of UTF-8 strings, stored as a JSON array whose elements are sorted by their bytes.
+    InlineSet = 1,
+    /// The header of a [collection](crate::shard::collection), whose elements are separate rows.
+    Collection = 2,
+}
+
+impl ValueKind {
+    /// Every variant, in the order of the discriminants.
+    pub const ALL: [ValueKind; 3] = [Self::String, Self::InlineSet, Self::Collection];
+
+    /// Returns the kind of the values in a quorum keyspace that merges them with `merge`.
+    pub fn for_merge_strategy(merge: MergeStrategy) -> ValueKind {
+        if merge == MergeStrategy::Set { ValueKind::InlineSet } else { ValueKind::String }
+    }
+
+    /// Reads a kind that is encoded as its discriminant.
+    pub(super) fn read(reader: &mut Reader<'_>) -> Result<ValueKind, DecodeError> {
+        let kind = reader.read_u8()?;
+        let unknown = DecodeError::UnknownKind { what: "a value", kind };
+        ValueKind::ALL.get(usize::from(kind)).copied().ok_or(unknown)
+    }
+}
+
+/// A value or tombstone in a strong keyspace, with the revisions at which it was created and last
+/// modified. A revision is a timestamp that increases with every entry that the Raft group applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredValue {
+    /// The revision at which the value was created. For a tombstone, the revision of the delete.
+    pub created: Revision,
+    /// The revision of the last change.
+    pub modified: Revision,
+    /// The value's bytes. `None` for a tombstone. Also `None` in a cached reply that was too large
+    /// to cache with the value.
+    pub value: Option<Bytes>,
+    /// The format of `value`.
+    pub kind: ValueKind,
+    /// The time at which the value expires, if any. A tombstone has one if it replaces an expired
+    /// value, so that watches can distinguish expiries from deletes.
+    pub expires_at: Option<Expiry>,
+}
+
+const CREATED_REVISION_BYTES: usize = 8;
+
+// The bits of the stored creation revision that hold the kind. `Revision::next` keeps revisions
+// below them.
+const SET_FLAG: u64 = 1 << 63;
+const COLLECTION_FLAG: u64 = 1 << 62;
+
+impl StoredValue {
+    /// Returns whether there is a value that has not expired at the Unix time `time_ms`.
+    pub fn is_live_at(&self, time_ms: u64) -> bool {
+        self.value.is_some() && self.expires_at.is_none_or(|expiry| time_ms < expiry.0)
+    }
+
+    /// Encodes the value as a record.
+    pub fn to_record(&self) -> Record {
+        let value = self.value.as_ref().map(|value| {
+            let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
+            let flag = match self.kind {
+                ValueKind::String => 0,
+                ValueKind::InlineSet => SET_FLAG,
+                ValueKind::Collection => COLLECTION_FLAG,
+            };
+            bytes.put_u64_le(self.created.0 | flag);
+            bytes.put_slice(value);
+            Bytes::from(bytes)
+        });
+        Record::new(self.modified.into(), value).with_expiry(self.expires_at)
+    }
+
+    /// Decodes a record without copying its value.
+    ///
+    /// # Errors
+    /// Fails if the record was not written by the state machine.
+    pub fn from_record(record: &Record) -> Result<StoredValue, StoredValueError> {
+        let modified = Revision::from_version(record.version)
+            .ok_or(StoredValueError::NotARevision { version: record.version })?;
+        let expires_at = record.expires_at;
+        let Some(encoded) = &record.value else {
+            return Ok(StoredValue {
+                created: modified,
+                modified,
+                expires_at,
+                ..StoredValue::default()
+            });
+        };
+        let mut value = encoded.clone();
+        let header = value.try_get_u64_le();
+        let header = header.map_err(|_| StoredValueError::TooShort { bytes: encoded.len() })?;
+        let (kind, flag) = match header {
+            SET_FLAG.. => (ValueKind::InlineSet, SET_FLAG),
+            COLLECTION_FLAG.. => (ValueKind::Collection, COLLECTION_FLAG),
+            _ => (ValueKind::String, 0),
+        };
+        let created = Revision(header & !flag);
+        if created > modified {
+            return Err(StoredValueError::CreatedAfterModified { created, modified });
+        }
+        Ok(StoredValue { created, modified, value: Some(value), kind, expires_at })
+    }
+}
+
+/// Builds the record of one of the state machine's internal rows, in the format of a
+/// [`StoredValue`]. `encode` writes the value straight into the record's buffer, which has capacity
+/// for `value_bytes`.
+pub(super) fn encode_internal_record(
+    created: Revision,
+    modified: Revision,
+    value_bytes: usize,
+    encode: impl FnOnce(&mut Vec<u8>),
+) -> Record {
+    let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value_bytes);
+    bytes.put_u64_le(created.0);
+    encode(&mut bytes);
+    Record::new(modified.into(), Some(bytes.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Incarnation, Timestamp, Version};
+
+    proptest! {
+        #[test]
+        fn stored_value_round_trips(
+            created in 0..COLLECTION_FLAG,
+            later in any::<u64>(),
+            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..50)),
+            kind in proptest::sample::select(&ValueKind::ALL[..]),
+            expiry in proptest::option::of(any::<u64>().prop_map(Expiry)),
+        ) {
+            let modified = Revision(created.saturating_add(later));
+            let created = if value.is_some() { Revision(created) } else { modified };
+            let kind = if value.is_some() { kind } else { ValueKind::String };
+            let value = value.map(Bytes::from);
+            let stored = StoredValue { created, modified, value, kind, expires_at: expiry };
+            prop_assert_eq!(StoredValue::from_record(&stored.to_record()), Ok(stored));
+        }
+    }
+
+    #[test]
+    fn encoding_of_plain_value_is_stable() {
+        let created = Revision(3);
+        let modified = Revision(5);
+        let value = Some(Bytes::from_static(b"v"));
+        let stored = StoredValue { created, modified, value, ..StoredValue::default() };
+        let bytes = Bytes::from_static(&[3, 0, 0, 0, 0, 0, 0, 0, b'v']);
+        assert_eq!(stored.to_record(), Record::new(modified.into(), Some(bytes)));
+    }
+
+    #[test]
+    fn revisions_stay_below_the_kind_bits() {
+        let below = [COLLECTION_FLAG - 1, Timestamp::MAX_PLAUSIBLE.0];
+        for timestamp in below.into_iter().chain([COLLECTION_FLAG, SET_FLAG, u64::MAX]) {
+            let remaining = COLLECTION_FLAG - Revision(0).next(Timestamp(timestamp)).0;
+            assert!(remaining > 1 << 58, "{timestamp:x}");
+        }
+    }
+
+    #[test]
+    fn value_expires_at_exact_millisecond() {
+        let stored = |expiry| StoredValue {
+            value: Some(Bytes::new()),
+            expires_at: Some(Expiry(expiry)),
+            ..StoredValue::default()
+        };
+        assert!(stored(7).is_live_at(6));
+        assert!(!stored(7).is_live_at(7) && !stored(7).is_live_at(8));
+        assert!(!StoredValue::default().is_live_at(0), "a tombstone is not live");
+    }
+
+    #[test]
+    fn invalid_record_is_rejected_with_reason() {
+        let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(0) };
+        let with_value = |bytes: Vec<u8>| Record::new(version, Some(bytes.into()));
+        let foreign = Record::new(Version { incarnation: Incarnation(3), ..version }, None);
+        let cases = [
+            (foreign.clone(), StoredValueError::NotARevision { version: foreign.version }),
+            (with_value(vec![1, 2, 3]), StoredValueError::TooShort { bytes: 3 }),
+            (
+                with_value(vec![6, 0, 0, 0, 0, 0, 0, 0]),
+                StoredValueError::CreatedAfterModified {
+                    created: Revision(6),
+                    modified: Revision(5),
+                },
+            ),
+        ];
+        for (record, error) in cases {
+            assert_eq!(StoredValue::from_record(&record), Err(error));
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! An in-memory history of recently applied Raft log entries, from which watches are served.
+//!
+//! All Raft groups that use the same history share one size limit. The oldest applied entry is
+//! evicted first, regardless of its group. For each group, the history has every key change after a
+//! start index. A watch whose position is before that index cannot be served.
+//!
+//! When a replica starts or installs a snapshot, its history is empty. Its start index is then the
+//! index of the last log entry that may have changed a key. A watch that resumes from the start
+//! index therefore misses nothing.
+//!
+//! # Caller contract
+//!
+//! 1. Before a group applies entries, call [`WatchHistory::track_group`] with its last applied
+//!    index. If the history ends at a different index, it has a gap and is reset.
+//! 2. Call [`WatchHistory::record_applied_entry`] for every applied entry, in order, and then
+//!    [`WatchHistory::advance_applied_index`].
+
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use smallvec::SmallVec;
+
+use crate::plant;
+use crate::shard::watch::{WatchEntry, WatchEvent, WatchPage, WatchTarget};
+use crate::types::{GroupId, KeyspaceId, LogIndex, Revision, Row};
+
+/// The size limits of the history. The most recent entry is kept even if it exceeds them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// The maximum number of events (key changes).
+    pub max_events: usize,
+    /// The maximum total size of the events' keys and values, including a fixed overhead per event.
+    pub max_bytes: usize,
+}
+
+/// An in-memory history of the key changes that recently applied Raft log entries made, for all
+/// groups. Watches are served from it.
+#[derive(Clone, Debug)]
+pub struct WatchHistory {
+    limits: HistoryLimits,
+    groups: BTreeMap<GroupId, GroupHistory>,
+    /// The Raft group of each retained log entry, in the order in which the entries were applied.
+    /// The front of the queue identifies the group whose oldest entry is evicted next.
+    eviction_queue: VecDeque<GroupId>,
+    events: usize,
+    bytes: usize,
+}
+
+/// The recent key changes of one Raft group. It contains all changes for the log indexes after
+/// `start`, up to and including `through`.
+#[derive(Clone, Debug)]
+struct GroupHistory {
+    start: LogIndex,
+    through: LogIndex,
+    /// The entries that changed user keys.
+    entries: VecDeque<HistoryEntry>,
+}
+
+/// The events of one applied log entry.
+#[derive(Clone, Debug)]
+struct HistoryEntry {
+    index: LogIndex,
+    revision: Revision,
+    events: SmallVec<[(KeyspaceId, WatchEvent); 1]>,
+    cost_bytes: usize,
+}
+
+impl WatchHistory {
+    /// Creates an empty history.
+    pub fn new(limits: HistoryLimits) -> WatchHistory {
+        WatchHistory {
+            limits,
+            groups: BTreeMap::new(),
+            eviction_queue: VecDeque::new(),
+            events: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Prepares a group's history before the group applies the log entries after index `applied`.
+    ///
+    /// Starts an empty history if the group has none yet, or if its history does not end at
+    /// `applied` (for example, after a snapshot was installed). `last_change` must return the index
+    /// of the last log entry that may have changed a key. The new history can serve watches from
+    /// that index onward.
+    pub fn track_group(
+        &mut self,
+        group: GroupId,
+        applied: LogIndex,
+        last_change: impl FnOnce() -> LogIndex,
+    ) {
+        if self.last_applied_index(group) != Some(applied) {
+            self.remove_group(group);
+            let start = last_change().min(applied);
+            let entries = VecDeque::new();
+            self.groups.insert(group, GroupHistory { start, through: applied, entries });
+        }
+    }
+
+    /// Records an applied entry and the rows that it changed. Does nothing if the group is not
+    /// tracked.
+    pub fn record_applied_entry(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
+        let Some(group_history) = self.groups.get_mut(&group) else { return };
+        debug_assert!(index > group_history.through, "invariant: entries are applied in order");
+        group_history.through = group_history.through.max(index);
+        let mut revision = Revision::default();
+        let mut events: SmallVec<[_; 1]> = SmallVec::new();
+        for (keyspace, modified, event) in rows.iter().filter_map(WatchEvent::from_row) {
+            // All rows of an entry have the same revision.
+            revision = modified;
+            events.push((keyspace, event));
+        }
+        if events.is_empty() {
+            return;
+        }
+        let cost_bytes = events.iter().map(|(_, event)| event.estimated_size_bytes()).sum();
+        self.events += events.len();
+        self.bytes += cost_bytes;
+        group_history.entries.push_back(HistoryEntry { index, revision, events, cost_bytes });
+        self.eviction_queue.push_back(group);
+        self.evict_oldest_entries();
+    }
+
+    /// Records that a tracked group has applied all entries up to `through`.
+    pub fn advance_applied_index(&mut self, group: GroupId, through: LogIndex) {
+        if let Some(group_history) = self.groups.get_mut(&group) {
+            group_history.through = group_history.through.max(through);
+        }
+    }
+
+    /// Discards the history of a group.
+    pub fn remove_group(&mut self, group: GroupId) {
+        let Some(group_history) = self.groups.remove(&group) else { return };
+        for retained in &group_history.entries {
+            self.events -= retained.events.len();
+            self.bytes -= retained.cost_bytes;
+        }
+        if !group_history.entries.is_empty() {
+            self.eviction_queue.retain(|id| *id != group);
+        }
+        debug_assert!(
+            !self.eviction_queue.is_empty() || (self.events == 0 && self.bytes == 0),
+            "invariant: an empty history has no events and no size"
+        );
+    }
+
+    /// Returns a page of the group's changes after log index `after` that match `target`, or `None`
+    /// if the group is not tracked.
+    ///
+    /// The page ends with the first entry that brings its size to `max_bytes` or more.
+    pub fn changes_after(
+        &self,
+        group: GroupId,
+        after: LogIndex,
+        target: &WatchTarget,
+        max_bytes: usize,
+    ) -> Option<WatchPage> {
+        let group_history = self.groups.get(&group)?;
+        let has_gap = after < group_history.start;
+        plant!(WatchGapIgnored, let has_gap = false);
+        if has_gap {
+            return Some(WatchPage::Gone { oldest: group_history.start });
+        }
+        let first = group_history.entries.partition_point(|retained| retained.index <= after);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for entry in group_history
+            .entries
+            .range(first..)
+            .filter_map(|retained| retained.events_matching(target))
+        {
+            bytes += entry.estimated_size_bytes();
+            let through = entry.index;
+            entries.push(entry);
+            if bytes >= max_bytes {
+                return Some(WatchPage::Changed { entries, through });
+            }
+        }
+        // This replica may have applied fewer entries than the watch has already received from
+        // another replica. Return at least `after`, so that the watch's position never moves
+        // backward.
+        Some(WatchPage::Changed { entries, through: group_history.through.max(after) })
+    }
+
+    /// Returns the last applied index of a group, or `None` if it is not tracked.
+    pub fn last_applied_index(&self, group: GroupId) -> Option<LogIndex> {
+        self.groups.get(&group).map(|group_history| group_history.through)
+    }
+
+    /// Returns the number of retained events.
+    pub fn event_count(&self) -> usize {
+        self.events
+    }
+
+    /// Returns the estimated size of the retained events, in bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Evicts the oldest entries until the limits are met. Never evicts the most recent entry.
+    fn evict_oldest_entries(&mut self) {
+        let HistoryLimits { max_events, max_bytes } = self.limits;
+        while (self.events > max_events || self.bytes > max_bytes) && self.eviction_queue.len() > 1
+        {
+            let Some(group) = self.eviction_queue.pop_front() else { return };
+            let group_history = self.groups.get_mut(&group);
+            let group_history =
+                group_history.expect("invariant: the eviction queue contains only tracked groups");
+            let retained = group_history.entries.pop_front();
+            let retained =
+                retained.expect("invariant: the eviction queue has one item per retained entry");
+            debug_assert!(
+                retained.index > group_history.start,
+                "invariant: the start of a history only moves forward"
+            );
+            group_history.start = retained.index;
+            self.events -= retained.events.len();
+            self.bytes -= retained.cost_bytes;
+        }
+    }
+}
+
+impl HistoryEntry {
+    /// Returns the events of this entry that match a watch, if there are any.
+    fn events_matching(&self, target: &WatchTarget) -> Option<WatchEntry> {
+        let WatchTarget { keyspace, selection } = target;
+        let is_match = |(event_keyspace, event): &&(KeyspaceId, WatchEvent)| {
+            event_keyspace == keyspace && selection.contains(&event.key)
+        };
+        let events = self.events.iter().filter(is_match).map(|(_, event)| event.clone());
+        let events: Vec<WatchEvent> = events.collect();
+        let index = self.index;
+        let revision = self.revision;
+        (!events.is_empty()).then_some(WatchEntry { index, revision, events })
+    }
+}
