@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coterie_backup::catalog::{BackupRepository, RepositoryError};
+use coterie_backup::encryption::BackupKeys;
 use coterie_client::ClientError;
-use coterie_node::backup::catalog::{BackupRepository, RepositoryError};
-use coterie_node::backup::encryption::BackupKeys;
 use coterie_node::config::units::{format_duration, human_millis, human_size};
 use coterie_node::context::env::{Env, SystemEnv, run_blocking};
 use coterie_proto::v1;

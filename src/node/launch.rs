@@ -20,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coterie_backup::encryption::BackupKeys;
 use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::cluster::membership::{Member, MemberSet};
 use coterie_core::cluster::system::settings::ClusterSettings;
@@ -43,7 +44,6 @@ use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::backup::encryption::BackupKeys;
 use crate::config::{Config, Trigger};
 use crate::context::env::{Env, SystemEnv};
 use crate::context::identity::StartMode;

@@ -52,7 +52,6 @@
 //!
 //! `docs/ARCHITECTURE.md` describes the request paths and the background work in detail.
 
-pub mod backup;
 pub(crate) mod backups;
 pub mod broadcast;
 pub mod config;

@@ -19,7 +19,7 @@ fn replay(target: &str, decode: fn(&[u8])) {
 
 #[test]
 fn backup_corpus_causes_no_panic() {
-    replay("backup", coterie_node::backup::fuzzing::backup);
+    replay("backup", coterie_backup::fuzzing::backup);
 }
 
 #[test]

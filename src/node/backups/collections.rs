@@ -19,6 +19,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_backup::catalog::BackupRepository;
+use coterie_backup::manifest::{BackupChunk, BackupPart};
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{Outcome, RequestError};
@@ -33,8 +35,6 @@ use coterie_core::shard::stored::{StoredValue, ValueKind};
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use futures_util::future::try_join_all;
 
-use crate::backup::catalog::BackupRepository;
-use crate::backup::manifest::{BackupChunk, BackupPart};
 use crate::backups::parts::{
     MAX_FENCE_ATTEMPTS, RETRY_BACKOFF, RETRY_TIMEOUT, TRANSACTION_BYTES, TRANSACTION_ROWS,
     decode_stored_value,

@@ -1,12 +1,11 @@
 //! The errors of backup and restore tasks.
 
+use coterie_backup::archive::ArchiveError;
+use coterie_backup::catalog::RepositoryError;
+use coterie_backup::encryption::BackupKeyError;
+use coterie_backup::manifest::MAX_DOCUMENT_BYTES;
 use coterie_core::kv::RequestError;
 use coterie_core::types::Key;
-
-use crate::backup::archive::ArchiveError;
-use crate::backup::catalog::RepositoryError;
-use crate::backup::encryption::BackupKeyError;
-use crate::backup::manifest::MAX_DOCUMENT_BYTES;
 
 /// Why a backup or restore task failed on this node.
 #[derive(Debug, thiserror::Error)]

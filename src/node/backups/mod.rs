@@ -1,4 +1,4 @@
-//! Runs backup and restore tasks on one node. [`crate::backup`] defines the file formats and the
+//! Runs backup and restore tasks on one node. [`coterie_backup`] defines the file formats and the
 //! destinations (where backup files are stored).
 //!
 //! The node that coordinates a backup distributes the work by sending tasks to the members. A task
@@ -13,6 +13,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_backup::archive;
+use coterie_backup::catalog::BackupRepository;
+use coterie_backup::chunk::object_name;
+use coterie_backup::encryption::BackupKeys;
+use coterie_backup::manifest::{
+    BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
+};
 use coterie_core::types::{GroupId, KeyspaceId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,13 +28,6 @@ use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
 use self::parts::{CopyMode, OpenCopy, PartitionBackupRequest};
-use crate::backup::archive;
-use crate::backup::catalog::BackupRepository;
-use crate::backup::chunk::object_name;
-use crate::backup::encryption::BackupKeys;
-use crate::backup::manifest::{
-    BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
-};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;

@@ -18,6 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_backup::catalog::BackupRepository;
+use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
+use coterie_backup::history::HistoryId;
+use coterie_backup::manifest::BackupPart;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
@@ -45,10 +49,6 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::catalog::BackupRepository;
-use crate::backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
-use crate::backup::history::HistoryId;
-use crate::backup::manifest::BackupPart;
 use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
 use crate::context::env::run_blocking;

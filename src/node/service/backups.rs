@@ -20,15 +20,15 @@ mod users;
 
 use std::sync::{Arc, Weak};
 
+use coterie_backup::catalog::{BackupCatalog, backup_name_for_time};
+use coterie_backup::chunk::object_name;
+use coterie_backup::manifest::{MAX_BACKUP_NAME_BYTES, Manifest, START_FILE, is_valid_name};
+use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::kv::RequestError;
 use parking_lot::Mutex;
 
 use self::coordinator::BackupCoordinator;
 use self::error::unfinished_backup_error;
-use crate::backup::catalog::{BackupCatalog, backup_name_for_time};
-use crate::backup::chunk::object_name;
-use crate::backup::manifest::{MAX_BACKUP_NAME_BYTES, Manifest, START_FILE, is_valid_name};
-use crate::backup::{Backup, BackupProgress, BackupRequest};
 use crate::backups::BackupFileJob;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;

@@ -1,4 +1,4 @@
 //! Fuzzes the decoding of backup files.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| coterie_node::backup::fuzzing::backup(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| coterie_backup::fuzzing::backup(data));

@@ -7,6 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_backup::archive::ObjectSizes;
+use coterie_backup::catalog::{
+    BackupCatalog, PartChain, add_note, backup_lineage, check_base, check_manifest,
+    is_dated_in_future, latest_complete_backup, latest_row_times, resolve_backup_name,
+    resolve_part_chains,
+};
+use coterie_backup::chunk::object_name;
+use coterie_backup::history::HistoryId;
+use coterie_backup::manifest::{
+    BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest, START_FILE, USERS_FILE,
+    is_backup_file, part_metadata_file_name,
+};
+use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::partition_map::partition_ids;
@@ -24,19 +37,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::backup::archive::ObjectSizes;
-use crate::backup::catalog::{
-    BackupCatalog, PartChain, add_note, backup_lineage, check_base, check_manifest,
-    is_dated_in_future, latest_complete_backup, latest_row_times, resolve_backup_name,
-    resolve_part_chains,
-};
-use crate::backup::chunk::object_name;
-use crate::backup::history::HistoryId;
-use crate::backup::manifest::{
-    BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest, START_FILE, USERS_FILE,
-    is_backup_file, part_metadata_file_name,
-};
-use crate::backup::{Backup, BackupProgress, BackupRequest};
 use crate::backups::parts::{PartitionBackupRequest, RestoredRows};
 use crate::backups::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::peers::calls::PeerCalls;
@@ -1027,10 +1027,10 @@ fn nodes_with_part_files(
 
 #[cfg(test)]
 mod tests {
+    use coterie_backup::manifest::BackupChunk;
     use coterie_core::types::Sha256;
 
     use super::*;
-    use crate::backup::manifest::BackupChunk;
 
     #[test]
     fn backup_task_goes_to_leader_or_least_busy_node() {

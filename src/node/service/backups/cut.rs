@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use coterie_backup::manifest::BackupPart;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::plant;
 use coterie_core::shard::cross_shard::{CrossShardCommand, CrossShardReply, TransactionActivity};
@@ -19,7 +20,6 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{GroupId, PartitionId, Revision};
 use futures_util::future::try_join_all;
 
-use crate::backup::manifest::BackupPart;
 use crate::backups::parts::PartitionBackupRequest;
 use crate::backups::{BackupJob, BackupJobError};
 use crate::raft::transactions::{send_step, unexpected_reply_error};

@@ -1,9 +1,9 @@
 //! The errors of a backup operation on the node that coordinates it.
 
+use coterie_backup::catalog::RepositoryError;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 
-use crate::backup::catalog::RepositoryError;
 use crate::backups::BackupJobError;
 
 /// Why a backup, restore, verification or deletion did not complete.

@@ -6,6 +6,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coterie_backup::catalog::add_note;
+use coterie_backup::chunk::object_name;
+use coterie_backup::manifest::{BackupKeyspace, Manifest, USERS_FILE};
+use coterie_backup::{BackupProgress, BackupRequest};
 use coterie_core::cluster::access::Caller;
 use coterie_core::cluster::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
@@ -15,10 +19,6 @@ use coterie_core::types::{KeyspaceId, NodeId, Revision};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::backup::catalog::add_note;
-use crate::backup::chunk::object_name;
-use crate::backup::manifest::{BackupKeyspace, Manifest, USERS_FILE};
-use crate::backup::{BackupProgress, BackupRequest};
 use crate::backups::BackupJob;
 use crate::backups::collections::discard_unpublished_collections;
 use crate::replica::LocalNode;

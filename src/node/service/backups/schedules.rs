@@ -6,14 +6,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_backup::BackupRequest;
+use coterie_backup::catalog::{backups_to_prune, scheduled_backup_name};
 use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
 use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, Warning};
 
-use crate::backup::BackupRequest;
-use crate::backup::catalog::{backups_to_prune, scheduled_backup_name};
 use crate::config::units::{format_duration, human_millis};
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;

@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, Weak};
 
+use coterie_backup::BackupProgress;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::types::GroupId;
 
-use crate::backup::BackupProgress;
 use crate::dispatcher::ClusterComponents;
 use crate::overview::events::{ClusterView, EventDetector};
 use crate::overview::load::{CounterSample, LoadHistory, SAMPLE_INTERVAL};

@@ -1,8 +1,8 @@
 //! The entry point of the `backup` fuzz target.
 
-use crate::backup::chunk::decompress_rows;
-use crate::backup::encryption::BackupKeys;
-use crate::backup::manifest::{BackupPart, Manifest, decode_document};
+use crate::chunk::decompress_rows;
+use crate::encryption::BackupKeys;
+use crate::manifest::{BackupPart, Manifest, decode_document};
 
 const FILE_NAME: &str = "backup/file";
 

@@ -23,9 +23,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::backup::Backup;
-use crate::backup::encryption::{BackupFileError, BackupKeys};
-use crate::backup::history::HistoryId;
+use crate::Backup;
+use crate::encryption::{BackupFileError, BackupKeys};
+use crate::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
 /// elements, which an older binary would mistake for keys.
@@ -36,7 +36,7 @@ pub(crate) const BACKUP_FORMAT: u32 = 3;
 const OLDEST_BACKUP_FORMAT: u32 = 2;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
-pub(crate) const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
+pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
 
 /// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
 /// can add.
@@ -46,20 +46,20 @@ pub(crate) const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
 const MAX_CHUNK_ROWS: u64 = 16 << 20;
 
 /// Maximum length of a backup name, and of the other names in a backup's summary.
-pub(crate) const MAX_BACKUP_NAME_BYTES: usize = 64;
+pub const MAX_BACKUP_NAME_BYTES: usize = 64;
 
 /// Name of the file that is written when a backup starts. Like the other file names here, it is
 /// relative to the backup's directory.
-pub(crate) const START_FILE: &str = "begun.json";
+pub const START_FILE: &str = "begun.json";
 /// Name of the backup file that contains the users and roles.
-pub(crate) const USERS_FILE: &str = "users.json";
+pub const USERS_FILE: &str = "users.json";
 /// Name of the manifest file, which is written last and marks a backup as complete.
-pub(crate) const MANIFEST_FILE: &str = "manifest.json";
+pub const MANIFEST_FILE: &str = "manifest.json";
 
 /// The decrypted contents of a JSON file in a backup, apart from its format version.
 #[derive(Deserialize)]
-pub(crate) struct DocumentFile<T> {
-    pub(crate) document: T,
+pub struct DocumentFile<T> {
+    pub document: T,
 }
 
 /// The summary in a [`Manifest`]. Decoding only this skips the parts without allocating them.
@@ -89,50 +89,50 @@ impl ManifestSummary {
 
 /// Describes one backup and all its parts. A part is the copy of one partition of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     /// The summary that is shown when backups are listed.
     #[serde(rename = "head")]
-    pub(crate) summary: Backup,
+    pub summary: Backup,
     /// A random ID that distinguishes two backups started concurrently under the same name.
     #[serde(rename = "mark")]
-    pub(crate) random_id: u64,
+    pub random_id: u64,
     /// The `random_id` of the base backup, whose name may be reused after it has been removed.
     /// `None` for a full backup, or if an older version of Coterie wrote the manifest.
-    pub(crate) base_id: Option<u64>,
+    pub base_id: Option<u64>,
     /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
     #[serde(rename = "asked")]
-    pub(crate) requested_keyspaces: BTreeSet<String>,
-    pub(crate) keyspaces: Vec<BackupKeyspace>,
-    pub(crate) parts: Vec<BackupPart>,
+    pub requested_keyspaces: BTreeSet<String>,
+    pub keyspaces: Vec<BackupKeyspace>,
+    pub parts: Vec<BackupPart>,
 }
 
 /// The definition of a backed-up keyspace, from which a restore recreates it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BackupKeyspace {
-    pub(crate) keyspace: Keyspace,
+pub struct BackupKeyspace {
+    pub keyspace: Keyspace,
     /// If a restore into this keyspace was still unfinished when this backup was taken, the name of
     /// the backup that was being restored.
     #[serde(rename = "lacks")]
-    pub(crate) restoring_from: Option<String>,
+    pub restoring_from: Option<String>,
 }
 
 /// The backup of one partition of one keyspace, written by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BackupPart {
-    pub(crate) keyspace: String,
-    pub(crate) partition: u16,
+pub struct BackupPart {
+    pub keyspace: String,
+    pub partition: u16,
     /// For an incremental part, the starting point: the part contains only the rows that changed
     /// after this point. `None` if the part is a full copy of the partition.
     ///
     /// The value is a timestamp in a quorum keyspace, and a revision (the position in the
     /// partition's Raft history) in a strong keyspace.
-    pub(crate) since: Option<u64>,
+    pub since: Option<u64>,
     /// The point in time up to which this part contains the partition's writes.
     ///
     /// In a quorum keyspace, this is a timestamp: every write acknowledged before that timestamp is
     /// in this part or in its base backups. In a strong keyspace, this is the revision (the
     /// position in the partition's Raft history) at which the part is consistent.
-    pub(crate) through: u64,
+    pub through: u64,
     /// Identifies the generation of the partition's Raft group when this part was copied. A forced
     /// recovery, which restarts a group that has lost its majority, begins a new Raft history
     /// called a generation. The value is the ID of the replica that started the most recent forced
@@ -141,34 +141,34 @@ pub(crate) struct BackupPart {
     /// `None` if the group has never had a forced recovery, if the keyspace is a quorum keyspace,
     /// or if an older version of Coterie wrote the part.
     #[serde(rename = "life")]
-    pub(crate) generation: Option<ReplicaId>,
+    pub generation: Option<ReplicaId>,
     /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
     /// the part, which can then be restored but not be built on.
-    pub(crate) history: Option<HistoryId>,
-    pub(crate) rows: u64,
+    pub history: Option<HistoryId>,
+    pub rows: u64,
     #[serde(rename = "pieces")]
-    pub(crate) chunks: Vec<BackupChunk>,
+    pub chunks: Vec<BackupChunk>,
 }
 
 /// Describes one chunk file of rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BackupChunk {
+pub struct BackupChunk {
     /// The file name, relative to the backup's directory.
-    pub(crate) file: String,
+    pub file: String,
     /// The size of the file as stored, after compression and encryption.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The hash of the file as stored, after compression and encryption.
-    pub(crate) sha256: Sha256,
-    pub(crate) rows: u64,
+    pub sha256: Sha256,
+    pub rows: u64,
     /// Whether the rows are elements of collections, and not keys.
     #[serde(rename = "elements", default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_elements: bool,
+    pub has_elements: bool,
 }
 
 impl Manifest {
     /// Returns whether the summary, the keyspaces and the parts of a complete backup agree. If they
     /// do not, a restore could report success although it has skipped rows.
-    pub(crate) fn is_consistent(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         let names = self.keyspaces.iter().map(|entry| &entry.keyspace.name);
         let ids: BTreeSet<(&str, u16)> =
             self.parts.iter().map(|part| (&*part.keyspace, part.partition)).collect();
@@ -197,7 +197,7 @@ impl Manifest {
 
 impl BackupPart {
     /// Returns whether the chunks have possible sizes and add up to the part's number of rows.
-    pub(crate) fn is_consistent(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         let is_possible = |chunk: &BackupChunk| {
             chunk.bytes <= MAX_CHUNK_FILE_BYTES && chunk.rows <= MAX_CHUNK_ROWS
         };
@@ -206,13 +206,13 @@ impl BackupPart {
     }
 
     /// Returns the total size of this part's chunk files.
-    pub(crate) fn stored_bytes(&self) -> u64 {
+    pub fn stored_bytes(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.bytes).fold(0, u64::saturating_add)
     }
 }
 
 /// Returns whether `name` is valid as the name of a backup, which is also a directory name.
-pub(crate) fn is_valid_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let is_allowed =
         |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
     (1..=MAX_BACKUP_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed)
@@ -220,7 +220,7 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 
 /// Returns whether an object name, including the backup's directory, has the form of one of the
 /// files that a backup consists of.
-pub(crate) fn is_backup_file(name: &str) -> bool {
+pub fn is_backup_file(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     let Some((_backup, file)) = name.split_once('/') else { return false };
     let (directory, file) = file.split_once('/').unwrap_or(("", file));
@@ -238,14 +238,14 @@ pub(crate) fn is_backup_file(name: &str) -> bool {
 }
 
 /// Returns the name of a part's metadata file, relative to the backup's directory.
-pub(crate) fn part_metadata_file_name(keyspace: &str, partition: u16) -> String {
+pub fn part_metadata_file_name(keyspace: &str, partition: u16) -> String {
     format!("parts/{keyspace}.{partition}.json")
 }
 
 /// Encodes a document, such as a [`Manifest`] or a [`BackupPart`], as JSON with a format version,
 /// and encrypts it if there is a key. `name` is the full object name, including the backup's
 /// directory.
-pub(crate) fn encode_document(
+pub fn encode_document(
     document: &Value,
     name: &str,
     keys: &BackupKeys,
@@ -296,7 +296,7 @@ mod tests {
     use coterie_core::types::sealing::SecretKey;
 
     use super::*;
-    use crate::backup::catalog::RepositoryError;
+    use crate::catalog::RepositoryError;
 
     fn sample_part() -> BackupPart {
         let file = "rows/orders.3.1.0".to_owned();

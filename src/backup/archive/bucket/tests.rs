@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
-use crate::backup::archive::tests::assert_object_store_contract;
+use crate::archive::tests::assert_object_store_contract;
 
 /// How the fake server handles one connection.
 #[derive(Clone, Copy)]
@@ -374,7 +374,7 @@ fn server_is_verified_against_ca_bundle() {
 fn real_s3_upload_survives_network_failures() {
     let env_var = |name: &str| std::env::var(name).ok();
     let destination = env_var("COTERIE_TEST_S3").expect("COTERIE_TEST_S3 is set");
-    let store = crate::backup::archive::open(&destination).expect("open the store");
+    let store = crate::archive::open(&destination).expect("open the store");
     assert_object_store_contract(&*store);
 
     let endpoint = env_var("AWS_ENDPOINT_URL_S3").expect("AWS_ENDPOINT_URL_S3 is set");

@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::backup::archive::{
+use crate::archive::{
     ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };

@@ -17,12 +17,12 @@ use bytes::{Buf, BufMut, Bytes};
 use coterie_core::types::{Key, Record, Sha256};
 use coterie_storage::record_codec;
 
-use crate::backup::encryption::{BackupFileError, BackupKeys};
-use crate::backup::manifest::BackupChunk;
+use crate::encryption::{BackupFileError, BackupKeys};
+use crate::manifest::BackupChunk;
 
 /// Uncompressed size at which a chunk file is considered full. A node uses a smaller size when it
 /// is throttling backups.
-pub(crate) const TARGET_CHUNK_BYTES: u32 = 16 << 20;
+pub const TARGET_CHUNK_BYTES: u32 = 16 << 20;
 
 /// Upper bound on the uncompressed size of a chunk: an almost full chunk plus the largest possible
 /// row.
@@ -34,7 +34,7 @@ const COMPRESSION_LEVEL: i32 = 1;
 
 /// Buffers the rows of one chunk.
 #[derive(Default)]
-pub(crate) struct ChunkWriter {
+pub struct ChunkWriter {
     rows: Vec<u8>,
     count: u64,
     has_elements: bool,
@@ -42,11 +42,11 @@ pub(crate) struct ChunkWriter {
 
 impl ChunkWriter {
     /// Creates a writer for element rows if `has_elements` is true, and otherwise for keys.
-    pub(crate) fn new(has_elements: bool) -> ChunkWriter {
+    pub fn new(has_elements: bool) -> ChunkWriter {
         ChunkWriter { has_elements, ..ChunkWriter::default() }
     }
 
-    pub(crate) fn add_row(&mut self, key: &Key, record: &Record) {
+    pub fn add_row(&mut self, key: &Key, record: &Record) {
         for bytes in [key.as_bytes(), &record_codec::encode(key, record)[..]] {
             write_length_prefix(bytes.len(), &mut self.rows);
             self.rows.put_slice(bytes);
@@ -55,14 +55,14 @@ impl ChunkWriter {
     }
 
     /// Returns whether the uncompressed size of the buffered rows has reached `full_bytes`.
-    pub(crate) fn is_full(&self, full_bytes: u32) -> bool {
+    pub fn is_full(&self, full_bytes: u32) -> bool {
         self.rows.len() >= full_bytes as usize
     }
 
     /// Compresses the chunk, and encrypts it if a backup key is configured. Returns the chunk's
     /// manifest entry and the contents of its file. `file` is the file name, relative to the
     /// directory of the backup named `backup`. This function is CPU-intensive.
-    pub(crate) fn finish(
+    pub fn finish(
         self,
         backup: &str,
         file: String,
@@ -83,7 +83,7 @@ impl ChunkWriter {
 }
 
 /// Returns the full object name of a file in a backup.
-pub(crate) fn object_name(backup: &str, file: &str) -> String {
+pub fn object_name(backup: &str, file: &str) -> String {
     format!("{backup}/{file}")
 }
 

@@ -16,7 +16,7 @@ use object_store::{ClientConfigKey, ClientOptions};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::backup::archive::DestinationError;
+use crate::archive::DestinationError;
 
 /// Timeout for establishing a connection to the storage service.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

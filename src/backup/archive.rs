@@ -18,13 +18,13 @@ use self::directory::DirectoryStore;
 
 /// Maximum number of objects in one listing, which bounds its memory use. The largest manifest
 /// describes fewer files than this.
-const MAX_LISTED_OBJECTS: usize = 400_000;
+pub const MAX_LISTED_OBJECTS: usize = 400_000;
 
 /// Maximum length of an object name. The longest name in a backup has about 170 bytes.
 const MAX_OBJECT_NAME_BYTES: usize = 255;
 
 /// The sizes of objects in bytes, by name.
-pub(crate) type ObjectSizes = BTreeMap<String, u64>;
+pub type ObjectSizes = BTreeMap<String, u64>;
 
 /// Why an operation on a backup destination failed.
 #[derive(Debug, thiserror::Error)]
@@ -173,7 +173,7 @@ pub enum DestinationError {
 /// from asynchronous code.
 ///
 /// An object name consists of `/`-separated segments of `a-z`, `0-9`, `_`, `-` and `.`.
-pub(crate) trait ObjectStore: Send + Sync {
+pub trait ObjectStore: Send + Sync {
     /// Stores an object atomically, replacing any object with the same name.
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError>;
 
@@ -199,7 +199,7 @@ pub(crate) trait ObjectStore: Send + Sync {
 
 /// Opens a destination: an absolute directory path, or an `s3://`, `gs://` or `az://` URL. Blocks,
 /// because it may read files and request credentials.
-pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveError> {
+pub fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveError> {
     let invalid = |cause| ArchiveError::Open { destination: destination.to_owned(), cause };
     for service in Service::ALL {
         if let Some(path) = destination.strip_prefix(service.scheme()) {
@@ -216,7 +216,7 @@ pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveErr
 /// Checks that a node may access a destination: it must be outside the node's data directory, and
 /// under one of the `allowed` destinations unless there are none. Blocks, because it resolves
 /// symbolic links.
-pub(crate) fn check_allowed(
+pub fn check_allowed(
     destination: &str,
     allowed: &[String],
     data_dir: &Path,

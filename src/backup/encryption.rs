@@ -26,7 +26,7 @@ const HEADER_BYTES: usize = 8 + 4;
 /// The encryption keys for a cluster's backups. The first key encrypts, and any key can decrypt.
 /// Without keys, files are stored as plaintext.
 #[derive(Clone, Default)]
-pub struct BackupKeys(pub(crate) Vec<SecretKey>);
+pub struct BackupKeys(pub Vec<SecretKey>);
 
 /// Why a node's backup keys cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ impl BackupKeys {
     }
 
     /// Returns a fingerprint that identifies these keys without revealing them.
-    pub(crate) fn fingerprint(&self) -> String {
+    pub fn fingerprint(&self) -> String {
         let label = b"coterie backup keys";
         // Allocate once, because a reallocation would leave a copy that is never zeroized.
         let mut bytes = Zeroizing::new(Vec::with_capacity(label.len() + self.0.len() * KEY_BYTES));
@@ -119,7 +119,7 @@ impl BackupKeys {
     /// Checks that the fingerprint of these keys equals `expected`, which is the key fingerprint of
     /// the backup's coordinator node. The check is needed because nodes with different keys would
     /// be unable to read each other's files.
-    pub(crate) fn check_fingerprint(&self, expected: &str) -> Result<(), BackupKeyError> {
+    pub fn check_fingerprint(&self, expected: &str) -> Result<(), BackupKeyError> {
         let local = self.fingerprint();
         if local == expected {
             return Ok(());

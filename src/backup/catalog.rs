@@ -8,14 +8,14 @@ use coterie_core::types::{Key, Record};
 use prost_types::Timestamp;
 use serde::de::DeserializeOwned;
 
-use crate::backup::archive::{self, ArchiveError, ObjectSizes, ObjectStore};
-use crate::backup::chunk::{decode_chunk, object_name};
-use crate::backup::encryption::{BackupFileError, BackupKeys};
-use crate::backup::manifest::{
+use crate::archive::{self, ArchiveError, ObjectSizes, ObjectStore};
+use crate::chunk::{decode_chunk, object_name};
+use crate::encryption::{BackupFileError, BackupKeys};
+use crate::manifest::{
     BackupChunk, BackupPart, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, Manifest,
     ManifestSummary, START_FILE, decode_document, decrypt_document, is_backup_file,
 };
-use crate::backup::{Backup, BackupProgress};
+use crate::{Backup, BackupProgress};
 
 /// How far in the future a backup may be dated before its date is considered wrong. The margin
 /// allows for the clocks of different clusters.
@@ -30,7 +30,7 @@ pub type BackupCatalog = BTreeMap<String, Backup>;
 /// The backup parts needed to restore one partition, in restore order. A part is one backup's copy
 /// of one partition. The first part is a full copy, and the rest are incremental. Each part is
 /// paired with the name of the backup that contains it.
-pub(crate) type PartChain<'b> = Vec<(&'b str, &'b BackupPart)>;
+pub type PartChain<'b> = Vec<(&'b str, &'b BackupPart)>;
 
 /// Why a backup cannot be found or read.
 #[derive(Debug, thiserror::Error)]
@@ -116,8 +116,8 @@ pub enum RepositoryError {
 /// A backup destination together with the encryption keys for its files.
 #[derive(Clone)]
 pub struct BackupRepository {
-    pub(crate) store: Arc<dyn ObjectStore>,
-    pub(crate) keys: BackupKeys,
+    pub store: Arc<dyn ObjectStore>,
+    pub keys: BackupKeys,
 }
 
 impl BackupRepository {
@@ -205,7 +205,7 @@ impl BackupRepository {
     }
 
     /// Returns the decrypted contents of a JSON file without decoding them.
-    pub(crate) fn read_document_json(&self, name: &str) -> Result<Vec<u8>, RepositoryError> {
+    pub fn read_document_json(&self, name: &str) -> Result<Vec<u8>, RepositoryError> {
         decrypt_document(name, self.store.get(name, MAX_DOCUMENT_BYTES)?, &self.keys)
             .map_err(|cause| file_error(name, cause))
     }
@@ -216,7 +216,7 @@ impl BackupRepository {
     ///
     /// The manifest is removed first and the start file last, so an interrupted deletion leaves a
     /// backup that is listed as incomplete and can be deleted again.
-    pub(crate) fn delete_backup(&self, backup: &str) -> Result<bool, RepositoryError> {
+    pub fn delete_backup(&self, backup: &str) -> Result<bool, RepositoryError> {
         let [manifest, start] = [MANIFEST_FILE, START_FILE].map(|file| object_name(backup, file));
         if [&start, &manifest].iter().all(|file| self.read_summary(backup, file).is_err()) {
             return Ok(false);
@@ -229,7 +229,7 @@ impl BackupRepository {
     }
 
     /// Reads and verifies one chunk file.
-    pub(crate) fn read_chunk(
+    pub fn read_chunk(
         &self,
         backup: &str,
         chunk: &BackupChunk,
@@ -241,11 +241,7 @@ impl BackupRepository {
 
     /// Verifies one part of a backup (its copy of one partition) by reading all of its chunk files
     /// with [`Self::read_chunk`].
-    pub(crate) fn verify_part(
-        &self,
-        backup: &str,
-        part: &BackupPart,
-    ) -> Result<(), RepositoryError> {
+    pub fn verify_part(&self, backup: &str, part: &BackupPart) -> Result<(), RepositoryError> {
         part.chunks.iter().try_for_each(|chunk| self.read_chunk(backup, chunk).map(drop))
     }
 
@@ -309,7 +305,7 @@ fn is_summary_file(name: &str) -> bool {
 }
 
 /// Checks the manifest that was read for the complete backup called `backup`.
-pub(crate) fn check_manifest(backup: &str, manifest: &Manifest) -> Result<(), RepositoryError> {
+pub fn check_manifest(backup: &str, manifest: &Manifest) -> Result<(), RepositoryError> {
     if manifest.summary.name == backup && manifest.is_consistent() {
         return Ok(());
     }
@@ -317,7 +313,7 @@ pub(crate) fn check_manifest(backup: &str, manifest: &Manifest) -> Result<(), Re
 }
 
 /// Checks that `base` is the backup that `dependent` builds on, and not another one with its name.
-pub(crate) fn check_base(dependent: &Manifest, base: &Manifest) -> Result<(), RepositoryError> {
+pub fn check_base(dependent: &Manifest, base: &Manifest) -> Result<(), RepositoryError> {
     if dependent.base_id.is_none_or(|id| id == base.random_id) {
         return Ok(());
     }
@@ -333,7 +329,7 @@ pub(crate) fn check_base(dependent: &Manifest, base: &Manifest) -> Result<(), Re
 ///
 /// Whatever the manifests claim, a base gets an earlier time than the backups that build on it, so
 /// that its rows cannot supersede theirs.
-pub(crate) fn latest_row_times(
+pub fn latest_row_times(
     lineage: &[Manifest],
     now_ms: u64,
     max_offset_ms: u64,
@@ -349,7 +345,7 @@ pub(crate) fn latest_row_times(
 }
 
 /// Returns whether a backup was dated by a wrong clock, so that its age is unknown.
-pub(crate) fn is_dated_in_future(backup: &Backup, now_ms: u64) -> bool {
+pub fn is_dated_in_future(backup: &Backup, now_ms: u64) -> bool {
     backup.started_ms > now_ms.saturating_add(MAX_CLOCK_LEAD_MS)
 }
 
@@ -359,10 +355,7 @@ pub(crate) fn is_dated_in_future(backup: &Backup, now_ms: u64) -> bool {
 /// # Errors
 /// If a backup in the chain is missing, unreadable or incomplete, returns an error that names that
 /// backup.
-pub(crate) fn backup_lineage(
-    backups: &BackupCatalog,
-    name: &str,
-) -> Result<Vec<String>, RepositoryError> {
+pub fn backup_lineage(backups: &BackupCatalog, name: &str) -> Result<Vec<String>, RepositoryError> {
     let mut found = Vec::new();
     let mut next = Some(name);
     while let Some(name) = next {
@@ -384,7 +377,7 @@ pub(crate) fn backup_lineage(
 }
 
 /// Returns the most recent complete backup.
-pub(crate) fn latest_complete_backup<'b>(
+pub fn latest_complete_backup<'b>(
     summaries: impl IntoIterator<Item = &'b Backup>,
 ) -> Option<&'b Backup> {
     let complete = summaries.into_iter().filter(|summary| summary.completed_ms.is_some());
@@ -396,7 +389,7 @@ pub(crate) fn latest_complete_backup<'b>(
 /// If several clusters share the destination, only backups of the cluster `cluster_id` are chosen.
 /// The second return value is a note for the user about the backups that were skipped in the search.
 /// The note is empty if none were skipped.
-pub(crate) fn resolve_backup_name<'b>(
+pub fn resolve_backup_name<'b>(
     backups: &'b BackupCatalog,
     name: &'b str,
     cluster_id: &str,
@@ -437,7 +430,7 @@ pub(crate) fn resolve_backup_name<'b>(
 ///
 /// # Errors
 /// Returns an error that names a partition whose parts do not cover its whole history.
-pub(crate) fn resolve_part_chains<'b>(
+pub fn resolve_part_chains<'b>(
     lineage: &'b [Manifest],
     keyspace: &str,
 ) -> Result<Vec<PartChain<'b>>, RepositoryError> {
@@ -479,7 +472,7 @@ pub(crate) fn resolve_part_chains<'b>(
 /// backup that is dated in the future is retained without displacing the ones taken after it.
 ///
 /// The names are ordered newest first, so that a backup is deleted before its base.
-pub(crate) fn backups_to_prune(
+pub fn backups_to_prune(
     backups: &BackupCatalog,
     cluster_id: &str,
     keep: usize,
@@ -530,19 +523,19 @@ pub(crate) fn backups_to_prune(
 
 /// Returns the name of a scheduled backup. It includes the cluster ID, because several clusters may
 /// have the same schedule and destination.
-pub(crate) fn scheduled_backup_name(scheduled_ms: u64, cluster_id: &str) -> String {
+pub fn scheduled_backup_name(scheduled_ms: u64, cluster_id: &str) -> String {
     format!("{SCHEDULED_PREFIX}{}-{cluster_id}", backup_name_for_time(scheduled_ms))
 }
 
 /// Formats a time as a backup name, such as `20261223t005403z`.
-pub(crate) fn backup_name_for_time(unix_ms: u64) -> String {
+pub fn backup_name_for_time(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
     let text = Timestamp { seconds, nanos: 0 }.to_string();
     text.to_lowercase().replace(['-', ':'], "")
 }
 
 /// Appends a note for the operator to the progress report.
-pub(crate) fn add_note(progress: &mut BackupProgress, note: &str) {
+pub fn add_note(progress: &mut BackupProgress, note: &str) {
     let separator = if progress.note.is_empty() { "" } else { "; " };
     progress.note = format!("{}{separator}{note}", progress.note);
 }

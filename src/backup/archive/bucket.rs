@@ -23,7 +23,7 @@ use tokio::runtime::{self, Runtime};
 
 use self::aws::AwsSettings;
 use self::transport::{CONNECT_TIMEOUT, Connector};
-use crate::backup::archive::{
+use crate::archive::{
     ArchiveError, DestinationError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };

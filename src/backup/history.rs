@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// A hash that changes whenever a keyspace's rows may have changed other than by writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HistoryId(Sha256);
+pub struct HistoryId(Sha256);
 
 impl HistoryId {
     /// Returns the ID of a keyspace's current history.
@@ -22,7 +22,7 @@ impl HistoryId {
     ///
     /// A counter would not work, because a rollback of the system state repeats its values. The
     /// incarnations are random, and a declared rollback replaces them.
-    pub(crate) fn of(state: &SystemState, keyspace: KeyspaceId) -> HistoryId {
+    pub fn of(state: &SystemState, keyspace: KeyspaceId) -> HistoryId {
         let members = state.members().iter().map(|(node, entry)| (node, entry.member.incarnation));
         let inputs = json!([
             Vec::from_iter(members),
