@@ -23,33 +23,33 @@ use coterie_net::transport::{Inbox, SendError, Transport};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::backups::BackupWorker;
+use crate::backup::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::{
     NonMemberAcceptPolicy, RejectionLog, accept_policy_for_message,
 };
-use crate::hints::HintedHandoff;
-use crate::partitions::anti_entropy::{AntiEntropy, serving};
-use crate::partitions::copying::PartitionCopier;
-use crate::partitions::scans::{self, ScanService};
-use crate::partitions::tombstone_gc::TombstoneGc;
-use crate::partitions::transfers::TransferReceiver;
-use crate::partitions::verifier::ReplicaVerifier;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::RequestKind;
 use crate::quorum::Coordinator;
+use crate::quorum::anti_entropy::{AntiEntropy, serving};
+use crate::quorum::copying::PartitionCopier;
+use crate::quorum::hints::HintedHandoff;
 use crate::quorum::lists::ListService;
+use crate::quorum::scans::{self, ScanService};
+use crate::quorum::tombstone_gc::TombstoneGc;
+use crate::quorum::transfers::TransferReceiver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::machine::validate_command;
-use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::startup::GroupHandles;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::replica::rollback::RollbackDetector;
+use crate::shard::procedure_client::ProcedureClient;
+use crate::shard::verifier::ReplicaVerifier;
 use crate::topology::members::MembershipTracker;
 use crate::topology::{AccessKind, Topology, TopologyCell};
 

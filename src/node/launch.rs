@@ -53,7 +53,7 @@ use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
 use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::service::Node;
-use crate::service::backups::schedules;
+use crate::service::backup::schedules;
 use crate::telemetry::Condition;
 
 /// Timeout of a request to one seed.

@@ -52,21 +52,20 @@
 //!
 //! `docs/ARCHITECTURE.md` describes the request paths and the background work in detail.
 
-pub(crate) mod backups;
+pub(crate) mod backup;
 pub mod broadcast;
 pub mod config;
 pub mod context;
 pub(crate) mod dispatcher;
 pub mod frontend;
-pub(crate) mod hints;
 pub mod launch;
 pub mod overview;
-pub(crate) mod partitions;
 pub(crate) mod peers;
 pub(crate) mod quorum;
 pub mod raft;
 pub mod replica;
 pub mod service;
+pub(crate) mod shard;
 pub mod telemetry;
 pub(crate) mod topology;
 

@@ -10,6 +10,7 @@ pub(crate) mod group_rows;
 pub mod local;
 pub(crate) mod ownership_check;
 pub(crate) mod rollback;
+pub(crate) mod sizes;
 pub(crate) mod value_budget;
 
 use std::sync::Arc;

@@ -9,7 +9,7 @@
 
 pub mod access;
 pub mod audit;
-pub mod backups;
+pub mod backup;
 pub mod broadcast;
 pub mod cluster;
 pub mod drain;
@@ -45,8 +45,8 @@ use parking_lot::Mutex;
 
 use self::access::AccessService;
 use self::audit::AuditService;
-use self::backups::BackupService;
-use self::backups::schedules::BackupScheduler;
+use self::backup::BackupService;
+use self::backup::schedules::BackupScheduler;
 use self::broadcast::BroadcastService;
 use self::cluster::ClusterService;
 use self::drain::DrainService;
@@ -71,9 +71,9 @@ use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
 use crate::overview::events::EventLog;
-use crate::partitions::sizes::SizeEstimator;
 use crate::replica::LocalNode;
 use crate::replica::local::NodeResources;
+use crate::replica::sizes::SizeEstimator;
 
 /// A running node.
 pub struct Node {

@@ -43,8 +43,9 @@ fn module_path_of_file(path: &str) -> String {
     path.replace('/', "::")
 }
 
-/// Returns the module path that `crate::` stands for in a file: `node::` in `src/node/hints.rs`. It
-/// is empty for the root package, which consists of `src/cli` and the files directly in `src`.
+/// Returns the module path that `crate::` stands for in a file: `node::` in
+/// `src/node/quorum/hints.rs`. It is empty for the root package, which consists of `src/cli` and
+/// the files directly in `src`.
 fn crate_prefix(path: &str) -> String {
     match path.trim_start_matches("src/").split_once('/') {
         Some((directory, _)) if directory != "cli" => format!("{directory}::"),

@@ -17,14 +17,14 @@ use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::launch::startup_wait::wait_until_caught_up;
-use crate::partitions::rebalance::Rebalancer;
-use crate::partitions::{cleanup, expiry_scan, feed_trim, shard_sweep};
+use crate::quorum::cleanup;
+use crate::quorum::rebalance::Rebalancer;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::raft::transaction_recovery;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
+use crate::shard::{expiry_scan, feed_trim, tombstone_sweep, transaction_recovery};
 use crate::topology::members::MembershipTracker;
 
 /// How often a node updates the request rate that it reports through gossip.
@@ -82,7 +82,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
     tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
     tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
-    tasks.spawn_until_stop(shard_sweep::run(Arc::clone(&node.local)));
+    tasks.spawn_until_stop(tombstone_sweep::run(Arc::clone(&node.local)));
     let gateway = Arc::clone(&attached.groups.gateway);
     tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway));
     let gate = Arc::clone(&attached.ownership);

@@ -11,11 +11,21 @@
 //! that delivers its result. The futures are kept small, because the frontends move them. The state
 //! machines are therefore never held across an `await`, and rarely taken branches are boxed.
 
+pub(crate) mod anti_entropy;
+pub(crate) mod cleanup;
+pub(crate) mod copying;
 mod crdt_write;
 pub(crate) mod deadlines;
+pub(crate) mod hints;
 pub(crate) mod lists;
+mod old_rows;
 mod read;
+pub(crate) mod rebalance;
+pub(crate) mod refill;
 pub(crate) mod rule;
+pub(crate) mod scans;
+pub(crate) mod tombstone_gc;
+pub(crate) mod transfers;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,10 +51,10 @@ use self::read::ReadOperation;
 use self::rule::{QuorumRule, level_for_preparatory_read, regions_below_level};
 use self::write::WriteOperation;
 use crate::context::tasks::StopSignal;
-use crate::hints::HintedHandoff;
 use crate::peers::calls::PeerCalls;
 use crate::peers::pending::{PendingOperations, RequestKind};
 use crate::quorum::deadlines::DeadlineTimer;
+use crate::quorum::hints::HintedHandoff;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{AccessKind, Topology};
 

@@ -1,7 +1,7 @@
 //! The Raft driver's part in verifying replicas.
 //!
 //! [`coterie_core::shard::verification`] describes the checks, and the verifier task
-//! (`crate::partitions::verifier`) schedules them. The driver owns the state machines, so it
+//! (`crate::shard::verifier`) schedules them. The driver owns the state machines, so it
 //! advances their scans, reports their digests, and starts rebuilds. Only a rebuild, or accepting a
 //! loss, steps the group.
 

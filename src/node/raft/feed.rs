@@ -1,7 +1,7 @@
 //! Enables the [change feed](coterie_core::shard::feed) of the groups that this node leads, and
 //! reads it for the watches that the in-memory history cannot serve.
 //!
-//! [`crate::partitions::feed_trim`] deletes the rows that exceed the retention.
+//! [`crate::shard::feed_trim`] deletes the rows that exceed the retention.
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::message::GroupResponse;

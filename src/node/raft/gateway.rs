@@ -435,7 +435,7 @@ impl RaftGateway {
     }
 
     /// Returns the transactions across shards of each group that this node leads and that has any.
-    pub(super) async fn pending_transactions(&self) -> Vec<(GroupId, Vec<PendingTransaction>)> {
+    pub(crate) async fn pending_transactions(&self) -> Vec<(GroupId, Vec<PendingTransaction>)> {
         self.query_drivers(DriverEvent::ListTransactions).await.into_iter().flatten().collect()
     }
 

@@ -1,7 +1,7 @@
 //! Proposes higher tombstone watermarks in the groups that this node leads.
 //!
 //! [`coterie_core::shard::tombstones`] makes the decision. The tombstones are deleted from the
-//! store later, by [`crate::partitions::shard_sweep`].
+//! store later, by [`crate::shard::tombstone_sweep`].
 
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::tombstones::TombstoneRetention;

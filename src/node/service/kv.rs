@@ -16,12 +16,12 @@ use coterie_net::budget::ByteReservation;
 
 use crate::config::Config;
 use crate::dispatcher::ClusterComponents;
-use crate::raft::strong::{MAX_TRANSACTION_BYTES, check_disk_space, check_result_size};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace, find_keyspace, operation_cost};
+use crate::shard::coordinator::{MAX_TRANSACTION_BYTES, check_disk_space, check_result_size};
 use crate::telemetry;
 
 /// Serves key-value requests.

@@ -24,13 +24,13 @@ use coterie_net::budget::ByteReservation;
 
 use crate::config::Config;
 use crate::dispatcher::ClusterComponents;
-use crate::raft::procedure_client::{CallReply, ShardCall};
-use crate::raft::strong::MAX_TRANSACTION_BYTES;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace};
+use crate::shard::coordinator::MAX_TRANSACTION_BYTES;
+use crate::shard::procedure_client::{CallReply, ShardCall};
 use crate::telemetry::OperationKind;
 
 /// A client's call to a procedure in one shard of a strong keyspace.

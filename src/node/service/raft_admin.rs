@@ -13,10 +13,10 @@ use futures_util::future::join_all;
 use crate::dispatcher::ClusterComponents;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::report::GroupStatus;
-use crate::raft::strong::reset_group_time;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::shard::coordinator::reset_group_time;
 use crate::topology::Topology;
 
 /// How long resetting the time waits for the groups. It is long enough for an election.

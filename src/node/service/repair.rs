@@ -7,11 +7,11 @@ use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{GroupId, PartitionId};
 
-pub use crate::partitions::anti_entropy::RepairProgress;
-use crate::partitions::anti_entropy::RepairScope;
-pub use crate::partitions::verifier::ShardRepairProgress;
+pub use crate::quorum::anti_entropy::RepairProgress;
+use crate::quorum::anti_entropy::RepairScope;
 use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+pub use crate::shard::verifier::ShardRepairProgress;
 
 /// The progress of a repair on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,12 +21,12 @@ use crate::config::Config;
 use crate::context::audit::AuditEvent;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
-use crate::raft::strong::StrongKeyspaceCoordinator;
 use crate::raft::system::SYSTEM_READ_TIMEOUT;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::cluster::check_cluster_formed;
+use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry;
 
 /// The keyspace that a request names, after the name has been looked up.

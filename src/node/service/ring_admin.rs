@@ -24,9 +24,9 @@ use coterie_proto::v1::{
 use futures_util::future::BoxFuture;
 
 use crate::dispatcher::ClusterComponents;
-use crate::partitions::sizes::SizeEstimator;
 use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
+use crate::replica::sizes::SizeEstimator;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
 use crate::service::intact_replicas::IntactReplicas;

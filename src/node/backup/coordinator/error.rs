@@ -1,0 +1,133 @@
+//! The errors of a backup operation on the node that coordinates it.
+
+use coterie_backup::catalog::RepositoryError;
+use coterie_core::kv::RequestError;
+use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
+
+use crate::backup::BackupJobError;
+
+/// Why a backup, restore, verification or deletion did not complete.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error(transparent)]
+    Job(#[from] BackupJobError),
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    /// A task failed on a member. `node` is the member's name.
+    #[error("backup or restore task failed on {node}: {cause}")]
+    Task { node: String, cause: TaskError },
+    #[error("no reachable node can run the backup or restore task; check `coterie status`")]
+    NoReachableNode,
+    #[error("partition {partition} of keyspace {keyspace:?}: {cause}")]
+    Partition { keyspace: String, partition: u16, cause: Box<BackupError> },
+    #[error(
+        "cannot back up keyspace {0:?} without splitting a transaction across shards: its \
+         transactions did not finish while they were paused; check `coterie status`, and run the \
+         backup again"
+    )]
+    NoConsistentCut(String),
+    #[error("shard {keyspace}/{shard}: {cause}")]
+    Shard { keyspace: String, shard: u16, cause: Box<BackupError> },
+    #[error(
+        "cannot read partition {} of keyspace {keyspace:?}: the read quorum is {required} \
+         replicas, but only {up} are up",
+        .partition.0
+    )]
+    NoReadQuorum { keyspace: String, partition: PartitionId, up: usize, required: usize },
+    #[error(
+        "cannot back up keyspace {keyspace:?}: it uses local levels, so a backup needs a majority of \
+         its replicas in every region, and too few are up in {regions}; wait until they return, or \
+         back up the other keyspaces with -k"
+    )]
+    RegionsUnavailable { keyspace: String, regions: String },
+    #[error(
+        "cannot back up keyspace {0:?}: a region that was taken out of it has not handed over its \
+         rows; wait until it returns, remove its nodes, or back up the other keyspaces with -k"
+    )]
+    HandoverPending(String),
+    #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
+    PartitionsNotWritten(String),
+    #[error("{destination} already contains a backup named {name:?}; choose another name")]
+    NameTaken { destination: String, name: String },
+    #[error(
+        "{destination} already contains {file}, which is not part of a backup; choose another name"
+    )]
+    DirectoryInUse { destination: String, file: String },
+    #[error(
+        "{destination} is not the same storage on all nodes: {file} is missing on {nodes}; mount \
+         the same shared file system on every node, or use a bucket"
+    )]
+    NotShared { destination: String, file: String, nodes: String },
+    #[error("backup data file {file} has {found} bytes, but the manifest expects {expected}")]
+    DataFileSize { file: String, found: u64, expected: u64 },
+    #[error(
+        "base backup {base:?} cannot be restored: {cause}; delete this incomplete backup and \
+         create it again"
+    )]
+    BaseUnusable { base: String, cause: Box<BackupError> },
+    #[error(
+        "nothing was deleted: {name:?} in {destination} has no readable manifest.json or \
+         begun.json of a backup with this name; if it is a backup, remove it manually"
+    )]
+    NotABackup { destination: String, name: String },
+    #[error("nothing was restored: {0}")]
+    RestoreNotStarted(Box<BackupError>),
+    #[error(
+        "another cluster has already started a backup named {0:?} at this destination; choose \
+         another name"
+    )]
+    StartedByOtherCluster(String),
+    #[error(
+        "cannot resume backup {name:?}: it was started for {existing}, not for {requested}; \
+         request the same keyspaces or choose another name"
+    )]
+    DifferentKeyspaces { name: String, existing: String, requested: String },
+    #[error("{destination} contains no backup named {name:?}")]
+    UnknownBackup { destination: String, name: String },
+    #[error("incremental backup {dependent:?} depends on {name:?}; delete {dependent:?} first")]
+    HasDependent { name: String, dependent: String },
+    #[error("{name} not found in {destination}")]
+    DocumentNotFound { destination: String, name: String },
+    #[error("backup data file {0} is missing")]
+    DataFileMissing(String),
+    #[error(
+        "no reachable node can access both {0} and the other files of its partition; copy the \
+         backup's files to one directory or bucket"
+    )]
+    DataFilesScattered(String),
+    #[error(
+        "role {role:?} refers to keyspace {keyspace:?}, which does not exist; restore that \
+         keyspace first"
+    )]
+    RoleKeyspaceMissing { role: String, keyspace: String },
+    #[error(
+        "restore of {keyspaces} is incomplete: {cause}; fix the cause and run the same command \
+         again to resume. Until then, clients cannot use these keyspaces; see `coterie restore \
+         --abort` for an alternative"
+    )]
+    RestoreIncomplete { keyspaces: String, cause: Box<BackupError> },
+}
+
+/// Why a member did not complete a task.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TaskError {
+    /// The member ran the task and responded with this error message.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    UndecodableResponse(#[from] serde_json::Error),
+    #[error(
+        "backup task of {bytes} bytes exceeds the maximum message size of {MAX_ROW_BYTES} bytes"
+    )]
+    TooLarge { bytes: usize },
+    #[error(
+        "connection lost or timed out before the node responded; check that it is running and \
+         retry"
+    )]
+    NoResponse,
+}
+
+/// Returns the error for a backup operation that started but did not complete.
+pub(crate) fn unfinished_backup_error(error: impl Into<BackupError>) -> RequestError {
+    RequestError::Unfinished { reason: error.into().to_string() }
+}

@@ -1,0 +1,951 @@
+//! Backs up and restores one partition of one keyspace. The backup of one partition is called a
+//! *part*.
+//!
+//! **Quorum keyspaces** are read one page at a time, each page from a read quorum, as in a list
+//! request. For each key, the backup therefore contains the last write that was acknowledged before
+//! the backup started, or a newer write. A restore writes each row with its original version. A
+//! replica accepts a restored row regardless of its age, unless the replica already has a newer
+//! version of that key. The exception is a row that a wrong clock has dated after the backup, which
+//! is backdated (see [`backdate_record`]).
+//!
+//! **Strong keyspaces** have one part per shard. The shard's leader reads it as a consistent
+//! snapshot (see `raft::outgoing`). A row that changed while the backup ran
+//! can appear in the files more than once, and the last entry must win. A restore therefore writes
+//! the rows in file order, using transactions. The snapshot includes the element rows of
+//! collections, in chunks of their own. The `collections` module restores those.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_backup::catalog::BackupRepository;
+use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
+use coterie_backup::history::HistoryId;
+use coterie_backup::manifest::BackupPart;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
+use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::GroupRequest;
+use coterie_core::plant;
+use coterie_core::quorum::listing::MergedPage;
+use coterie_core::shard::collection::header::CollectionId;
+use coterie_core::shard::command::Operation::HoldTombstones;
+use coterie_core::shard::command::{Action, Command, Precondition, SessionTag};
+use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::{ForwardRejection, SessionError};
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::level::Level;
+use coterie_core::types::{
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId, Record,
+    Revision, Row, Sha256, Timestamp, cost_bytes,
+};
+use coterie_core::version::dvv::Siblings;
+use coterie_core::version::merging::is_valid_record;
+use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
+use crate::config::Limits;
+use crate::context::env::run_blocking;
+use crate::quorum::rule::level_for_backups;
+use crate::raft::client::GroupRoute;
+use crate::raft::outgoing::KeyspaceCopyHandle;
+use crate::shard::coordinator::{
+    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space, raise_group_revision,
+};
+use crate::topology::AccessKind;
+
+/// Maximum size of one page of rows that a backup reads.
+const PAGE_BYTES: u32 = 256 << 10;
+/// Maximum number of rows in a page.
+const PAGE_ROWS: u32 = 2000;
+/// Lower bound on the page size, which shrinks when background work is throttled.
+const MIN_PAGE_BYTES: u32 = 32 << 10;
+
+/// Timeout for each read or write request that a backup or restore sends to the cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a failing request is retried before the backup or restore of the partition fails.
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between retries.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Maximum number of concurrent row writes while restoring into a quorum keyspace.
+const MAX_ROWS_IN_FLIGHT: usize = 256;
+/// Maximum total size of the row writes in flight while restoring into a quorum keyspace.
+const MAX_BYTES_IN_FLIGHT: usize = 8 << 20;
+
+/// Maximum number of rows in one restore transaction. Transactions are kept small, because other
+/// Raft groups wait while one is applied.
+pub(super) const TRANSACTION_ROWS: usize = 500;
+/// Maximum total size of the keys and values in one restore transaction. A single larger row gets a
+/// transaction of its own.
+pub(super) const TRANSACTION_BYTES: usize = 512 << 10;
+
+/// How often one restore transaction is attempted with a new fence. An attempt fails if one of its
+/// keys has expired since the fence was acquired, or was written by an earlier transaction.
+pub(super) const MAX_FENCE_ATTEMPTS: usize = 20;
+
+/// A request to back up one partition of a keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PartitionBackupRequest {
+    /// The name of the backup that the partition is written to.
+    pub(crate) backup: String,
+    pub(crate) keyspace: String,
+    pub(crate) partition: KeyspacePartition,
+    /// For an incremental backup, the description of this partition in the base backup. `None`
+    /// requests a full copy.
+    pub(crate) base: Option<BackupPart>,
+    /// The fingerprint of the encryption keys for this backup. The request fails if this node's
+    /// backup keys have a different fingerprint.
+    pub(crate) key_fingerprint: String,
+}
+
+/// How long a copy stays open if the backup's coordinator does not continue it.
+const OPEN_COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Whether a shard's leader keeps tracking changes after a copy of the shard is complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyMode {
+    Close,
+    KeepOpen,
+}
+
+/// A complete copy of a shard, for which the leader still tracks the keys that change.
+pub(crate) struct OpenCopy {
+    handle: KeyspaceCopyHandle,
+    through: u64,
+}
+
+/// The result of restoring one backup part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoredRows {
+    /// The number of rows that were written.
+    pub(crate) written: u64,
+    /// The number of rows of a quorum keyspace that were dated after the backup.
+    pub(crate) backdated: u64,
+    /// The number of headers of collections, which were skipped and need a job of their own.
+    pub(crate) headers: u64,
+}
+
+impl BackupWorker {
+    /// Returns the latest time, in Unix milliseconds, that a correct clock can have reached.
+    fn latest_correct_time_ms(&self) -> u64 {
+        let offset_ms = self.config.limits.max_clock_offset.as_millis() as u64;
+        self.ownership.replica.clock.corrected_wall_ms().saturating_add(offset_ms)
+    }
+
+    /// Writes the rows of a partition to the backup destination. For a strong keyspace, this node
+    /// must lead the partition; otherwise the error names the leader, if known.
+    pub(crate) async fn write_partition_backup(
+        &self,
+        destination: &str,
+        request: &PartitionBackupRequest,
+        mode: CopyMode,
+    ) -> Result<BackupPart, BackupJobError> {
+        let keys = self.encryption_keys_for_writing().await?;
+        let repository = self.open_repository(destination, keys).await?;
+        repository.keys.check_fingerprint(&request.key_fingerprint)?;
+        let state = self.fetch_system_state().await?;
+        let unknown = || BackupJobError::UnknownKeyspace(request.keyspace.clone());
+        let (id, PartitionId(partition)) = request.partition;
+        let keyspace = state.keyspace(id).ok_or_else(unknown)?;
+        // The history may have changed since the coordinator chose the base.
+        let history = Some(HistoryId::of(&state, id));
+        let base = request.base.as_ref().filter(|base| base.history == history);
+        let attempt = self.ownership.env.random();
+        let mut writer = PartitionBackupWriter {
+            backups: self,
+            repository,
+            backup: request.backup.clone(),
+            file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
+            mode,
+            chunks: BTreeMap::new(),
+            part: BackupPart {
+                keyspace: request.keyspace.clone(),
+                partition,
+                history,
+                ..BackupPart::default()
+            },
+        };
+        match self.copy_partition(keyspace, base, &mut writer).await {
+            Ok(()) => {
+                if keyspace.mode == Mode::Strong {
+                    let group = GroupId::new(id, PartitionId(partition));
+                    self.hold_tombstones(group, destination, Revision(writer.part.through)).await;
+                }
+                Ok(writer.part)
+            }
+            Err(failure) => {
+                let chunks = writer.part.chunks.iter();
+                let names = chunks.map(|chunk| object_name(&request.backup, &chunk.file)).collect();
+                // Delete the chunk files of this failed attempt. This is safe because their names
+                // were never reported to another node, so no backup refers to them.
+                let removed = self
+                    .run_file_job(destination.to_owned(), BackupFileJob::Remove { names })
+                    .await;
+                if let Err(error) = removed {
+                    tracing::warn!(
+                        %error,
+                        "failed to delete the files of a failed backup part; they still use \
+                         space at the backup destination"
+                    );
+                }
+                Err(failure)
+            }
+        }
+    }
+
+    /// Copies a partition's rows to `writer`. For an incremental backup, `base` is the previous
+    /// backup of the partition. For a full backup it is `None`.
+    async fn copy_partition(
+        &self,
+        keyspace: &Keyspace,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        match keyspace.mode {
+            Mode::Quorum => self.copy_quorum_partition(keyspace, base, writer).await?,
+            Mode::Strong => self.copy_strong_partition(keyspace.id, base, writer).await?,
+        }
+        // Check that the keyspace still exists. If it was dropped during the copy, the scan ended
+        // early without an error, and the copy is incomplete.
+        let state = self.fetch_system_state().await?;
+        if state.keyspace(keyspace.id).is_none() {
+            return Err(BackupJobError::KeyspaceDropped(keyspace.name.clone()));
+        }
+        // Rows may have been lost during the copy. The next attempt then takes a full copy.
+        let history = Some(HistoryId::of(&state, keyspace.id));
+        if writer.part.since.is_some() && writer.part.history != history {
+            return Err(BackupJobError::HistoryChanged);
+        }
+        writer.flush_chunk(Table::Keys).await?;
+        writer.flush_chunk(Table::Elements).await
+    }
+
+    /// Copies a partition of a quorum keyspace, reading each page from a quorum.
+    async fn copy_quorum_partition(
+        &self,
+        keyspace: &Keyspace,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        let partition = PartitionId(writer.part.partition);
+        // A base that is dated in the future would hide every change until then.
+        let latest_ms = self.latest_correct_time_ms();
+        let base = base.filter(|base| Timestamp(base.through).wall_ms() <= latest_ms);
+        let incremental_start = || {
+            let floor = self.ownership.topology.load().reap_floor(partition).at;
+            let reap_after = self.ownership.fence.reap_after;
+            let hint_window = self.ownership.replica.live.hint_window.get();
+            incremental_start_timestamp(Timestamp(base?.through), floor, reap_after, hint_window)
+        };
+        let since = incremental_start();
+        let now_ms = self.ownership.replica.clock.expiry_check_ms();
+        let guarantee = Guarantee::for_quorum(self.quorum_size(keyspace, AccessKind::Read), None);
+        let options = request_options_for_keyspace(keyspace, guarantee);
+        let mut after = None;
+        let mut done = false;
+        while !done {
+            let max_bytes = self.wait_for_page_budget().await;
+            let keys = KeyRange::above(after.as_ref());
+            let range = ListRange { keys, max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
+            let page = self.with_retries(|| {
+                let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+                self.coordinator.list(
+                    &self.lists,
+                    keyspace.id,
+                    std::slice::from_ref(&partition),
+                    range.clone(),
+                    &options,
+                    deadline,
+                )
+            });
+            let MergedPage { mut rows, complete_up_to: last_key, .. } = page.await?;
+            let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();
+            self.rate.charge_low_priority(bytes);
+            // A full backup needs only live rows. An incremental backup needs every row that
+            // changed since its base, including tombstones.
+            rows.retain(|(_, record)| match since {
+                None => !is_deleted_or_expired(record, now_ms),
+                Some(since) => record.version.timestamp > since,
+            });
+            writer.add_rows(Table::Keys, rows).await?;
+            done = last_key.is_none();
+            after = last_key;
+        }
+        // Tombstones may have been reaped during the copy, so check again that an incremental
+        // backup is still possible.
+        if since.is_some() && incremental_start().is_none() {
+            return Err(BackupJobError::TombstonesReaped);
+        }
+        writer.part.since = since.map(|since| since.0);
+        writer.part.through = Timestamp::from_wall_ms(now_ms).0;
+        Ok(())
+    }
+
+    /// Backs up a partition of a strong keyspace as a consistent point-in-time snapshot. This node
+    /// must be the leader of the partition's Raft group.
+    async fn copy_strong_partition(
+        &self,
+        keyspace: KeyspaceId,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        let partition = PartitionId(writer.part.partition);
+        let group = GroupId::new(keyspace, partition);
+        let gateway = &self.groups.gateway;
+        let to_error = |rejection| self.rejection_error(rejection);
+        // Perform a linearizable read first. After it, the local store has applied all previously
+        // acknowledged writes, so the scan below sees them.
+        self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
+        // An open copy has tracked every change since the base, so it makes the scan unnecessary.
+        let open = self.open_copies.lock().remove(&(writer.backup.clone(), group));
+        let open = open.filter(|open| base.is_some_and(|base| base.through == open.through));
+        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open.handle));
+        let is_continued = open.is_some();
+        let mut copy = match open {
+            Some(handle) => handle,
+            None => gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?,
+        };
+        // A forced recovery rebuilds a Raft group from one surviving replica after the majority was
+        // lost. `generation` is the ID of the replica that the group was last recovered from, or
+        // `None` if the group was never recovered. Comparing it between two backups shows whether a
+        // recovery happened in between.
+        let generation =
+            gateway.durable_system_state().and_then(|state| state.groups().get(&group)?.survivor);
+        // An incremental backup is possible only if no forced recovery has happened since the base
+        // backup. A recovery can lose writes without leaving tombstones, so restoring an
+        // incremental backup would not remove those rows. Take a full backup in that case.
+        let since = base.filter(|base| base.generation == generation).map(|base| base.through);
+        // The same applies if the tombstones of deletes since the base may have been removed.
+        let lacks_deletes = |since: u64, watermark: Revision| {
+            plant!(IncrementalBehindWatermark, return false);
+            since < watermark.0
+        };
+        let since = since.filter(|since| !lacks_deletes(*since, copy.watermark));
+        writer.part.generation = generation;
+        writer.part.since = since;
+        // Phase 1: scan the store while the group keeps applying writes.
+        if !is_continued || since.is_none() {
+            for table in [Table::Keys, Table::Elements] {
+                self.scan_table(group, table, &mut copy, writer).await?;
+            }
+        }
+        // Phase 2: append the rows that changed during the scan. Repeat until the group reports no
+        // remaining changes. At that point the backup is a consistent snapshot.
+        loop {
+            let changes = gateway.take_changed_rows(&copy).await.map_err(to_error)?;
+            for Row { keyspace: row_keyspace, key, record } in changes.rows {
+                let table = if row_keyspace == keyspace { Table::Keys } else { Table::Elements };
+                writer.add_row(table, &key, &record).await?;
+            }
+            if let Some(through) = changes.through {
+                if since > Some(through.0) {
+                    return Err(BackupJobError::BaseAhead);
+                }
+                // The leader does not raise the watermark during a copy, but it may have proposed
+                // that just before. The next attempt then takes a full copy.
+                if since.is_some_and(|since| lacks_deletes(since, changes.watermark)) {
+                    return Err(BackupJobError::TombstonesReaped);
+                }
+                writer.part.through = through.0;
+                if writer.mode == CopyMode::KeepOpen {
+                    self.keep_copy_open(
+                        &writer.backup,
+                        group,
+                        OpenCopy { handle: copy, through: through.0 },
+                    );
+                }
+                return Ok(());
+            }
+        }
+    }
+
+    /// Copies one table of a shard from the local store. An incremental part gets only the rows that
+    /// changed since its base, including tombstones.
+    async fn scan_table(
+        &self,
+        group: GroupId,
+        table: Table,
+        copy: &mut KeyspaceCopyHandle,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        let keyspace = table.keyspace(group.keyspace);
+        let since = writer.part.since;
+        let mut after = None::<Key>;
+        let mut done = false;
+        while !done {
+            let max_bytes = self.wait_for_page_budget().await as usize;
+            let store = Arc::clone(&self.ownership.replica.store);
+            let from = after.take();
+            let scan = move || store.scan(group.location_of(keyspace), from.as_ref(), max_bytes);
+            let page = run_blocking(&*self.ownership.env, scan).await;
+            let mut page = page.map_err(|error| BackupJobError::Store(error.into()))?;
+            if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+                // Read the corrupt key through the Raft group, so that the group's local replica
+                // also detects the corruption and transfers leadership to another replica.
+                let _result = self.read_as_leader(group, keyspace, key.clone()).await;
+                return Err(BackupJobError::CorruptRecord { key });
+            }
+            if !copy.is_still_leader() {
+                let leader = self.groups.gateway.known_leader_of(group);
+                return Err(self.rejection_error(ForwardRejection::NotLeader { leader }));
+            }
+            self.rate.charge_low_priority(page.cost_bytes());
+            after = page.rows.last().map(|(key, _)| key.clone());
+            done = page.done;
+            page.rows.retain(|(_, record)| match since {
+                None => record.value.is_some(),
+                Some(since) => record.version.timestamp.0 > since,
+            });
+            writer.add_rows(table, page.rows).await?;
+        }
+        Ok(())
+    }
+
+    /// Converts a Raft group's rejection to an error that refers to nodes by name.
+    fn rejection_error(&self, rejection: ForwardRejection) -> BackupJobError {
+        let state = self.groups.gateway.durable_system_state();
+        let with_names = |text: String| match &state {
+            Some(state) => state.replace_node_ids_with_names(&text),
+            None => text,
+        };
+        match rejection {
+            ForwardRejection::NotLeader { leader: Some(leader) } => {
+                BackupJobError::NotLeader { leader: with_names(format!("node {leader}")) }
+            }
+            other => BackupJobError::Rejected { reason: with_names(other.to_string()) },
+        }
+    }
+
+    /// Keeps a copy open until it is continued, or for [`OPEN_COPY_TIMEOUT`].
+    fn keep_copy_open(&self, backup: &str, group: GroupId, copy: OpenCopy) {
+        let id = (backup.to_owned(), group);
+        let through = copy.through;
+        self.open_copies.lock().insert(id.clone(), copy);
+        let open_copies = Arc::clone(&self.open_copies);
+        let env = Arc::clone(&self.ownership.env);
+        self.groups.client.tasks.spawn_until_stop(async move {
+            env.sleep_until(env.now() + OPEN_COPY_TIMEOUT).await;
+            open_copies.lock().retain(|other, copy| *other != id || copy.through != through);
+        });
+    }
+
+    /// Makes a shard keep the tombstones above the revision `above`, which the next incremental
+    /// backup to `destination` needs. A failure only makes that backup a full one.
+    async fn hold_tombstones(&self, group: GroupId, destination: &str, above: Revision) {
+        let hash = Sha256::digest(destination.as_bytes()).0;
+        let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
+        let request =
+            || GroupRequest::Propose(Command::new(HoldTombstones { holder, above }).encode());
+        let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+        if let Err(error) = self.groups.client.send(group, &request, deadline, true).await {
+            tracing::warn!(%group, %error,
+                "cannot make a shard keep its tombstones; its next backup may be a full copy");
+        }
+    }
+
+    /// Performs a linearizable read on the local replica, which succeeds only on the leader.
+    async fn read_as_leader(
+        &self,
+        group: GroupId,
+        keyspace: KeyspaceId,
+        key: Key,
+    ) -> Result<(), ForwardRejection> {
+        let request = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let route = GroupRoute { node: self.ownership.local_id, relay: false };
+        let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+        self.groups.client.send_once(route, group, request, deadline).await.map(drop)
+    }
+
+    /// Waits until a backup may read another page of rows: the node must not be too busy with
+    /// client requests, and the backup rate limit must allow it. Returns the maximum size of that
+    /// page in bytes.
+    async fn wait_for_page_budget(&self) -> u32 {
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        self.rate.wait_until_ready().await;
+        self.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES)
+    }
+
+    /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`] unless a retry cannot succeed.
+    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, BackupJobError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        let env = &self.ownership.env;
+        let deadline = env.now() + RETRY_TIMEOUT;
+        loop {
+            match request().await {
+                Err(
+                    error @ (RequestError::Invalid { .. }
+                    | RequestError::TooLarge { .. }
+                    | RequestError::TransactionTooLarge { .. }
+                    | RequestError::WrongValue { .. }
+                    | RequestError::Session(_)
+                    | RequestError::ConditionFailed { .. }),
+                ) => return Err(error.into()),
+                Err(_) if env.now() < deadline => env.sleep_until(env.now() + RETRY_BACKOFF).await,
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Returns the latest cluster metadata from the system Raft group. Falls back to this node's
+    /// copy, which may be stale, if the group does not respond.
+    pub(crate) async fn fetch_system_state(&self) -> Result<Arc<SystemState>, BackupJobError> {
+        let committed = self.groups.system.read_committed_state().await;
+        let state = committed.or_else(|| self.groups.gateway.durable_system_state());
+        state.ok_or(BackupJobError::NoSystemState)
+    }
+
+    /// Restores the rows of one backed-up partition and counts them. The
+    /// target keyspace must have the same mode and merge strategy as the keyspace that was backed
+    /// up. Its number of partitions or shards may differ from that of the keyspace that was backed
+    /// up. `run` identifies the restore attempt. Rows of a quorum keyspace that are dated after
+    /// the Unix millisecond `latest_ms` are backdated to it.
+    ///
+    /// After an error, some rows may have been written. The call is safe to retry.
+    pub(crate) async fn restore_partition_backup(
+        &self,
+        source: &str,
+        backup: &str,
+        part: &BackupPart,
+        into: KeyspaceId,
+        run: u64,
+        latest_ms: u64,
+    ) -> Result<RestoredRows, BackupJobError> {
+        let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
+        let state = self.fetch_system_state().await?;
+        let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
+        let mut restored = RestoredRows::default();
+        for chunk in part.chunks.iter().filter(|chunk| !chunk.has_elements) {
+            let chunk = chunk.clone();
+            let repository = repository.clone();
+            let backup = backup.to_owned();
+            let read = move || repository.read_chunk(&backup, &chunk);
+            let rows = run_blocking(&*self.ownership.env, read).await?;
+            restored.written += match keyspace.mode {
+                Mode::Quorum => {
+                    let times = rows.iter().map(|(_, record)| record.version.timestamp.wall_ms());
+                    restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
+                    self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
+                        .await?
+                }
+                Mode::Strong => {
+                    let count = rows.len() as u64;
+                    let written = self.restore_strong_rows(rows, keyspace, run).await?;
+                    restored.headers += count - written;
+                    written
+                }
+            };
+        }
+        Ok(restored)
+    }
+
+    /// Makes every later version in the strong keyspace `keyspace` higher than `floor`.
+    ///
+    /// Versions follow the clock, but those in a backup can be ahead of it. A restore therefore
+    /// raises all shards above all revisions in the backup. It includes shards that receive no
+    /// rows, because the keys of released locks are not in the backup, and their fencing tokens
+    /// must keep increasing too.
+    ///
+    /// The shards also raise their session watermarks to [`MAX_START_LEAD_MS`] after `floor`. If
+    /// the backup is very recent, this waits for that time, so that new sessions are accepted.
+    pub(crate) async fn raise_revisions(
+        &self,
+        keyspace: KeyspaceId,
+        floor: Revision,
+    ) -> Result<(), BackupJobError> {
+        let state = self.fetch_system_state().await?;
+        let keyspace = state.keyspace(keyspace).ok_or(BackupJobError::TargetDropped)?;
+        let raise = |group| {
+            self.with_retries(move || {
+                let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+                raise_group_revision(&self.groups.client, group, floor, deadline)
+            })
+        };
+        try_join_all(keyspace.groups().map(raise)).await?;
+        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let wait_ms = (floor.wall_ms() + MAX_START_LEAD_MS + 1).saturating_sub(now_ms);
+        // Do not wait for a backup that is dated in the future. New sessions then use the start
+        // time that a rejection suggests.
+        if (1..=2 * MAX_START_LEAD_MS).contains(&wait_ms) {
+            let env = &self.ownership.env;
+            env.sleep_until(env.now() + Duration::from_millis(wait_ms)).await;
+        }
+        Ok(())
+    }
+
+    /// Restores rows into a quorum keyspace by writing them to their replicas concurrently.
+    ///
+    /// Tombstones and expired rows are skipped when restoring a full backup. When restoring an
+    /// incremental backup they must be written, because they may delete a row that was restored
+    /// from the base backup. Such a write waits for all replicas instead of a quorum. The reason is
+    /// that repair does not propagate tombstones that are old enough to be purged, so a replica
+    /// that missed one would keep the deleted row.
+    async fn restore_quorum_rows(
+        &self,
+        rows: Vec<(Key, Record)>,
+        keyspace: &Keyspace,
+        is_full_part: bool,
+        latest_ms: u64,
+    ) -> Result<u64, BackupJobError> {
+        let options = |replicas| {
+            request_options_for_keyspace(
+                keyspace,
+                Guarantee::Quorum { replicas, sloppy: Some(false) },
+            )
+        };
+        let default_level = options(self.quorum_size(keyspace, AccessKind::Write));
+        let all_replicas = options(Some(QuorumSize::Level(Level::All)));
+        let now_ms = self.ownership.replica.clock.expiry_check_ms();
+        let merge = keyspace.id.merge_strategy();
+        let name = &keyspace.name;
+        let mut in_flight = FuturesUnordered::new();
+        let mut bytes = 0;
+        let mut restored = 0;
+        for (key, record) in rows {
+            if Revision::from_version(record.version).is_some() || !is_valid_record(merge, &record)
+            {
+                return Err(BackupJobError::IncompatibleRow { key, keyspace: name.clone() });
+            }
+            let record = backdate_record(record, merge, latest_ms);
+            let is_deleted = is_deleted_or_expired(&record, now_ms);
+            if is_deleted && is_full_part {
+                continue;
+            }
+            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            let row = Row { keyspace: keyspace.id, key, record };
+            bytes += row.cost_bytes();
+            while in_flight.len() >= MAX_ROWS_IN_FLIGHT || bytes > MAX_BYTES_IN_FLIGHT {
+                let Some(result) = in_flight.next().await else { break };
+                bytes -= result?;
+            }
+            in_flight.push(
+                self.restore_row(row, if is_deleted { &all_replicas } else { &default_level }),
+            );
+            restored += 1;
+        }
+        while let Some(result) = in_flight.next().await {
+            result?;
+        }
+        Ok(restored)
+    }
+
+    /// Returns the quorum with which to back up or restore a quorum keyspace, or `None` for the
+    /// keyspace's default.
+    fn quorum_size(&self, keyspace: &Keyspace, access: AccessKind) -> Option<QuorumSize> {
+        let topology = self.ownership.topology.load();
+        level_for_backups(topology.placement(keyspace.id)?, access).map(QuorumSize::Level)
+    }
+
+    /// Writes one row and returns its size once enough replicas have acknowledged it.
+    async fn restore_row(
+        &self,
+        row: Row,
+        options: &RequestOptions,
+    ) -> Result<usize, BackupJobError> {
+        self.with_retries(|| self.coordinator.restore_row(row.clone(), options)).await?;
+        Ok(row.cost_bytes())
+    }
+
+    /// Restores rows into a strong keyspace using transactions. Shards are restored
+    /// concurrently. Within a shard, rows are written in order. Skips the headers of collections,
+    /// and returns the number of other rows.
+    async fn restore_strong_rows(
+        &self,
+        rows: Vec<(Key, Record)>,
+        keyspace: &Keyspace,
+        run: u64,
+    ) -> Result<u64, BackupJobError> {
+        let partitioning = self.ownership.topology.load().state.partitioning_of(keyspace);
+        let mut operations = BTreeMap::<PartitionId, Vec<_>>::new();
+        let mut restored = 0;
+        for (key, record) in rows {
+            let stored = decode_stored_value(&key, &record)?;
+            if stored.kind == ValueKind::Collection {
+                continue;
+            }
+            restored += 1;
+            let actions =
+                stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
+            operations
+                .entry(partitioning.partition_for_key(&key))
+                .or_default()
+                .push(actions.collect());
+        }
+        // Override the configured value size limit. It may have been lowered since the backup was
+        // taken, and larger values in the backup must still be restored.
+        let limits =
+            Limits { max_value_bytes: MAX_TRANSACTION_BYTES, ..self.config.limits.clone() };
+        let strong = self.strong_coordinator(keyspace, &limits);
+        let write = |(partition, rows)| self.write_in_transactions(&strong, partition, rows, run);
+        try_join_all(operations.into_iter().map(write)).await?;
+        Ok(restored)
+    }
+
+    fn strong_coordinator<'a>(
+        &'a self,
+        keyspace: &'a Keyspace,
+        limits: &'a Limits,
+    ) -> StrongKeyspaceCoordinator<'a> {
+        let client = &self.groups.client;
+        let clock = &*self.ownership.replica.clock;
+        let timeout = self.ownership.replica.live.request_timeout.get();
+        StrongKeyspaceCoordinator { client, clock, limits, timeout, keyspace }
+    }
+
+    /// Returns a revision of the partition that is lower than that of every client write after the
+    /// restore attempt `run`. Fails if that attempt is over.
+    ///
+    /// The order of the two steps matters. The attempt is confirmed to be in progress after the
+    /// revision was committed, and clients can write only after the attempt has ended. A transaction
+    /// that requires its keys to be unmodified since the revision therefore cannot overwrite a
+    /// client's write, however long it is delayed.
+    pub(super) async fn acquire_restore_fence(
+        &self,
+        keyspace: &Keyspace,
+        partition: PartitionId,
+        run: u64,
+    ) -> Result<Revision, BackupJobError> {
+        let strong = self.strong_coordinator(keyspace, &self.config.limits);
+        let options = request_options_for_keyspace(strong.keyspace, Guarantee::Default);
+        let fence = self.with_retries(|| strong.current_revision(partition, &options)).await?;
+        plant!(RestoreUnfenced, return Ok(fence));
+        let read_state = || async {
+            let state = self.groups.system.read_committed_state().await;
+            state.ok_or_else(|| RequestError::not_serving("the system group did not respond"))
+        };
+        let state = self.with_retries(read_state).await?;
+        match state.backups().is_current_restore_attempt(strong.keyspace.id, run) {
+            true => Ok(fence),
+            false => Err(BackupJobError::Superseded),
+        }
+    }
+
+    /// Writes restored rows in a series of transactions. Each element of `rows` holds the
+    /// operations that recreate one row. The operations of one row always go into the same
+    /// transaction. Otherwise a failure could leave a value written without its expiry time, and
+    /// the value would never expire.
+    async fn write_in_transactions(
+        &self,
+        strong: &StrongKeyspaceCoordinator<'_>,
+        partition: PartitionId,
+        rows: Vec<Vec<(Key, Action)>>,
+        run: u64,
+    ) -> Result<(), BackupJobError> {
+        let mut fence = self.acquire_restore_fence(strong.keyspace, partition, run).await?;
+        // Use a client session with sequence numbers. It ensures that a retried transaction is
+        // applied only once, and never after a later transaction.
+        let new_session = |started_ms| SessionTag {
+            client: ClientId(self.ownership.env.random()),
+            started_ms,
+            sequence: 1,
+            acknowledged: 0,
+            request: None,
+        };
+        let mut session = new_session(strong.clock.corrected_wall_ms());
+        let mut rows = rows.into_iter().peekable();
+        while rows.peek().is_some() {
+            let mut bytes = 0;
+            let next = || {
+                rows.next_if(|operations| {
+                    let is_first = bytes == 0;
+                    let operation_bytes =
+                        |(key, action): &(Key, Action)| key.0.len() + action.value_bytes();
+                    bytes += operations.iter().map(operation_bytes).sum::<usize>();
+                    is_first || bytes <= TRANSACTION_BYTES
+                })
+            };
+            let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
+            let batch: Vec<_> = batch.collect();
+            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)?;
+            for attempt in 1.. {
+                let request = fenced_transaction(strong.keyspace, &batch, fence, session);
+                let result = self.with_retries(|| strong.serve(request.clone())).await;
+                session.acknowledged = session.sequence;
+                session.sequence += 1;
+                match result {
+                    Ok(_) => break,
+                    Err(BackupJobError::Request(RequestError::ConditionFailed { .. }))
+                        if attempt < MAX_FENCE_ATTEMPTS =>
+                    {
+                        fence = self.acquire_restore_fence(strong.keyspace, partition, run).await?;
+                    }
+                    // Sending the transaction again in a new session is safe. If an earlier attempt
+                    // was applied, it modified the keys after the fence, so the condition fails.
+                    Err(BackupJobError::Request(RequestError::Session(
+                        SessionError::Unknown { usable_start_ms, .. }
+                        | SessionError::StartInFuture { usable_start_ms, .. },
+                    ))) if attempt < MAX_FENCE_ATTEMPTS => session = new_session(usable_start_ms),
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a backed-up row of a strong keyspace.
+pub(super) fn decode_stored_value(
+    key: &Key,
+    record: &Record,
+) -> Result<StoredValue, BackupJobError> {
+    StoredValue::from_record(record).map_err(|error| BackupJobError::UndecodableRecord {
+        key: key.clone(),
+        cause: error.into(),
+    })
+}
+
+/// Returns a transaction that applies `operations` only if none of their keys has been modified
+/// after the revision `fence`.
+fn fenced_transaction(
+    keyspace: &Keyspace,
+    operations: &[(Key, Action)],
+    fence: Revision,
+    session: SessionTag,
+) -> Request {
+    let keys: BTreeSet<&Key> = operations.iter().map(|(key, _)| key).collect();
+    plant!(RestoreUnfenced, let keys = BTreeSet::new());
+    let check = |key: &Key| (key.clone(), Action::Check(Precondition::UnmodifiedSince(fence)));
+    let transaction = keys.into_iter().map(check).chain(operations.iter().cloned()).collect();
+    let guarantee = Guarantee::for_strong_write(None, Some(session));
+    Request {
+        key: operations[0].0.clone(),
+        operation: Operation::Transact(transaction),
+        options: request_options_for_keyspace(keyspace, guarantee),
+    }
+}
+
+/// Writes the rows of one partition to the backup destination, split into chunk files.
+struct PartitionBackupWriter<'b> {
+    backups: &'b BackupWorker,
+    repository: BackupRepository,
+    backup: String,
+    /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
+    file_prefix: String,
+    mode: CopyMode,
+    /// The buffered rows of each table.
+    chunks: BTreeMap<Table, ChunkWriter>,
+    part: BackupPart,
+}
+
+impl PartitionBackupWriter<'_> {
+    async fn add_rows(
+        &mut self,
+        table: Table,
+        rows: Vec<(Key, Record)>,
+    ) -> Result<(), BackupJobError> {
+        for (key, record) in rows {
+            self.add_row(table, &key, &record).await?;
+        }
+        Ok(())
+    }
+
+    async fn add_row(
+        &mut self,
+        table: Table,
+        key: &Key,
+        record: &Record,
+    ) -> Result<(), BackupJobError> {
+        let has_elements = table == Table::Elements;
+        // Markers are not backed up, because a restore takes only the elements of live collections.
+        if has_elements && CollectionId::of_element_key(key).is_none() {
+            return Ok(());
+        }
+        let chunk = self.chunks.entry(table).or_insert_with(|| ChunkWriter::new(has_elements));
+        chunk.add_row(key, record);
+        // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
+        // client requests. Scale the file size by the factor that currently throttles background
+        // work, so that a busy node writes smaller files.
+        if chunk.is_full(self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES)) {
+            self.flush_chunk(table).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the buffered rows of a table, if any, to the backup destination as one chunk file.
+    async fn flush_chunk(&mut self, table: Table) -> Result<(), BackupJobError> {
+        let Some(writer) = self.chunks.remove(&table) else { return Ok(()) };
+        let file = format!("{}.{}", self.file_prefix, self.part.chunks.len());
+        let repository = self.repository.clone();
+        let backup = self.backup.clone();
+        let env = Arc::clone(&self.backups.ownership.env);
+        let store = move || {
+            let (chunk, bytes) = writer.finish(&backup, file, &repository.keys, || env.random());
+            repository.store.put(&object_name(&backup, &chunk.file), &bytes).map(|()| chunk)
+        };
+        let chunk = run_blocking(&*self.backups.ownership.env, store).await?;
+        self.part.rows += chunk.rows;
+        self.part.chunks.push(chunk);
+        Ok(())
+    }
+}
+
+/// Returns the start timestamp of an incremental backup: rows with a newer timestamp must be
+/// included. Returns `None` if a full backup is required instead. `through` is the time at which
+/// the base backup was taken.
+///
+/// A row can reach a replica up to `reap_after` later than its timestamp, through a hint or from a
+/// node with a slow clock. The base backup may lack such rows, so the start is `through -
+/// reap_after`. If `reap_after` is zero, there is no such bound on the delay, and the result is
+/// `None`.
+///
+/// An incremental backup must also contain the tombstone of every delete that the base backup
+/// lacks, or a restore would resurrect the deleted row. Such a delete either happened after the
+/// base backup or was still an undelivered hint at that time, so its timestamp is after `through -
+/// hint_window`. `floor` is the timestamp up to which tombstones have been purged. If `floor` is
+/// later than `through - hint_window`, a required tombstone may be gone, and the result is `None`.
+fn incremental_start_timestamp(
+    through: Timestamp,
+    floor: Timestamp,
+    reap_after: Duration,
+    hint_window: Duration,
+) -> Option<Timestamp> {
+    let before = |duration: Duration| {
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Timestamp::from_wall_ms(through.wall_ms().saturating_sub(duration_ms))
+    };
+    let has_tombstones = !reap_after.is_zero() && floor <= before(hint_window);
+    has_tombstones.then(|| before(reap_after))
+}
+
+/// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into
+/// that millisecond.
+///
+/// Replicas would store a row from the future, but their clocks would start above its timestamp
+/// after a restart. A wrong clock, or a forged backup, would thus affect the cluster permanently.
+fn backdate_record(mut record: Record, merge: MergeStrategy, latest_ms: u64) -> Record {
+    if record.version.timestamp.wall_ms() <= latest_ms {
+        return record;
+    }
+    if merge.is_crdt() {
+        let row = Siblings::from_record(&record).ok();
+        let backdated = row.and_then(|row| row.with_clamped_timestamps(latest_ms).to_record());
+        return backdated.expect("invariant: a valid CRDT record decodes and contains a write");
+    }
+    // Use the last timestamp of the millisecond, which no row that keeps its timestamp exceeds.
+    record.version.timestamp = Timestamp(Timestamp::from_wall_ms(latest_ms + 1).0 - 1);
+    record
+}
+
+/// Returns whether a record is a tombstone or has expired.
+fn is_deleted_or_expired(record: &Record, now_ms: u64) -> bool {
+    record.value.is_none() || record.is_expired(now_ms)
+}
+
+fn request_options_for_keyspace(keyspace: &Keyspace, guarantee: Guarantee) -> RequestOptions {
+    let keyspace = Some(Arc::from(keyspace.name.as_str()));
+    let timeout = Some(REQUEST_TIMEOUT);
+    RequestOptions { keyspace, guarantee, timeout, ..RequestOptions::default() }
+}
+
+#[cfg(test)]
+mod tests;

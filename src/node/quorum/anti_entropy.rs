@@ -1,0 +1,557 @@
+//! Anti-entropy: compares local partitions with other replicas and copies the newer rows in both
+//! directions.
+//!
+//! The unit of work is an exchange, which compares one pair: a local partition and one other
+//! replica of it. [`coterie_core::quorum::anti_entropy`] decides which queries to send and which
+//! rows to copy, and [`coterie_core::quorum::anti_entropy::schedule`] decides which pairs to
+//! compare.
+//!
+//! Several exchanges run concurrently, because an exchange may pause to confirm a difference. In
+//! each pair, the replica with the lower node ID starts an exchange once per interval. Either
+//! replica can start an exchange on demand, or after it has lost a hint for the other replica.
+//!
+//! Partitions that are being transferred are skipped, and so are replicas that are refilling
+//! (copying their partitions back after data loss). Transfers and refills copy all rows anyway.
+
+mod missed_writes;
+mod runs;
+pub(crate) mod serving;
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::reaping::SyncMark;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{
+    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TreeQuery,
+    TreeReply, TreeRequest, TreeResult, Write,
+};
+use coterie_core::quorum::anti_entropy::schedule::ExchangeSchedule;
+use coterie_core::quorum::anti_entropy::{
+    CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse,
+};
+use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, ReplicaPair, Row, Timestamp};
+use coterie_core::version::merging::is_valid_record;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+
+pub use self::runs::RepairProgress;
+use self::runs::RepairRunTracker;
+pub(crate) use self::runs::RepairScope;
+use self::serving::{MAX_CONCURRENT_QUERIES, ScrubSchedule};
+use self::status::ComparisonResults;
+use crate::context::pacing::PacedRateLimiter;
+use crate::peers::calls::PeerCalls;
+use crate::quorum::hints::HintedHandoff;
+use crate::replica::KeyLookup;
+use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::topology::Topology;
+
+/// The maximum number of concurrent anti-entropy exchanges. When an exchange finds a difference, it
+/// waits to rule out an in-flight write as the cause. Exchanges spend most of their time in that
+/// wait, so several run at once.
+const MAX_CONCURRENT_EXCHANGES: usize = 16;
+
+/// The timeout for a hash tree query, which may require the peer to scan a partition.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of rows in flight per exchange.
+const MAX_ROWS_IN_FLIGHT: usize = 16;
+
+/// The timeout for copying one row.
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the schedule is checked if nothing else wakes the task.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The reason that an exchange failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ExchangeError {
+    #[error("{0}")]
+    Rejected(#[from] ReplicaRejection),
+    #[error(
+        "a replica is still refilling after losing its data; repair again when the refill has \
+         finished"
+    )]
+    Incomplete,
+    #[error("{0}")]
+    InvalidResponse(#[from] UnexpectedResponse),
+    #[error(
+        "the other replica is not connected; repair again when `coterie status` shows all \
+         members as up"
+    )]
+    NotConnected,
+    /// The partition is being transferred, which copies its rows anyway.
+    #[error(
+        "the partition is being transferred; repair again when `coterie cluster transfers` shows \
+         no moving partitions"
+    )]
+    Moving,
+}
+
+impl ExchangeError {
+    /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
+    /// a retry may succeed without intervention.
+    ///
+    /// Such failures are common even when membership is stable, because the ring epoch also
+    /// advances whenever tombstone GC raises a reap floor (the timestamp up to which tombstones may
+    /// be purged).
+    fn is_transient(self) -> bool {
+        let transient = [
+            ReplicaRejection::StaleRing,
+            ReplicaRejection::NotServing,
+            ReplicaRejection::Overloaded,
+        ];
+        matches!(self, ExchangeError::Rejected(rejection) if transient.contains(&rejection))
+    }
+}
+
+/// The row counts of a completed exchange.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ExchangeStats {
+    differing: u64,
+    /// Rows that were copied to the peer.
+    sent: u64,
+    /// Rows that were copied from the peer.
+    fetched: u64,
+}
+
+/// Runs anti-entropy exchanges and serves the queries of peers.
+pub(crate) struct AntiEntropy {
+    /// The local replica, wrapped so that each access is checked for partition ownership.
+    gate: Arc<OwnershipCheckedReplica>,
+    calls: Arc<PeerCalls>,
+    /// Limits the number of peer queries that are served concurrently.
+    query_permits: Arc<Semaphore>,
+    handoff: Arc<HintedHandoff>,
+    scrubs: ScrubSchedule,
+    rate: PacedRateLimiter,
+    /// For each replica pair, the timestamp confirmed by its last successful exchange: at the end
+    /// of that exchange, both replicas had the same rows up to this timestamp. Tombstone GC reports
+    /// these timestamps to the system group, which uses them to decide which tombstones can be
+    /// purged.
+    pub(super) sync_marks: Mutex<BTreeMap<ReplicaPair, SyncMark>>,
+    schedule: Mutex<ExchangeSchedule>,
+    comparisons: Mutex<ComparisonResults>,
+    runs: Mutex<RepairRunTracker>,
+    wakeup: Notify,
+}
+
+impl AntiEntropy {
+    pub(crate) fn new(
+        calls: &Arc<PeerCalls>,
+        gate: &Arc<OwnershipCheckedReplica>,
+        handoff: &Arc<HintedHandoff>,
+    ) -> Arc<AntiEntropy> {
+        let live = &gate.replica.live;
+        Arc::new(AntiEntropy {
+            gate: Arc::clone(gate),
+            calls: Arc::clone(calls),
+            query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
+            handoff: Arc::clone(handoff),
+            scrubs: ScrubSchedule::new(live.scrub_interval.clone()),
+            rate: PacedRateLimiter::new(
+                &gate.replica.admission.pacing,
+                &live.anti_entropy_bytes_per_second,
+            ),
+            sync_marks: Mutex::default(),
+            schedule: Mutex::new(ExchangeSchedule::new(gate.local_id, anti_entropy_interval(gate))),
+            comparisons: Mutex::default(),
+            runs: Mutex::default(),
+            wakeup: Notify::new(),
+        })
+    }
+
+    /// Runs each exchange when it becomes due according to the schedule.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.restore_missed_writes();
+        let mut last_topology = None;
+        let mut check_missed_writes_at = self.gate.env.now();
+        loop {
+            self.schedule
+                .lock()
+                .set_interval(anti_entropy_interval(&self.gate), self.gate.env.now());
+            self.refresh_replica_pairs(&mut last_topology);
+            // If a hint for a peer was lost, that peer has missed a write. Compare the affected
+            // partitions with it now instead of waiting for their regular turn.
+            if self.gate.env.now() >= check_missed_writes_at {
+                check_missed_writes_at = self.gate.env.now() + POLL_INTERVAL;
+                self.schedule_missed_writes();
+                self.persist_missed_writes().await;
+            }
+            let due = match self.gate.replica.has_all_data() {
+                true => {
+                    self.schedule.lock().ready_pairs(MAX_CONCURRENT_EXCHANGES, self.gate.env.now())
+                }
+                false => Vec::new(),
+            };
+            if !due.is_empty() {
+                self.compare_replica_pairs(due).await;
+                continue;
+            }
+            let wake_at = self.next_wakeup_time().min(check_missed_writes_at);
+            tokio::select! { biased;
+                () = self.wakeup.notified() => {}
+                () = self.gate.env.sleep_until(wake_at) => {}
+            }
+        }
+    }
+
+    /// Starts an on-demand repair, whose replica pairs are compared before all others. Returns the
+    /// repair's initial progress.
+    pub(crate) fn start_repair(&self, scope: &RepairScope) -> RepairProgress {
+        let now = self.gate.env.now();
+        let mut schedule = self.schedule.lock();
+        let topology = self.gate.topology.load();
+        schedule.set_pairs(&replica_pairs(&topology, self.gate.local_id, false), now);
+        let stable = schedule.mark_urgent(|pair| scope.contains(pair), now);
+        let moving = replica_pairs(&topology, self.gate.local_id, true);
+        let moving = moving.into_iter().filter(|pair| scope.contains(pair)).collect();
+        let progress = self.runs.lock().start(stable, moving);
+        drop(schedule);
+        self.wakeup.notify_one();
+        progress
+    }
+
+    /// Returns the progress of a repair, or `None` if the run is no longer tracked.
+    pub(crate) fn repair_progress(&self, run: u64) -> Option<RepairProgress> {
+        self.runs.lock().progress(run)
+    }
+
+    /// Returns the remaining and the total number of comparisons of the repairs in progress.
+    pub(crate) fn repair_comparisons_left(&self) -> (u64, u64) {
+        self.runs.lock().remaining_and_total_pairs()
+    }
+
+    /// Returns the next time to check the exchange schedule.
+    ///
+    /// A deadline that has already passed is ignored. While this node is refilling after data loss,
+    /// exchanges stay overdue but cannot run, so waking for their deadlines would busy-loop.
+    fn next_wakeup_time(&self) -> Moment {
+        let latest = self.gate.env.now() + POLL_INTERVAL;
+        let deadline =
+            self.schedule.lock().next_deadline().filter(|deadline| *deadline > self.gate.env.now());
+        deadline.map_or(latest, |deadline| deadline.min(latest))
+    }
+
+    /// Updates the set of pairs to compare if the topology has changed.
+    fn refresh_replica_pairs(&self, last_topology: &mut Option<Arc<Topology>>) {
+        let mut schedule = self.schedule.lock();
+        let topology = self.gate.topology.load();
+        if last_topology.as_ref().is_some_and(|last_topology| Arc::ptr_eq(last_topology, &topology))
+        {
+            return;
+        }
+        let pairs = replica_pairs(&topology, self.gate.local_id, false);
+        *last_topology = Some(topology);
+        schedule.set_pairs(&pairs, self.gate.env.now());
+        self.runs.lock().fail_pairs_not_in(&pairs);
+        drop(schedule);
+        self.comparisons.lock().retain(&pairs);
+    }
+
+    /// Runs an exchange for each of `pairs` concurrently. Afterward, the bytes read from storage
+    /// are charged to the anti-entropy read rate limit.
+    async fn compare_replica_pairs(&self, pairs: Vec<ReplicaPair>) {
+        let replica = &self.gate.replica;
+        let started = self.gate.env.now();
+        let before = replica.store.anti_entropy_bytes_read();
+        join_all(pairs.iter().map(|pair| self.compare_replica_pair(*pair))).await;
+        let read = replica.store.anti_entropy_bytes_read() - before;
+        let rate = replica.live.anti_entropy_read_bytes_per_second.get().max(1);
+        let cost = Duration::from_millis(read.saturating_mul(1000) / rate);
+        self.schedule.lock().on_batch_read(pairs.len(), started, cost);
+    }
+
+    /// Runs an exchange for a pair and records its outcome.
+    async fn compare_replica_pair(&self, pair: ReplicaPair) {
+        let outcome = self.run_exchange(pair).await;
+        let metrics = &self.gate.replica.metrics;
+        let now = self.gate.env.now();
+        let keyspace = pair.keyspace.0;
+        let partition = pair.partition.0;
+        self.runs.lock().on_exchange_finished(pair, outcome);
+        match outcome {
+            Ok(ExchangeStats { differing, sent, fetched }) => {
+                metrics.anti_entropy_exchanges.inc();
+                self.schedule.lock().on_exchange_completed(pair, now);
+                let partition_total = self.comparisons.lock().record(pair, differing, now);
+                metrics.record_divergence(pair.partition, partition_total);
+                if differing > 0 {
+                    tracing::info!(keyspace, partition, peer = %pair.peer, differing, sent, fetched,
+                        "repaired differences between replicas");
+                }
+            }
+            Err(error) => {
+                metrics.anti_entropy_failures.inc();
+                self.schedule.lock().on_exchange_failed(pair, now);
+                tracing::debug!(keyspace, partition, peer = %pair.peer, %error, "anti-entropy exchange failed");
+            }
+        }
+    }
+
+    /// Runs one exchange: compares the hash trees of a pair and copies the rows that differ.
+    async fn run_exchange(&self, pair: ReplicaPair) -> Result<ExchangeStats, ExchangeError> {
+        if !self.calls.transport.is_connected(pair.peer) {
+            return Err(ExchangeError::NotConnected);
+        }
+        // Use the same ring epoch for the whole exchange. The reap floor (the timestamp up to which
+        // tombstones may be purged) can rise during the exchange. If a row was read before the
+        // floor rose, the tombstone that supersedes it may since have been purged, so copying the
+        // row could resurrect a deleted value. Raising the floor also advances the ring epoch, so
+        // such a copy carries an outdated epoch and is rejected.
+        let epoch = self.gate.topology.load().epoch;
+        let time_ms = self.gate.replica.clock.corrected_wall_ms();
+        // Writes with a timestamp after `delivered_before` may still be in flight to one of the
+        // replicas, so a difference in them may be temporary.
+        let delivered_before =
+            Timestamp::from_wall_ms(time_ms.saturating_sub(CONFIRM_DELAY.as_millis() as u64));
+        let mut exchange = Exchange::new(pair.keyspace.merge_strategy(), delivered_before);
+        let mut outcome = ExchangeStats::default();
+        let mut fence = Timestamp::default();
+        self.handoff.missed_writes.lock().on_exchange_started(pair);
+        loop {
+            match exchange.poll(self.gate.env.now()) {
+                ExchangeEffect::Request(query) => {
+                    self.gate
+                        .replica
+                        .admission
+                        .wait_until_admitted(TrafficClass::AntiEntropy)
+                        .await;
+                    let (local, remote, fences) =
+                        self.query_local_and_peer_trees(pair, epoch, query).await?;
+                    // Each replica reports its reap fence (the timestamp at or below which it
+                    // rejects new writes) only in response to the first query. Later queries return
+                    // zero, so keep the maximum.
+                    fence = fence.max(fences);
+                    exchange.on_responses(local, remote, self.gate.env.now())?;
+                }
+                ExchangeEffect::Wait(until) => self.gate.env.sleep_until(until).await,
+                // If a copy fails, the next exchange finds the remaining differences.
+                ExchangeEffect::Repair(repairs) => {
+                    for keys in repairs.send.chunks(MAX_ROWS_IN_FLIGHT) {
+                        outcome.sent += self.send_rows(pair, epoch, keys).await?;
+                    }
+                    for keys in repairs.fetch.chunks(MAX_ROWS_IN_FLIGHT) {
+                        outcome.fetched += self.fetch_rows(pair, epoch, keys).await?;
+                    }
+                    exchange.on_repaired();
+                }
+                ExchangeEffect::Done(summary) => {
+                    // If every difference was resolved, both replicas now have the same rows up to
+                    // the timestamp `fence`, and neither accepts new writes at or below it. Record
+                    // that, so that tombstones up to this timestamp can eventually be purged.
+                    if summary.unconfirmed == 0 {
+                        self.sync_marks.lock().insert(pair, SyncMark { at: fence, epoch });
+                        self.handoff.missed_writes.lock().on_exchange_completed(pair);
+                    }
+                    return Ok(ExchangeStats { differing: summary.differing, ..outcome });
+                }
+            }
+        }
+    }
+
+    /// Runs a hash tree query on the local replica and on the peer.
+    ///
+    /// Returns the local response, the peer's response, and the lower of the two replicas' reap
+    /// fences. A reap fence is the timestamp at or below which a replica rejects new writes. The
+    /// returned fence is zero unless `query` is the root query.
+    async fn query_local_and_peer_trees(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        query: TreeQuery,
+    ) -> Result<(TreeResult, TreeResult, Timestamp), ExchangeError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        // Raise the reap fence before reading the hash tree. Writes at or below the fence are
+        // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
+        let local_fence = self.raise_reap_fence_if_root_query(&query).await?;
+        let peer_query = query.clone();
+        // Send the query to the peer before running it locally, so that both replicas compute their
+        // responses in parallel.
+        let call = self.calls.send(peer, TrafficClass::AntiEntropy, |request| {
+            Message::TreeRequest(TreeRequest {
+                request,
+                keyspace,
+                partition,
+                epoch,
+                query: peer_query,
+            })
+        })?;
+        let local = self.query_local_tree((keyspace, partition), query).await?;
+        let (remote, remote_fence) = match self.calls.wait_for_reply(call, QUERY_TIMEOUT).await? {
+            Message::TreeReply(TreeReply { complete: false, outcome: Ok(_), .. }) => {
+                return Err(ExchangeError::Incomplete);
+            }
+            Message::TreeReply(TreeReply { outcome, fence, .. }) => (outcome?, fence),
+            _ => return Err(ExchangeError::InvalidResponse(UnexpectedResponse)),
+        };
+        let bytes = approximate_response_bytes(&local) + approximate_response_bytes(&remote);
+        self.gate.replica.metrics.anti_entropy_tree_bytes.inc_by(bytes);
+        Ok((local, remote, local_fence.min(remote_fence)))
+    }
+
+    /// Waits until admission control and the rate limit allow more rows.
+    async fn wait_for_capacity(&self) {
+        self.gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        self.rate.wait_until_ready().await;
+    }
+
+    /// Reads the local row for `key` on the blocking thread pool. Returns `None` if there is no
+    /// such row.
+    async fn read_local_row(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        key: &Key,
+    ) -> Result<Option<Row>, ReplicaRejection> {
+        let ReplicaPair { keyspace, partition, .. } = pair;
+        let want = ReadMode::Value;
+        let deadline = self.gate.env.now() + COPY_TIMEOUT;
+        // Only a node that has passed its rollback check takes part in an exchange.
+        let floor = Timestamp::default();
+        let lookup =
+            KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
+        let found =
+            self.gate.read_on_blocking_pool(lookup).await.map_err(RejectReason::into_rejection)?;
+        Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
+    }
+
+    /// Sends the local rows for `keys` to the peer, waits until the peer has made them durable, and
+    /// returns the number of rows sent.
+    ///
+    /// Each row is sent as soon as it has been read. Its timeout starts only when the previous row
+    /// is acknowledged, because large rows may queue behind each other on a slow connection.
+    async fn send_rows(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        keys: &[Key],
+    ) -> Result<u64, ExchangeError> {
+        self.wait_for_capacity().await;
+        let class = TrafficClass::AntiEntropy;
+        let time_left = COPY_TIMEOUT;
+        let mut calls = Vec::with_capacity(keys.len());
+        for key in keys {
+            let Some(row) = self.read_local_row(pair, epoch, key).await? else { continue };
+            self.charge_row_to_rate_limit(&row);
+            let call = self.calls.send(pair.peer, class, |request| {
+                let hint_for = None;
+                let no_context = None;
+                Message::Write(Write {
+                    request,
+                    row,
+                    epoch,
+                    hint_for,
+                    seen: no_context,
+                    class,
+                    time_left,
+                    unverified: None,
+                })
+            })?;
+            calls.push(call);
+        }
+        let sent = calls.len() as u64;
+        for call in calls {
+            let Message::WriteReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
+            else {
+                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
+            };
+            reply.outcome?;
+            self.gate.replica.metrics.anti_entropy_rows_sent.inc();
+        }
+        Ok(sent)
+    }
+
+    fn charge_row_to_rate_limit(&self, row: &Row) {
+        self.rate.charge(row.cost_bytes() as u64);
+        self.gate.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
+    }
+
+    /// Fetches the rows that the peer has for `keys`, waits until they are durable locally, and
+    /// returns the number of rows fetched.
+    async fn fetch_rows(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        keys: &[Key],
+    ) -> Result<u64, ExchangeError> {
+        self.wait_for_capacity().await;
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let class = TrafficClass::AntiEntropy;
+        let mode = ReadMode::Value;
+        let floor = self.gate.topology.load().floor_agreed_by(peer, (keyspace, partition));
+        let time_left = COPY_TIMEOUT;
+        let mut calls = Vec::with_capacity(keys.len());
+        for key in keys {
+            let call = self.calls.send(peer, class, |request| {
+                let key = key.clone();
+                Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor })
+            })?;
+            calls.push((key, call));
+        }
+        let mut copies = Vec::with_capacity(calls.len());
+        for (key, call) in calls {
+            let Message::ReadReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
+            else {
+                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
+            };
+            // Skip a record from the peer that is invalid for this keyspace. Read repair can fix
+            // such a record later because, unlike an exchange, it is not limited to two replicas.
+            let is_valid = |record: &Record| is_valid_record(keyspace.merge_strategy(), record);
+            let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
+            let row = Row { keyspace, key: key.clone(), record };
+            self.charge_row_to_rate_limit(&row);
+            copies.push(self.gate.write_with_ack(row, partition, epoch, class, COPY_TIMEOUT)?);
+        }
+        let fetched = copies.len() as u64;
+        for durable in copies {
+            durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
+            self.gate.replica.metrics.anti_entropy_rows_fetched.inc();
+        }
+        Ok(fetched)
+    }
+}
+
+/// Returns the anti-entropy interval, or `None` if it runs only on demand.
+fn anti_entropy_interval(gate: &OwnershipCheckedReplica) -> Option<Duration> {
+    Some(gate.replica.live.anti_entropy_interval.get()).filter(|interval| !interval.is_zero())
+}
+
+/// Returns the replica pairs of the partitions that this node owns: one `ReplicaPair` for each
+/// other owner of each partition. If `moving` is true, only partitions that are being transferred
+/// are included. If it is false, only the remaining partitions are included.
+pub(super) fn replica_pairs(
+    topology: &Topology,
+    local_id: NodeId,
+    moving: bool,
+) -> BTreeSet<ReplicaPair> {
+    let partitions = topology.partitions_owned_by(local_id).filter(|(.., moves)| *moves == moving);
+    let pairs = partitions.flat_map(|((keyspace, partition), owners, _)| {
+        let peers = owners.iter().copied().filter(move |node| *node != local_id);
+        peers.map(move |peer| ReplicaPair { keyspace, partition, peer })
+    });
+    pairs.collect()
+}
+
+/// Returns the approximate wire size of a response in bytes.
+fn approximate_response_bytes(response: &TreeResult) -> u64 {
+    const VERSION_BYTES: usize = 24;
+    match response {
+        TreeResult::Hashes(hashes) => 8 * hashes.len() as u64,
+        TreeResult::Rows(list) => {
+            list.rows.iter().map(|(key, _)| (key.0.len() + VERSION_BYTES) as u64).sum()
+        }
+    }
+}
+
+/// Returns the full record of a read result, or `None` if the result has only a version or no row.
+fn into_record(found: ReplicaReadResult) -> Option<Record> {
+    match found.record {
+        Some(RecordOrVersion::Record(record)) => Some(record),
+        _ => None,
+    }
+}

@@ -1,0 +1,199 @@
+//! Serves hash tree and row queries for anti-entropy, both for local exchanges and for peers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{
+    Message, ReplicaRejection, RequestId, TreeQuery, TreeReply, TreeRequest, TreeResult,
+};
+use coterie_core::types::{KeyspacePartition, Moment, NodeId, Timestamp};
+use coterie_storage::store::RefreshMode;
+use parking_lot::Mutex;
+
+use crate::config::live::Live;
+use crate::context::env::run_blocking;
+use crate::quorum::anti_entropy::AntiEntropy;
+use crate::replica::ownership_check::RejectReason;
+use crate::topology::AccessKind;
+
+/// The maximum number of peer queries that are served concurrently. Further ones are rejected and
+/// retried.
+pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
+
+/// How long a peer's query waits for this node to receive the newer ring that the peer already has.
+const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl AntiEntropy {
+    /// Serves a peer's query in a background task. Rejects the query if this node does not own the
+    /// partition or is overloaded.
+    ///
+    /// If the peer has a newer ring, the query waits briefly for this node to receive that ring.
+    /// Otherwise a repair that is started right after a ring change would fail.
+    pub(crate) fn serve_tree_request(self: &Arc<Self>, from: NodeId, tree_request: TreeRequest) {
+        let is_admitted = self.gate.replica.admission.may_start_work(TrafficClass::AntiEntropy);
+        let slot = Arc::clone(&self.query_permits).try_acquire_owned().ok().filter(|_| is_admitted);
+        let Some(slot) = slot else {
+            return self.send_tree_reply(
+                from,
+                rejection_reply(tree_request.request, ReplicaRejection::Overloaded),
+            );
+        };
+        let this = Arc::clone(self);
+        self.gate.tasks.spawn(async move {
+            let request = tree_request.request;
+            let reply = this.build_reply(tree_request).await;
+            this.send_tree_reply(
+                from,
+                reply.unwrap_or_else(|rejection| rejection_reply(request, rejection)),
+            );
+            drop(slot);
+        });
+    }
+
+    async fn build_reply(&self, tree_request: TreeRequest) -> Result<TreeReply, ReplicaRejection> {
+        let TreeRequest { request, keyspace, partition, epoch, query } = tree_request;
+        let gate = &self.gate;
+        let env = &self.gate.env;
+        tokio::select! { biased;
+            () = gate.topology.wait_until(|topology| topology.epoch >= epoch) => {}
+            () = env.sleep_until(env.now() + RING_WAIT_TIMEOUT) => {}
+        }
+        let partition_key = (keyspace, partition);
+        let topology = gate.topology.load();
+        topology
+            .check_can_serve_request(gate.local_id, AccessKind::Read, partition_key, epoch)
+            .map_err(RejectReason::into_rejection)?;
+        if epoch < topology.reap_floor(partition).epoch {
+            // The peer's ring epoch predates the last rise of the reap floor (the timestamp up to
+            // which tombstones may be purged). The peer's hash tree could include tombstones that
+            // this node has already purged, so reject the query.
+            return Err(ReplicaRejection::StaleRing);
+        }
+        if epoch > topology.epoch {
+            return Err(ReplicaRejection::NotServing);
+        }
+        let complete = gate.replica.has_all_data();
+        // Raise the reap fence before reading the hash tree. Writes at or below the fence are
+        // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
+        let fence = self.raise_reap_fence_if_root_query(&query).await?;
+        let outcome = Ok(self.query_local_tree(partition_key, query).await?);
+        Ok(TreeReply { request, outcome, complete, fence })
+    }
+
+    /// If `query` is the root query, which starts an exchange, raises this node's reap fence and
+    /// returns it. Returns a zero timestamp for other queries.
+    ///
+    /// The reap fence is a timestamp at or below which this node rejects new writes, so that the
+    /// exchange compares a fixed set of writes up to that timestamp.
+    pub(super) async fn raise_reap_fence_if_root_query(
+        &self,
+        query: &TreeQuery,
+    ) -> Result<Timestamp, ReplicaRejection> {
+        match query {
+            TreeQuery::Root => self.gate.fence.raise().await,
+            _ => Ok(Timestamp::default()),
+        }
+    }
+
+    /// Runs a query on the local replica.
+    pub(super) async fn query_local_tree(
+        &self,
+        partition_key: KeyspacePartition,
+        query: TreeQuery,
+    ) -> Result<TreeResult, ReplicaRejection> {
+        let env = &self.gate.env;
+        let pass = self.scrubs.refresh_mode_for(partition_key, &query, env.now());
+        let replica = Arc::clone(&self.gate.replica);
+        let (keyspace, partition) = partition_key;
+        run_blocking(&**env, move || replica.serve_tree_query(keyspace, partition, &query, pass))
+            .await
+    }
+
+    fn send_tree_reply(&self, to: NodeId, reply: TreeReply) {
+        self.calls.send_reply(to, TrafficClass::AntiEntropy, Message::TreeReply(reply));
+    }
+}
+
+pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -> TreeReply {
+    TreeReply { request, outcome: Err(rejection), complete: false, fence: Timestamp::default() }
+}
+
+/// Tracks when each partition was last scrubbed. A scrub rehashes all rows of a partition,
+/// including those that have not been written since they were last hashed.
+///
+/// A scrub runs at the start of an exchange, so that the exchange repairs any corrupt rows that the
+/// scrub finds.
+pub(super) struct ScrubSchedule {
+    /// The scrub interval. Zero disables scrubbing.
+    interval: Live<Duration>,
+    last: Mutex<BTreeMap<KeyspacePartition, Moment>>,
+}
+
+impl ScrubSchedule {
+    pub(super) fn new(interval: Live<Duration>) -> ScrubSchedule {
+        ScrubSchedule { interval, last: Mutex::default() }
+    }
+
+    /// Returns how much of the partition's hash tree to recompute before running `query`. All rows
+    /// are rehashed if a scrub is due.
+    ///
+    /// A partition's first query counts as a scrub, because building its tree reads all rows.
+    fn refresh_mode_for(
+        &self,
+        partition_key: KeyspacePartition,
+        query: &TreeQuery,
+        now: Moment,
+    ) -> RefreshMode {
+        // Every exchange starts with a root query, which refreshes the hash tree. Later queries
+        // reuse that tree, because under continuous writes each refresh would cost another scan.
+        if *query != TreeQuery::Root {
+            return RefreshMode::Cached;
+        }
+        let interval = self.interval.get();
+        if interval.is_zero() {
+            return RefreshMode::Stale;
+        }
+        let mut last = self.last.lock();
+        let last = last.entry(partition_key).or_insert(now);
+        if now.since(*last) < interval {
+            return RefreshMode::Stale;
+        }
+        *last = now;
+        RefreshMode::All
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{KeyspaceId, PartitionId};
+
+    use super::*;
+
+    const PARTITION_KEY: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(1));
+
+    #[test]
+    fn only_tree_root_query_triggers_full_rehash() {
+        let scrubs = ScrubSchedule::new(Live::new(Duration::from_secs(1)));
+        let pass = |query, seconds: u64| {
+            scrubs.refresh_mode_for(PARTITION_KEY, &query, Moment(seconds * 1_000_000))
+        };
+        assert_eq!(pass(TreeQuery::Root, 5), RefreshMode::Stale, "a new tree needs no scrub");
+        assert_eq!(pass(TreeQuery::Branches, 6), RefreshMode::Cached);
+        assert_eq!(pass(TreeQuery::Root, 6), RefreshMode::All);
+        assert_eq!(pass(TreeQuery::Root, 6), RefreshMode::Stale);
+    }
+
+    #[test]
+    fn zero_interval_disables_scrubs() {
+        let scrubs = ScrubSchedule::new(Live::new(Duration::ZERO));
+        for seconds in 0..2 {
+            let now = Moment(seconds * 1_000_000);
+            assert_eq!(
+                scrubs.refresh_mode_for(PARTITION_KEY, &TreeQuery::Root, now),
+                RefreshMode::Stale
+            );
+        }
+    }
+}

@@ -1,0 +1,508 @@
+//! Copies partitions from other nodes, to refill after data loss
+//! ([`crate::quorum::refill`]) or to receive a transfer
+//! ([`crate::quorum::transfers`]).
+//!
+//! A partition is copied from one source node at a time. The copy is complete when the set of fully
+//! copied sources overlaps every possible write quorum of the keyspace's default size, and every
+//! local quorum of this node's region, because those sources then hold every acknowledged write
+//! between them.
+//! A source that is refilling or has
+//! corrupt rows does not count toward that set. If all sources have been copied, the copy is
+//! complete regardless, because no other node has more data.
+//!
+//! A copy only adds rows. A source may lack a row of any age, for example because it was down during
+//! a restore, so the absence of a row never shows that it was deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{
+    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
+};
+use coterie_core::plant;
+use coterie_core::ring::Ring;
+use coterie_core::types::digest::Digest;
+use coterie_core::types::{
+    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
+};
+use coterie_core::version::merging::is_valid_record;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::context::env::run_blocking;
+use crate::context::pacing::PacedRateLimiter;
+use crate::overview::join_names;
+use crate::peers::calls::PeerCalls;
+use crate::replica::committer::{ReplyTo, RowSubmission};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+
+/// The maximum size of one page of rows requested from a source node.
+const PAGE_BYTES: u32 = 256 << 10;
+
+/// The size of each key range whose digest is compared with the source node's. A mismatch makes the
+/// source send rows for the range, so smaller ranges waste less traffic when only one row differs.
+const COMPARE_RANGE_BYTES: u32 = 64 << 10;
+
+/// The timeout for one page request.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long to retry a page on an overloaded source. After that, the whole partition is retried
+/// later.
+const OVERLOAD_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The delay before a page is requested again from a source node that reported being overloaded.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Discount for reads that only compute a digest. Bytes that are read but not sent over the network
+/// are divided by this number before they are charged to the transfer rate limit.
+pub(super) const READ_COST_DIVISOR: u64 = 4;
+
+/// The reason for copying partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyReason {
+    /// This node lost its data and is refilling: copying all rows of its partitions back from the
+    /// other replicas.
+    Refill,
+    /// The partition is being transferred to this node.
+    ///
+    /// Each request includes a digest of the local rows in a range, and the source returns rows
+    /// only if its own digest differs. The first source therefore sends the data, and later sources
+    /// send almost nothing. An interrupted copy also skips the ranges that it has already stored.
+    Transfer,
+}
+
+/// The result of copying all rows from one source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SourceCopyResult {
+    /// The copy may lack some rows, because the source node has corrupt rows.
+    Partial,
+    /// The copy may lack some rows, because the source node was itself still refilling.
+    Refilling,
+    /// The source returned every write that it has acknowledged.
+    Complete,
+}
+
+/// Copies partitions from other nodes at a limited rate.
+pub(crate) struct PartitionCopier {
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    calls: Arc<PeerCalls>,
+    rate: PacedRateLimiter,
+    reason: CopyReason,
+    /// The result of each finished copy, by partition and source node.
+    pub(super) copied: Mutex<BTreeMap<(KeyspacePartition, NodeId), SourceCopyResult>>,
+    /// Wakes the copy task when something has changed that may let a waiting copy proceed.
+    pub(super) wakeup: Notify,
+}
+
+impl PartitionCopier {
+    pub(crate) fn new(
+        gate: &Arc<OwnershipCheckedReplica>,
+        calls: &Arc<PeerCalls>,
+        rate: PacedRateLimiter,
+        reason: CopyReason,
+    ) -> PartitionCopier {
+        let gate = Arc::clone(gate);
+        let calls = Arc::clone(calls);
+        PartitionCopier {
+            gate,
+            calls,
+            rate,
+            reason,
+            copied: Mutex::default(),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Wakes the copy task to check for progress.
+    pub(crate) fn wake(&self) {
+        self.wakeup.notify_one();
+    }
+
+    /// Copies a partition from each connected source from which it has not been copied yet. A
+    /// source that fails is added to `failed_sources` and skipped from then on.
+    pub(super) async fn copy_from_sources(
+        &self,
+        partition_key: KeyspacePartition,
+        sources: impl IntoIterator<Item = NodeId>,
+        epoch: Epoch,
+        failed_sources: &mut BTreeSet<NodeId>,
+    ) {
+        if self.gate.replica.health.is_rolled_back() {
+            // The partition may yet be dropped, along with the copied rows.
+            return;
+        }
+        let keyspace = partition_key.0.0;
+        let partition = partition_key.1.0;
+        for source in sources {
+            let is_copied = self.copy_result_for_source(partition_key, source).is_some();
+            if is_copied
+                || failed_sources.contains(&source)
+                || !self.calls.transport.is_connected(source)
+            {
+                continue;
+            }
+            let result = match self.copy_partition_from_source(partition_key, source, epoch).await {
+                Ok(result) => result,
+                // The source node rejects the scan if it has more corrupt rows than one page can
+                // report. Treat the copy from it as partial.
+                Err(ReplicaRejection::Corrupt) => Some(SourceCopyResult::Partial),
+                Err(rejection) => {
+                    let operation =
+                        if self.reason == CopyReason::Refill { "refill" } else { "transfer" };
+                    tracing::debug!(keyspace, partition, %source, %rejection, "{operation} from source failed");
+                    failed_sources.insert(source);
+                    continue;
+                }
+            };
+            if result == Some(SourceCopyResult::Partial) && self.reason == CopyReason::Transfer {
+                tracing::error!(keyspace, partition, %source,
+                    "the source node has corrupt rows in a partition that is being transferred; \
+                     copying it from the other owners instead");
+            }
+            self.copied.lock().extend(result.map(|result| ((partition_key, source), result)));
+        }
+    }
+
+    /// Returns a phrase that names those of `sources` to which this node has no connection, if any.
+    pub(crate) fn describe_unreachable(&self, sources: BTreeSet<NodeId>) -> Option<String> {
+        let topology = self.gate.topology.load();
+        let mut names: Vec<String> = (sources.into_iter())
+            .filter(|node| *node != self.gate.local_id && !self.calls.transport.is_connected(*node))
+            .map(|node| topology.state.node_name(node))
+            .collect();
+        names.sort();
+        (!names.is_empty()).then(|| format!("cannot reach {}", join_names(&names)))
+    }
+
+    /// Returns whether `source` has all of its rows of a partition, by reading the first of them.
+    pub(super) async fn is_source_complete(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+    ) -> Result<bool, ReplicaRejection> {
+        let scan = Scan { max_page_bytes: 1, ..build_scan_request(partition_key, None, Epoch(0)) };
+        let reply = self.request_page(source, scan).await?;
+        reply.outcome.map(|_| reply.complete)
+    }
+
+    /// Returns the result of copying the partition from `source`, or `None` if that copy has not
+    /// finished.
+    pub(super) fn copy_result_for_source(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+    ) -> Option<SourceCopyResult> {
+        self.copied.lock().get(&(partition_key, source)).copied()
+    }
+
+    /// Returns true if the partition has been copied from enough of `sources` for the local copy to
+    /// be complete.
+    pub(super) fn has_copied_enough_sources(
+        &self,
+        partition_key: KeyspacePartition,
+        sources: &CopySources,
+    ) -> bool {
+        let is_connected = |source| self.calls.transport.is_connected(source);
+        sources.is_copy_complete(
+            |source| self.copy_result_for_source(partition_key, source),
+            is_connected,
+        )
+    }
+
+    /// Copies a partition from one source node, page by page. The source rejects the requests until
+    /// its ring epoch (the version of its ring) has reached `epoch`.
+    ///
+    /// Returns `None` if this is a transfer and the source is still refilling after data loss. The
+    /// caller must then copy from that source again later.
+    async fn copy_partition_from_source(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+        epoch: Epoch,
+    ) -> Result<Option<SourceCopyResult>, ReplicaRejection> {
+        let mut after = None;
+        let mut complete = true;
+        let mut corrupt = 0;
+        loop {
+            // Before each page, wait until admission control (which gives client traffic priority)
+            // and the rate limit allow more transfer work.
+            self.gate.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            self.rate.wait_until_ready().await;
+            let mut scan = build_scan_request(partition_key, after.clone(), epoch);
+            // Send a digest of the local rows, so that the source can skip a range that is
+            // identical.
+            if self.reason == CopyReason::Transfer {
+                scan.compare = self.local_range_digest(&scan).await?;
+            }
+            let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
+            let reply = self.request_page(source, scan).await?;
+            // The copy from this source counts as complete only if the source reported on every
+            // page that it is not refilling.
+            complete &= reply.complete;
+            let mut page = reply.outcome?;
+            // Count rows that are invalid for this keyspace as corrupt rows of the source node.
+            // They will be rejected when the page is stored locally.
+            let invalid = page
+                .rows
+                .iter()
+                .filter(|(_, record)| !is_valid_record(partition_key.0.merge_strategy(), record));
+            page.corrupt_keys.extend(invalid.map(|(key, _)| key.clone()));
+            corrupt += page.corrupt_keys.len() as u64;
+            plant!(CorruptSourceCounted, corrupt = 0);
+            // If the digests matched, continue after the end of the compared key range. Otherwise
+            // continue after the last row that the source returned.
+            let (last, done) = match page.same {
+                true => (up_to.clone(), up_to.is_none()),
+                false => (page.rows.last().map(|(key, _)| key.clone()), page.done),
+            };
+            plant!(AbsenceProvesDeletion if after.is_none() && page.done && reply.complete, {
+                use coterie_core::types::{Incarnation, Version};
+                let floor = self.gate.topology.load().reap_floor(partition_key.1);
+                let local = self.gate.replica.store.scan(partition_key, None, usize::MAX);
+                for (key, record) in local.unwrap_or_default().rows {
+                    let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
+                    if !page.same && !is_listed && floor.is_at_or_above_record(&record) {
+                        let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
+                        page.rows.push((key, Record::new(version, None)));
+                    }
+                }
+            });
+            after = last.or(after);
+            self.store_page(partition_key, page).await?;
+            if !done {
+                continue;
+            }
+            if self.reason == CopyReason::Transfer {
+                self.gate.replica.metrics.corrupt_rows_skipped.inc_by(corrupt);
+            }
+            return Ok(match (complete, corrupt) {
+                (true, 0) => Some(SourceCopyResult::Complete),
+                (false, _) if self.reason == CopyReason::Transfer => None,
+                // When this node is refilling, a copy from a source that is also refilling is
+                // recorded too. Otherwise two refilling nodes would wait for each other.
+                (false, _) => Some(SourceCopyResult::Refilling),
+                (true, _) => Some(SourceCopyResult::Partial),
+            });
+        }
+    }
+
+    /// Returns a digest of the local rows after the scan's start key, for the source to compare.
+    async fn local_range_digest(
+        &self,
+        scan: &Scan,
+    ) -> Result<Option<RangeDigest>, ReplicaRejection> {
+        let replica = Arc::clone(&self.gate.replica);
+        let local = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
+        let local = match run_blocking(&*self.gate.env, move || replica.scan_partition_page(&local))
+            .await
+        {
+            // Too many local rows are corrupt to compare. Request the source's rows in full.
+            Err(ReplicaRejection::Corrupt) => return Ok(None),
+            local => local?,
+        };
+        self.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
+        Ok(page_digest(&local))
+    }
+
+    /// Requests a page from a source, and retries for a while if the source is overloaded.
+    async fn request_page(
+        &self,
+        source: NodeId,
+        scan: Scan,
+    ) -> Result<ScanReply, ReplicaRejection> {
+        let env = &self.gate.env;
+        let until = env.now() + OVERLOAD_RETRY_TIMEOUT;
+        loop {
+            let location = (scan.keyspace, scan.partition);
+            let floor = self.gate.topology.load().floor_agreed_by(source, location);
+            let scan = Scan { floor, ..scan.clone() };
+            let message = |request| Message::Scan(Scan { request, ..scan });
+            let call = self.calls.send(source, TrafficClass::Transfer, message)?;
+            let Message::ScanReply(reply) = self.calls.wait_for_reply(call, PAGE_TIMEOUT).await?
+            else {
+                return Err(ReplicaRejection::NotServing);
+            };
+            if reply.outcome != Err(ReplicaRejection::Overloaded) || env.now() >= until {
+                return Ok(reply);
+            }
+            env.sleep_until(env.now() + OVERLOAD_RETRY_DELAY).await;
+        }
+    }
+
+    /// Stores a page durably, and updates the metrics and the rate limit.
+    async fn store_page(
+        &self,
+        partition_key: KeyspacePartition,
+        page: ScanPage,
+    ) -> Result<(), ReplicaRejection> {
+        let metrics = &self.gate.replica.metrics;
+        let rows = page.rows.len() as u64;
+        let bytes = page.cost_bytes();
+        match self.reason {
+            CopyReason::Refill => {
+                metrics.corrupt_rows_skipped.inc_by(page.corrupt_keys.len() as u64);
+                metrics.refill_rows.inc_by(rows);
+                metrics.refill_bytes.inc_by(bytes);
+            }
+            CopyReason::Transfer => {
+                metrics.transfer_rows.inc_by(rows);
+                metrics.transfer_bytes.inc_by(bytes);
+            }
+        }
+        self.rate.charge(bytes);
+        self.store_rows(partition_key, page.rows).await
+    }
+
+    /// Stores rows and waits until they are durable.
+    async fn store_rows(
+        &self,
+        partition_key: KeyspacePartition,
+        rows: Vec<(Key, Record)>,
+    ) -> Result<(), ReplicaRejection> {
+        let (keyspace, partition) = partition_key;
+        let Some(last) = rows.len().checked_sub(1) else { return Ok(()) };
+        let mut waiting = Vec::new();
+        let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
+            // The rows are committed together, so waiting for the last row is enough. In a CRDT
+            // keyspace each row can be rejected individually, so wait for every row there.
+            let reply_to = if index == last || keyspace.merge_strategy().is_crdt() {
+                let (sender, durable) = oneshot::channel();
+                waiting.push(durable);
+                ReplyTo::Waiter(sender)
+            } else {
+                ReplyTo::Discard
+            };
+            let row = Row { keyspace, key, record };
+            RowSubmission { row, update: None, partition, deadline: Moment(u64::MAX), reply_to }
+        });
+        // The transfer may have been aborted since the page was read. Rows that were stored after
+        // the cleanup of the partition would never be dropped.
+        self.gate.topology.with_current(|topology| {
+            let placement = topology.placement(keyspace);
+            match placement.is_some_and(|it| it.is_partition_owner(self.gate.local_id, partition)) {
+                true => self.gate.replica.committer.submit(submissions),
+                false => Err(ReplicaRejection::StaleRing),
+            }
+        })?;
+        for durable in waiting {
+            match durable.await.unwrap_or(Err(ReplicaRejection::NotServing)) {
+                // `Corrupt` means that the row was invalid. Ignore that here, because
+                // `copy_partition_from_source` has already counted the row as corrupt on the source
+                // node.
+                Ok(()) | Err(ReplicaRejection::Corrupt) => {}
+                rejected => return rejected,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the digest of a local page, or `None` if the page is empty. An empty page is not
+/// compared, because its range would extend to the end of the partition: for every page request,
+/// the source would scan all of its remaining rows only to find a mismatch.
+fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
+    let (last, _) = local.rows.last()?;
+    let mut digest = Digest::default();
+    local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.version));
+    Some(RangeDigest { up_to: (!local.done).then(|| last.clone()), digest: digest.value() })
+}
+
+/// Builds the request for the page of rows that follows the key `after`, or for the first page if
+/// `after` is `None`.
+fn build_scan_request(partition_key: KeyspacePartition, after: Option<Key>, epoch: Epoch) -> Scan {
+    let (keyspace, partition) = partition_key;
+    let request = RequestId(0);
+    let compare = None;
+    let max_page_bytes = PAGE_BYTES;
+    let floor = Timestamp::default();
+    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
+}
+
+/// The nodes from which a partition can be copied, and the condition under which the copy is
+/// complete.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct CopySources {
+    pub(super) sources: BTreeSet<NodeId>,
+    /// One entry for each kind of write quorum whose acknowledged writes the copy must include.
+    pub(super) overlaps: Vec<QuorumOverlap>,
+    /// The source nodes that will delete the partition after the transfer. Each must be copied,
+    /// even if it is down and the transfer has to wait for it.
+    pub(super) leaving: BTreeSet<NodeId>,
+}
+
+/// The sources that it takes to overlap every write quorum of one kind.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct QuorumOverlap {
+    /// The source nodes that count toward these quorums, and therefore hold their writes.
+    pub(super) holders: BTreeSet<NodeId>,
+    /// How many of `holders` must be copied completely.
+    pub(super) required: usize,
+}
+
+impl CopySources {
+    /// Returns the sources in the order in which to copy them. `ring` has the sources' regions.
+    ///
+    /// The first source sends most of the rows, so the sources in `region` come first. Apart from
+    /// that, the list is rotated by the partition number to spread the load.
+    pub(super) fn in_copy_order(
+        &self,
+        partition: PartitionId,
+        ring: &Ring,
+        region: &str,
+    ) -> Vec<NodeId> {
+        let (mut near, mut far): (Vec<NodeId>, Vec<NodeId>) =
+            self.sources.iter().partition(|source| ring.region_of(**source) == region);
+        for sources in [&mut near, &mut far] {
+            let first = usize::from(partition.0) % sources.len().max(1);
+            sources.rotate_left(first);
+        }
+        near.extend(far);
+        near
+    }
+
+    /// Returns true if the copy is complete, given each source's result and connectivity.
+    pub(super) fn is_copy_complete(
+        &self,
+        result_of: impl Fn(NodeId) -> Option<SourceCopyResult>,
+        connected: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let is_copied = |source: &NodeId| result_of(*source).is_some();
+        // Once all sources are copied, no other node can have more data.
+        if self.sources.iter().all(is_copied) {
+            return true;
+        }
+        let is_complete =
+            |source: &&NodeId| result_of(**source) == Some(SourceCopyResult::Complete);
+        plant!(SyncedAfterOneSource if self.sources.iter().any(|source| is_complete(&source)), return true);
+        let is_overlapped = |overlap: &QuorumOverlap| {
+            overlap.holders.iter().filter(is_complete).count() >= overlap.required
+        };
+        // Some source nodes have not been copied. The copy is still complete if both of these
+        // conditions hold:
+        //
+        // 1. The completely copied sources overlap every write quorum. The copy then includes every
+        //    acknowledged write.
+        // 2. Each source has been copied if it is connected or is giving up the partition. Such a
+        //    source may have writes that did not reach a quorum.
+        let missed = self.sources.iter().any(|source| !is_copied(source) && connected(*source));
+        self.overlaps.iter().all(is_overlapped) && !missed && self.leaving.iter().all(is_copied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::Version;
+
+    use super::*;
+
+    #[test]
+    fn digest_covers_only_local_rows() {
+        let row = (Key::from("k"), Record::new(Version::NONE, None));
+        let up_to = |rows, done| page_digest(&ScanPage { rows, done, ..ScanPage::default() });
+        assert_eq!(up_to(Vec::new(), true), None, "an empty range must not be compared");
+        let last = |done| up_to(vec![row.clone()], done).expect("page is not empty").up_to;
+        assert_eq!([last(false), last(true)], [Some(Key::from("k")), None]);
+    }
+}

@@ -1,0 +1,165 @@
+//! Refills a node that has lost its data, by copying its partitions back from other nodes.
+//!
+//! The node refills each quorum keyspace partition for which it is a primary. It copies rows from
+//! the other primaries. Its responses count toward read quorums only after it has copied from enough of these sources. Together, the copied
+//! sources must hold every write that was acknowledged with the keyspace's default write quorum
+//! (W), or by a local quorum in the node's region.
+//!
+//! The node may itself have been one of the W replicas that acknowledged a write. Such a write
+//! survives on one replica fewer, so the node must copy from one more primary than a quorum read
+//! would need.
+//!
+//! The node learns the keyspaces from the system group, so the refill cannot complete before the
+//! group has admitted the node's new incarnation. A keyspace created after that needs no refill,
+//! because this node receives its writes from the start. Partitions that move to the node are
+//! handled by [`crate::quorum::transfers`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
+use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+
+use crate::quorum::copying::{CopySources, PartitionCopier, QuorumOverlap, SourceCopyResult};
+use crate::quorum::old_rows::review_old_rows;
+use crate::topology::{Placement, Topology};
+
+/// The delay before retrying sources that are unavailable.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+impl PartitionCopier {
+    /// Copies this node's partitions back from the other replicas after data loss, and then calls
+    /// `completed`.
+    pub(crate) async fn refill_partitions(self: Arc<Self>, completed: impl FnOnce()) {
+        let gate = &self.gate;
+        review_old_rows(&self).await;
+        while gate.replica.health.is_rebuilding() && !gate.replica.health.is_rolled_back() {
+            // An older state may lack the floors that reveal a source to be rolled back.
+            gate.topology.wait_until(|topology| topology.is_registered).await;
+            let plan = plan_refill(&gate.topology.load(), gate.local_id);
+            self.copy_from_pending_sources(&plan).await;
+            if self.is_refill_complete(&plan) {
+                return completed();
+            }
+            self.forget_copies_from_refilled_sources(&plan).await;
+            let retry = gate.env.now() + RETRY_INTERVAL;
+            tokio::select! { biased;
+                () = self.wakeup.notified() => {}
+                () = gate.env.sleep_until(retry) => {}
+            }
+        }
+    }
+
+    /// Returns the number of finished copy tasks and the total number of copy tasks, for status
+    /// output. A task copies one partition from one source.
+    pub(crate) fn refill_progress(&self) -> (usize, usize) {
+        let plan = plan_refill(&self.gate.topology.load(), self.gate.local_id);
+        let copied = self.copied.lock();
+        (
+            partition_source_pairs(&plan).filter(|task| copied.contains_key(task)).count(),
+            partition_source_pairs(&plan).count(),
+        )
+    }
+
+    fn is_refill_complete(&self, plan: &RefillPlan) -> bool {
+        // The refill is complete only if `plan` still matches the current rings. If the rings have
+        // changed, the caller computes a new plan.
+        let topology = self.gate.topology.load();
+        topology.is_registered
+            && plan_refill(&topology, self.gate.local_id) == *plan
+            && plan.iter().all(|(partition_key, copy_sources)| {
+                self.has_copied_enough_sources(*partition_key, copy_sources)
+            })
+    }
+
+    /// Makes the incomplete partitions copy a source again if it was refilling and has finished since.
+    /// It can then substitute for a source that is unreachable.
+    ///
+    /// No other copy is repeated, so a refill makes progress however often peers reconnect.
+    async fn forget_copies_from_refilled_sources(&self, plan: &RefillPlan) {
+        let mut has_refilled = BTreeMap::new();
+        for (partition_key, source) in partition_source_pairs(plan) {
+            let result = self.copy_result_for_source(partition_key, source);
+            if result != Some(SourceCopyResult::Refilling)
+                || self.has_copied_enough_sources(partition_key, &plan[&partition_key])
+            {
+                continue;
+            }
+            let is_complete = match has_refilled.get(&source).copied() {
+                Some(is_complete) => is_complete,
+                None => self.is_source_complete(partition_key, source).await == Ok(true),
+            };
+            has_refilled.insert(source, is_complete);
+            if is_complete {
+                self.copied.lock().remove(&(partition_key, source));
+            }
+        }
+    }
+
+    /// Copies from every reachable source in the plan that has not been copied yet. A source that
+    /// fails is skipped until the next call.
+    async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
+        let mut failed_sources = BTreeSet::new();
+        let topology = self.gate.topology.load();
+        let region = topology.region_of(self.gate.local_id);
+        for (partition_key, copy_sources) in plan {
+            let partition = partition_key.1;
+            let ring = topology.default_placement().ring_for_reads(partition);
+            let sources = copy_sources.in_copy_order(partition, ring, region);
+            self.copy_from_sources(*partition_key, sources, Epoch(0), &mut failed_sources).await;
+        }
+    }
+}
+
+/// The nodes to copy from during a refill, for each partition of each keyspace.
+type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
+
+/// Plans the refill of every partition that the local node is a primary of.
+fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
+    let sources = topology.keyspace_partitions().filter_map(|(partition_key, placement)| {
+        let removed = topology.state.removed_nodes();
+        Some((partition_key, sources_for_refill(placement, partition_key.1, local_id, removed)?))
+    });
+    sources.collect()
+}
+
+fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePartition, NodeId)> {
+    plan.iter().flat_map(|(partition_key, copy_sources)| {
+        copy_sources.sources.iter().map(move |source| (*partition_key, *source))
+    })
+}
+
+/// Returns the nodes from which to copy a partition during a refill, and how many of them must be
+/// copied. Returns `None` if this node is not a primary of the partition.
+///
+/// A write that this node acknowledged before losing its data may survive on only W - 1 other
+/// primaries. To be sure of copying from at least one of them, this node may skip at most W - 2 of
+/// the other primaries. A write that only this node acknowledged is lost in any case.
+fn sources_for_refill(
+    placement: &Placement,
+    partition: PartitionId,
+    local_id: NodeId,
+    removed: &BTreeSet<NodeId>,
+) -> Option<CopySources> {
+    let ring = placement.ring_for_reads(partition);
+    let primaries = ring.primaries(partition);
+    if !primaries.contains(&local_id) {
+        return None;
+    }
+    // A removed node remains a primary until the partition has moved, and the move may be waiting
+    // for this refill.
+    let is_source = |node: &NodeId| *node != local_id && !removed.contains(node);
+    let sources: BTreeSet<NodeId> = primaries.iter().copied().filter(is_source).collect();
+    let overlap = |quorum: OwnerThreshold| {
+        let holders = &quorum.owners & &sources;
+        QuorumOverlap { required: quorum.intersection_size().min(holders.len()), holders }
+    };
+    let region = ring.has_regions().then(|| ring.region_of(local_id));
+    let quorums = placement.write_quorums_to_copy(ring, partition, region);
+    let overlaps = quorums.into_iter().map(overlap).collect();
+    Some(CopySources { sources, overlaps, leaving: BTreeSet::new() })
+}
+
+#[cfg(test)]
+mod tests;

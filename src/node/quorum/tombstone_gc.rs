@@ -1,0 +1,426 @@
+//! Tombstone garbage collection (reaping) for quorum keyspaces.
+//!
+//! A partition's reap floor is the timestamp up to which all its owners are known to have the same
+//! rows, so tombstones at or below it can be deleted. [`coterie_core::cluster::reaping`] defines
+//! the protocol that raises the floor. This task runs one node's part of that protocol:
+//!
+//! 1. The node raises its reap fence ([`crate::replica::fence`]), the timestamp at or below
+//!    which it rejects new writes.
+//! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
+//! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
+//!    cluster metadata), which commits a new floor.
+//! 4. The node hides the tombstones at or below the floor, and then deletes them.
+//!
+//! This task also detects a data directory that was rolled back, for example to an old disk image.
+//! Such a directory may contain rows that were deleted later and whose tombstones the other owners
+//! have already reaped. Serving those rows would undo the deletes, so the node stops serving
+//! (see [`crate::replica::rollback`]).
+//!
+//! A floor is committed only after every owner has raised its fence that far, so a stored fence
+//! below a committed floor indicates a rollback. This check needs the latest floors. At startup,
+//! the node's data therefore counts as unverified, and its fence may not be raised, until the node
+//! has seen everything that the system group committed before the node started.
+//!
+//! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
+//! [`crate::shard::tombstone_sweep`] deletes their tombstones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::throttle::Throttle;
+use coterie_core::message::ReplicaRejection;
+use coterie_core::plant;
+use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
+use coterie_proto::v1::Activity;
+use coterie_storage::store::StoreError;
+use parking_lot::Mutex;
+
+use crate::config::units::human_millis;
+use crate::context::env::run_blocking;
+use crate::context::tasks::StopSignal;
+use crate::overview::join_names;
+use crate::quorum::anti_entropy::{AntiEntropy, replica_pairs};
+use crate::raft::startup::GroupHandles;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::{SWEEP_BATCH_ROWS, SWEEP_BURST};
+use crate::topology::Topology;
+
+/// The minimum and maximum interval at which this node reports its synchronized partitions to the
+/// system group.
+const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(30));
+
+/// The state that the GC task keeps between iterations.
+#[derive(Default)]
+pub(crate) struct GcState {
+    /// The current reap floor of each owned partition. Tombstones at or below this timestamp can be
+    /// deleted.
+    floors: BTreeMap<KeyspacePartition, ReapFloor>,
+    /// For each partition, the reap floor up to which its tombstones have already been deleted from
+    /// storage.
+    swept: BTreeMap<KeyspacePartition, ReapFloor>,
+    /// For each partition, the last report from this node that the system group accepted. A report
+    /// gives the timestamp up to which the partition's owners have the same rows.
+    reported: BTreeMap<PartitionId, SyncMark>,
+}
+
+/// The background scan that deletes tombstones and expired rows from storage, up to each
+/// partition's reap floor (the timestamp up to which all owners have the same rows).
+///
+/// The scan restarts when the node starts and whenever reap floors rise. On a large data set with
+/// many deletes it runs continuously, so it is rate limited.
+struct TombstoneSweep {
+    rate: Throttle,
+    /// The position at which the rate limit paused the sweep. The fields are the partition being
+    /// scanned, that partition's reap floor when its scan started, and the last key scanned.
+    cursor: Option<(KeyspacePartition, ReapFloor, Option<Key>)>,
+}
+
+/// The local partitions whose reap floors cannot rise, because an owner is unreachable.
+#[derive(Debug, Default)]
+pub(crate) struct PausedPartitions {
+    pub(crate) count: usize,
+    unreachable_owners: BTreeSet<NodeId>,
+}
+
+/// The tombstone GC task of a node.
+pub(crate) struct TombstoneGc {
+    /// The local replica, wrapped in the partition ownership checks. Also gives access to the
+    /// topology and the reap fence.
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) groups: GroupHandles,
+    pub(crate) gc_state: Mutex<GcState>,
+}
+
+impl TombstoneGc {
+    /// Runs the tombstone GC loop until shutdown. Each iteration applies new reap floors, reports
+    /// synchronized partitions to the system group when a report is due, and deletes reaped rows.
+    pub(crate) async fn run(self: Arc<Self>, mut stop: StopSignal) {
+        let mut topologies = self.gate.topology.subscribe();
+        let mut next_report = self.gate.env.now();
+        let reap_after = self.gate.fence.reap_after;
+        let rate = self.gate.replica.live.anti_entropy_read_bytes_per_second.get();
+        let mut sweep = TombstoneSweep { rate: Throttle::new(rate, SWEEP_BURST), cursor: None };
+        while !stop.is_stop_requested() {
+            // Apply the reap floors that the system group has committed, and compare them with this
+            // node's reap fence to detect a rolled-back data directory.
+            let topology = self.gate.topology.load();
+            self.apply_reap_floors(&topology);
+            self.check_for_rollback(&topology).await;
+            // The reap fence advances in steps of `reap_after / FENCE_STEPS`. Report about once per
+            // step, because the fence does not move in between.
+            if self.gate.env.now() >= next_report {
+                let (min, max) = REPORT_INTERVAL_BOUNDS;
+                let interval = (reap_after / FENCE_STEPS).clamp(min, max);
+                next_report = self.gate.env.now() + interval;
+                self.report_synced_partitions().await;
+            }
+            // Delete reaped rows until the rate limit is reached. Then sleep until the rate limit
+            // allows more work, the next report is due, or the topology changes.
+            let resume_at =
+                stop.run_until_stopped(self.sweep_pending_partitions(&mut sweep)).await.flatten();
+            let wake_at = resume_at.map_or(next_report, |at| at.min(next_report));
+            tokio::select! { biased;
+                () = stop.wait_for_stop() => {}
+                changed = topologies.changed() => if changed.is_err() { return },
+                () = self.gate.env.sleep_until(wake_at) => {}
+            }
+        }
+    }
+
+    /// Returns the local partitions in which tombstone GC is paused.
+    pub(crate) fn paused_partitions(&self) -> PausedPartitions {
+        let topology = self.gate.topology.load();
+        let mut paused = PausedPartitions::default();
+        if self.gate.fence.reap_after.is_zero() || topology.members.is_subset(&topology.up) {
+            return paused;
+        }
+        for partition in self.owned_partitions(&topology) {
+            // All keyspaces share a partition's floor, so the owners in each of them must report.
+            let owners = topology.placements().flat_map(|(_, placement)| {
+                placement.rings_for_writes(partition).current.primaries(partition)
+            });
+            let handover = topology.state.partition_map().outages().handovers().get(&partition);
+            let owners = owners.chain(handover.into_iter().flat_map(|it| it.values().flatten()));
+            let mut unreachable = owners.filter(|owner| !topology.up.contains(owner)).peekable();
+            paused.count += usize::from(unreachable.peek().is_some());
+            paused.unreachable_owners.extend(unreachable);
+        }
+        paused
+    }
+
+    /// Returns the lowest reap floor among the local partitions. It is zero until each has one.
+    pub(crate) fn oldest_floor(&self) -> Timestamp {
+        let topology = self.gate.topology.load();
+        let owned = self.owned_partitions(&topology).into_iter();
+        owned.map(|partition| topology.reap_floor(partition).at).min().unwrap_or_default()
+    }
+
+    fn owned_partitions(&self, topology: &Topology) -> BTreeSet<PartitionId> {
+        let owned = topology.partitions_owned_by(self.gate.local_id);
+        owned.map(|((_, partition), ..)| partition).collect()
+    }
+
+    pub(crate) fn activity_status(&self) -> Activity {
+        let paused = self.paused_partitions();
+        if paused.count > 0 {
+            let cause =
+                describe_unreachable(&self.gate.topology.load(), &paused.unreachable_owners);
+            let detail = format!("paused for {} partitions because {cause}", paused.count);
+            return Activity::new("reaping", "waiting", detail);
+        }
+        let gc_state = self.gc_state.lock();
+        let waiting = gc_state
+            .floors
+            .iter()
+            .filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1))
+            .count();
+        let oldest =
+            gc_state.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
+        let ago = human_millis(self.gate.env.wall_ms().saturating_sub(oldest));
+        let reaped = self.gate.replica.metrics.rows_reaped.get();
+        let (state, detail) = match (self.gate.fence.reap_after.is_zero(), gc_state.floors.len()) {
+            (true, _) => ("off", "tombstones are never reaped (--reap-after 0s)".to_owned()),
+            (false, 0) => ("idle", "no partition has a reap floor yet".to_owned()),
+            (false, count) => (
+                if waiting > 0 { "busy" } else { "idle" },
+                format!(
+                    "{count} keyspace partitions have a reap floor, the oldest from {ago} ago; \
+                     {waiting} waiting to be swept, {reaped} rows reaped"
+                ),
+            ),
+        };
+        Activity::new("reaping", state, detail)
+    }
+
+    /// Passes the reap floors of the owned partitions to the store, which then hides the tombstones
+    /// at or below those floors.
+    fn apply_reap_floors(&self, topology: &Topology) {
+        let owned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
+            placement.is_partition_owner(self.gate.local_id, partition_key.1)
+        });
+        let owned_floors =
+            owned.map(|(partition_key, _)| (partition_key, topology.reap_floor(partition_key.1)));
+        let floors: BTreeMap<KeyspacePartition, ReapFloor> =
+            owned_floors.filter(|(_, floor)| floor.at > Timestamp::default()).collect();
+        let mut gc_state = self.gc_state.lock();
+        if gc_state.floors != floors {
+            self.gate.replica.store.set_reap_floors(floors.clone());
+            gc_state.swept.retain(|partition_key, _| floors.contains_key(partition_key));
+            gc_state.floors = floors;
+        }
+    }
+
+    /// Detects a data directory that was rolled back to an earlier state.
+    ///
+    /// Every owner raises its reap fence to a floor before the floor is committed, or before the
+    /// partition moves to it. A floor above this node's fence therefore proves a rollback, and the
+    /// node stops serving. If there is none once the node has caught up with the system group,
+    /// `fence.allow_raising()` marks the data as verified.
+    ///
+    /// A refilling node is no exception. It has lost its rows but not its fence, and an image may
+    /// have been taken during a refill.
+    async fn check_for_rollback(&self, topology: &Topology) {
+        let fence = &self.gate.fence;
+        if fence.may_be_raised() || self.gate.replica.health.is_rolled_back() {
+            return;
+        }
+        let is_above_fence = |(location, _)| {
+            topology.floor_agreed_by(self.gate.local_id, location) > fence.fence_timestamp()
+        };
+        let is_rolled_back = topology.keyspace_partitions().any(is_above_fence);
+        plant!(OutdatedRowsKept, let is_rolled_back = false);
+        plant!(RefillHidesRollback if !self.gate.replica.has_all_data(), let is_rolled_back = false);
+        if is_rolled_back {
+            plant!(RollbackErasesRows, {
+                use coterie_storage::wal::WalRecord::DropPartition;
+                let partitions = topology.keyspace_partitions();
+                let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
+                let discard = crate::replica::committer::ReplyTo::Discard;
+                _ = self.gate.replica.committer.submit_raft_records(drops, discard);
+                _ = self.gate.replica.wait_for_queued_commits().await;
+            });
+            let evidence = "it predates a removal of tombstones that this node agreed to";
+            self.gate.replica.on_rollback_detected(&self.gate.tasks, evidence.to_owned());
+        } else if self.is_caught_up_with_system_group(topology) {
+            fence.allow_raising();
+        }
+    }
+
+    /// Returns whether this node has seen everything that the system group committed before the
+    /// node started.
+    ///
+    /// That is the case once the node's own member entry in the system state has the node's current
+    /// incarnation and startup count. That entry can only have been committed after the node
+    /// started. `topology` must also be as new as that state, or it could lack the reap floors that
+    /// reveal a rollback.
+    fn is_caught_up_with_system_group(&self, topology: &Topology) -> bool {
+        let state = self.groups.gateway.durable_system_state();
+        let Some(state) = state.filter(|state| state.epoch() <= topology.epoch) else {
+            return false;
+        };
+        let record = state.members().get(&self.gate.local_id);
+        record.is_some_and(|record| {
+            record.member.incarnation == self.gate.replica.identity.incarnation()
+                && record.member.revision >= self.gate.replica.identity.startup_count()
+        })
+    }
+
+    /// Reports newly synchronized partitions to the system group.
+    async fn report_synced_partitions(&self) {
+        let reports = match self.collect_sync_reports().await {
+            Ok(reports) if reports.is_empty() => return,
+            Ok(reports) => reports,
+            Err(rejection) => {
+                return tracing::debug!(%rejection, "skipping a tombstone GC report: cannot raise the reap fence (the timestamp at \
+                 or below which this node rejects writes)");
+            }
+        };
+        let node = self.gate.local_id;
+        let incarnation = self.gate.replica.identity.incarnation();
+        let command =
+            SystemCommand::ReportSyncMarks { node, incarnation, partitions: reports.clone() };
+        match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+            Ok(_) => self.gc_state.lock().reported.extend(reports),
+            Err(error) => {
+                tracing::debug!(%error, "cannot report synchronized partitions to the system group")
+            }
+        }
+    }
+
+    /// Returns the partitions to report to the system group, each with a timestamp. Anti-entropy
+    /// has confirmed that the partition's owners agree up to that timestamp. A partition is
+    /// included only if the timestamp is above the partition's reap floor and has not been reported
+    /// yet.
+    async fn collect_sync_reports(
+        &self,
+    ) -> Result<BTreeMap<PartitionId, SyncMark>, ReplicaRejection> {
+        let topology = self.gate.topology.load();
+        // This node cannot confirm that a partition is synchronized if the node has not been
+        // admitted to the cluster, has not passed the startup rollback check, or is still copying
+        // lost data from other replicas.
+        if !topology.is_registered
+            || !self.gate.fence.may_be_raised()
+            || !self.gate.replica.has_all_data()
+        {
+            return Ok(BTreeMap::new());
+        }
+        let local_share = SyncMark { at: self.gate.fence.raise().await?, epoch: topology.epoch };
+        // Only partitions that are not being transferred can get a new reap floor.
+        let pairs = replica_pairs(&topology, self.gate.local_id, false);
+        let stable = topology.partitions_owned_by(self.gate.local_id).filter(|(.., moves)| !moves);
+        let stable = stable.map(|((_, partition), ..)| partition);
+        let mut shares = self.anti_entropy.sync_marks.lock();
+        // Discard the anti-entropy results for pairs of replicas that no longer exist because
+        // partition ownership has changed.
+        shares.retain(|pair, _| pairs.contains(pair));
+        plant!(ReapedBeforeSync, let pairs = Default::default());
+        // For each pair of replicas, the node with the lower ID reports the result of their
+        // comparison.
+        let compared = pairs.into_iter().filter(|pair| pair.peer > self.gate.local_id);
+        let mut reports = partition_sync_marks(&shares, stable, compared, local_share);
+        drop(shares);
+        let gc_state = self.gc_state.lock();
+        reports.retain(|partition, share| {
+            share.at > topology.reap_floor(*partition).at
+                && gc_state.reported.get(partition) != Some(share)
+        });
+        Ok(reports)
+    }
+
+    /// Deletes the tombstones and expired rows at or below the reap floors, as far as the rate
+    /// limit allows. Starts with the partitions that were swept longest ago. If work remains,
+    /// returns the time at which the rate limit allows the sweep to continue.
+    async fn sweep_pending_partitions(&self, sweep: &mut TombstoneSweep) -> Option<Moment> {
+        let waiting: Vec<(KeyspacePartition, ReapFloor)> = {
+            let gc_state = self.gc_state.lock();
+            let floors =
+                gc_state.floors.iter().filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1));
+            let mut floors: Vec<_> =
+                floors.map(|(partition_key, floor)| (*partition_key, *floor)).collect();
+            let cursor = sweep.cursor.as_ref().map(|(partition_key, ..)| *partition_key);
+            let swept_at = |partition_key| gc_state.swept.get(&partition_key).map(|floor| floor.at);
+            // Start with the partition whose sweep the rate limit interrupted.
+            floors.sort_by_key(|(partition_key, _)| {
+                (Some(*partition_key) != cursor, swept_at(*partition_key))
+            });
+            floors
+        };
+        // Before this node learned the new reap floor, it may have accepted writes with timestamps
+        // below that floor. Wait until such writes are committed, so that the sweep sees their
+        // tombstones too.
+        if waiting.is_empty() || self.gate.replica.wait_for_queued_commits().await.is_err() {
+            return None;
+        }
+        for (partition_key, floor) in waiting {
+            match self.sweep_partition(partition_key, floor, sweep).await {
+                Ok(true) => {}
+                Ok(false) => return Some(sweep.rate.ready_at() + SWEEP_BURST / 2),
+                Err(error) => {
+                    self.gate
+                        .replica
+                        .health
+                        .mark_failed(format!("the storage engine failed: {error}"));
+                    break;
+                }
+            }
+        }
+        None
+    }
+
+    /// Deletes the reaped rows of one partition, resuming from the saved cursor if there is one.
+    /// Returns `true` if the partition is finished, and `false` if the rate limit interrupted the
+    /// scan.
+    async fn sweep_partition(
+        &self,
+        partition_key: KeyspacePartition,
+        floor: ReapFloor,
+        sweep: &mut TombstoneSweep,
+    ) -> Result<bool, StoreError> {
+        let replica = &self.gate.replica;
+        let env = &self.gate.env;
+        // If the reap floor rose while the sweep was paused, keep using the old floor. The rows
+        // before the cursor were swept only up to the old floor, so the partition cannot be
+        // recorded as swept up to the new one.
+        let cursor =
+            sweep.cursor.take().filter(|(cursor_partition, ..)| *cursor_partition == partition_key);
+        let (floor, mut after) = cursor.map_or((floor, None), |(_, floor, after)| (floor, after));
+        sweep.rate.set_rate(replica.live.anti_entropy_read_bytes_per_second.get(), env.now());
+        while sweep.rate.is_ready(env.now()) {
+            replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+            let store = Arc::clone(&replica.store);
+            let reap_slice = move || store.reap(partition_key, after.as_ref(), SWEEP_BATCH_ROWS);
+            let reaped = run_blocking(&**env, reap_slice).await?;
+            replica.metrics.rows_reaped.inc_by(reaped.rows);
+            sweep.rate.charge(reaped.read_bytes, env.now());
+            after = reaped.after;
+            if after.is_none() {
+                self.gc_state.lock().swept.insert(partition_key, floor);
+                return Ok(true);
+            }
+        }
+        sweep.cursor = Some((partition_key, floor, after));
+        Ok(false)
+    }
+}
+
+/// Describes unreachable nodes. A region in which no member is up is named instead of its nodes.
+fn describe_unreachable(topology: &Topology, nodes: &BTreeSet<NodeId>) -> String {
+    let live_regions: BTreeSet<&str> =
+        topology.up.iter().map(|node| topology.region_of(*node)).collect();
+    let describe = |node: &NodeId| match topology.region_of(*node) {
+        region if region.is_empty() || live_regions.contains(region) => {
+            topology.state.node_name(*node)
+        }
+        region => format!("region {region}"),
+    };
+    let names = Vec::from_iter(nodes.iter().map(describe).collect::<BTreeSet<String>>());
+    let verb = if names.len() == 1 { "is" } else { "are" };
+    format!("{} {verb} unreachable", join_names(&names))
+}

@@ -1,0 +1,803 @@
+//! Coordinates requests in strong (Raft-replicated) keyspaces. Builds a command or a read, sends it
+//! to the shard's Raft group, and converts the group's response into the reply to the client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::kv::{
+    Guarantee, Operation, Outcome, Receipt, Reply, Request, RequestError, RequestOptions,
+};
+use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ReplicaRejection};
+use coterie_core::plant;
+use coterie_core::shard::WriteRejection;
+use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
+use coterie_core::shard::command::{Action, Command, SessionTag, TxnOp, TxnOps};
+use coterie_core::shard::cross_shard::{
+    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
+};
+use coterie_core::shard::machine::MAX_TXN_RESULT_BYTES;
+use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::value::find_bound_violation;
+use coterie_core::time::ttl::ttl_to_ms;
+use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
+
+use crate::config::Limits;
+use crate::context::clock::Clock;
+use crate::context::health::NodeHealth;
+use crate::raft::client::{GroupCallResult, GroupClient, RequestBuilder};
+use crate::shard::transactions::{ConflictBackoff, TransactionCoordinator};
+
+/// Rejects operations that need disk space if this node's disk is full.
+///
+/// The check must happen before the operations are proposed, because an entry cannot be rejected
+/// once it is committed. Its rows are written to the WAL regardless, and would use up the disk
+/// space that is reserved for deleting keys and dropping keyspaces.
+pub(crate) fn check_disk_space(
+    operations: &[(Key, Action)],
+    health: &NodeHealth,
+    local_id: NodeId,
+) -> Result<(), RequestError> {
+    if !health.is_disk_full()
+        || operations.iter().all(|(_, action)| action.is_allowed_on_full_disk())
+    {
+        return Ok(());
+    }
+    let rejections = vec![(local_id, ReplicaRejection::DiskFull)];
+    let outcome = Outcome::NotAttempted;
+    Err(RequestError::quorum_failed(1, 0, rejections, outcome))
+}
+
+/// Maximum size of the keys and values that one transaction may write. They must fit into a single
+/// message between nodes.
+pub(crate) const MAX_TRANSACTION_BYTES: usize = MAX_ROW_BYTES / 2;
+
+/// Rejects a transaction whose resulting rows could exceed `max` bytes and therefore be too large
+/// for one WAL record.
+///
+/// The result of an append is not known in advance, so it is assumed to have the maximum value
+/// size. An operation that only sets an expiry does not change the value, so the size estimated
+/// from earlier operations on the same key still applies.
+pub(crate) fn check_result_size(
+    operations: &[(Key, Action)],
+    max_value_bytes: usize,
+    max: usize,
+) -> Result<(), RequestError> {
+    let mut sizes: BTreeMap<&Key, usize> = BTreeMap::new();
+    for (key, action) in operations {
+        let max_size = sizes.entry(key).or_default();
+        if *max_size == 0 || !action.changes_only_expiry() {
+            *max_size = action.max_result_bytes(max_value_bytes).max(*max_size);
+        }
+    }
+    let size = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
+    if size <= max {
+        return Ok(());
+    }
+    let is_estimate = operations.iter().any(|(key, action)| {
+        sizes[key] == max_value_bytes && action.max_result_bytes(usize::MAX) == usize::MAX
+    });
+    Err(match is_estimate {
+        true => RequestError::TransactionTooLarge { max, got: size, max_value_bytes },
+        false => RequestError::TooLarge { limit: "the transaction size limit", max, got: size },
+    })
+}
+
+/// Rejects a transaction across shards that has too many distinct keys.
+fn check_cross_shard_key_count(operations: &[TxnOp]) -> Result<(), RequestError> {
+    let keys = operations.iter().map(|operation| &operation.key).collect::<BTreeSet<_>>().len();
+    if keys <= MAX_CROSS_SHARD_KEYS {
+        return Ok(());
+    }
+    let problem = format!(
+        "a transaction across shards may have at most {MAX_CROSS_SHARD_KEYS} keys, got {keys}; \
+         split it, or keep its keys in one shard with a common hash tag, as in \"cart:{{42}}:items\""
+    );
+    Err(RequestError::invalid_field("operations", problem))
+}
+
+/// The record of a key, and the point in the group's history at which it was read.
+struct RecordRead {
+    record: Option<Record>,
+    applied: LogIndex,
+    revision: Revision,
+}
+
+/// A write that has been validated and is ready to be proposed.
+struct PreparedWrite {
+    /// The group of the first key.
+    group: GroupId,
+    /// Whether other keys belong to other groups.
+    spans_shards: bool,
+    command: Command,
+    deadline: Moment,
+    /// Whether the client sent exactly one operation. A request-level condition does not count.
+    is_single: bool,
+    is_single_key: bool,
+}
+
+/// Serves requests in one strong keyspace.
+pub(crate) struct StrongKeyspaceCoordinator<'a> {
+    pub(crate) client: &'a Arc<GroupClient>,
+    pub(crate) clock: &'a Clock,
+    pub(crate) limits: &'a Limits,
+    /// The timeout for requests that do not specify one.
+    pub(crate) timeout: Duration,
+    pub(crate) keyspace: &'a Keyspace,
+}
+
+impl StrongKeyspaceCoordinator<'_> {
+    /// Serves a request for one key, or a transaction on several keys.
+    ///
+    /// # Errors
+    /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
+    /// effect.
+    pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
+        let Request { key, operation, options } = request;
+        let (action, ttl) = match operation {
+            Operation::Get { .. } | Operation::Exists => return self.read(&key, &options).await,
+            Operation::Transact(operations) => {
+                let write = self.prepare_write(operations, &options)?;
+                return self.write(&write).await;
+            }
+            Operation::Put { value, ttl } => (Action::Put(value), ttl),
+            Operation::Delete => (Action::Delete, None),
+            Operation::Increment { by, bounds } => (Action::increment(by, bounds), None),
+            Operation::UpdateSet(update) => (Action::UpdateSet(update), None),
+        };
+        let ttl_ms = ttl.map(ttl_to_ms).transpose();
+        let ttl_ms = ttl_ms.map_err(|error| RequestError::invalid_field("ttl", error))?;
+        let is_set_update = matches!(action, Action::UpdateSet(_));
+        let set_ttl = ttl_ms.map(|ttl_ms| (key.clone(), Action::SetTtl(ttl_ms)));
+        let write = self.prepare_write(std::iter::once((key, action)).chain(set_ttl), &options)?;
+        let mut reply = self.write(&write).await?;
+        if let Some(result) = reply.results.last() {
+            reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
+        }
+        Ok(reply)
+    }
+
+    /// Validates a write and builds its command. If the request options contain a condition, it is
+    /// inserted as a check before the first operation.
+    fn prepare_write(
+        &self,
+        operations: impl IntoIterator<Item = (Key, Action)>,
+        options: &RequestOptions,
+    ) -> Result<PreparedWrite, RequestError> {
+        options.last_seen_version()?;
+        let keyspace = self.keyspace.id;
+        let to_operation = |(key, action)| TxnOp { keyspace, key, action };
+        let mut operations: TxnOps = operations.into_iter().map(to_operation).collect();
+        self.check_protocol_version(&operations)?;
+        let is_single = operations.len() == 1;
+        let is_single_key = operations.windows(2).all(|pair| pair[0].key == pair[1].key);
+        let (expect, session) = match &options.guarantee {
+            Guarantee::StrongWrite { expect, session } => (expect.clone(), *session),
+            _ => (None, None),
+        };
+        match (expect, operations.first()) {
+            (None, _) => {}
+            (Some(expect), Some(first)) if is_single_key => {
+                operations.insert(0, to_operation((first.key.clone(), Action::Check(expect))));
+            }
+            (Some(_), _) => {
+                let problem = "a request-level condition applies to a single key; add it to the \
+                     transaction's operations instead";
+                return Err(RequestError::invalid_field("condition", problem));
+            }
+        }
+        let Some(first) = operations.first() else {
+            let problem = "a transaction needs at least one operation";
+            return Err(RequestError::invalid_field("operations", problem));
+        };
+        let group = self.group_for_key(&first.key);
+        let spans_shards = !is_single_key
+            && operations.iter().any(|operation| self.group_for_key(&operation.key) != group);
+        if spans_shards {
+            check_cross_shard_key_count(&operations)?;
+        }
+        let mut command = self.build_write_command(operations, session);
+        // Bind the session to the user, so that no other user can use it.
+        match self.client.gateway.system_state_if_auth_enabled() {
+            Some(state) => {
+                let caller = options.caller.as_deref();
+                let user = state.access().authenticate(caller, self.client.env.wall_ms());
+                command.set_fingerprint(user.unwrap_or_default());
+            }
+            None => command.set_fingerprint(""),
+        }
+        let deadline = self.request_deadline(options);
+        Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
+    }
+
+    /// Proposes a write, whose operations are applied atomically, and builds the reply.
+    async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
+        let PreparedWrite { group, ref command, is_single, is_single_key, .. } = *write;
+        if write.spans_shards {
+            return Box::pin(self.write_across_shards(write)).await;
+        }
+        let (revision, results) = self.propose_write(write).await.map_err(|error| match error {
+            RequestError::WrongValue { problem, .. } if is_single => {
+                RequestError::WrongValue { operation_index: None, problem }
+            }
+            error => add_violated_bound(error, command),
+        })?;
+        let Write(operations) = &command.operation else {
+            unreachable!("invariant: a prepared write has a write command")
+        };
+        let read_only = operations.iter().map(|operation| operation.action.is_read_only());
+        let version = Some(revision).filter(|_| has_written_any_key(read_only, &results));
+        let expires_at =
+            results.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
+        let receipt = self.build_receipt(group, version, Consistency::Linearizable);
+        Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
+    }
+
+    /// Proposes a write to one shard. Proposes it again while a transaction locks one of its keys.
+    async fn propose_write(
+        &self,
+        write: &PreparedWrite,
+    ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
+        let PreparedWrite { group, ref command, deadline, .. } = *write;
+        let mut backoff = None;
+        let mut in_doubt = false;
+        loop {
+            let result = self.propose(group, command, deadline, command.session.is_some()).await;
+            let mut result = result.map_err(|error| self.unknown_if(in_doubt, write, error))?;
+            in_doubt |= result.earlier_attempt_in_doubt;
+            result.earlier_attempt_in_doubt = in_doubt;
+            match decode_write_result(|| self.group_name(group), &result) {
+                Err(RequestError::Conflict) => {}
+                result => return result,
+            }
+            let backoff =
+                backoff.get_or_insert_with(|| ConflictBackoff::new(self.client, deadline));
+            if !Box::pin(backoff.wait()).await {
+                return Err(self.unknown_if(in_doubt, write, RequestError::Conflict));
+            }
+        }
+    }
+
+    /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
+    /// because each shard assigns its own.
+    async fn write_across_shards(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
+        let PreparedWrite { group, ref command, deadline, .. } = *write;
+        let plan =
+            TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
+        let mut coordinator =
+            TransactionCoordinator::new(self.client, self.clock, group, command, plan, deadline);
+        let results = match coordinator.run().await {
+            Ok(Ok(results)) => results,
+            // The session has cached any other rejection, so no earlier attempt can commit.
+            Ok(Err(rejection @ (WriteRejection::Session(_) | WriteRejection::Conflict))) => {
+                let error = to_request_error(rejection);
+                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
+            }
+            Ok(Err(rejection)) => {
+                return Err(add_violated_bound(to_request_error(rejection), command));
+            }
+            Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
+            Err(error) => {
+                let error = self.dropped_keyspace_error(group).unwrap_or(error);
+                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
+            }
+        };
+        let receipt = self.build_receipt(group, None, Consistency::Linearizable);
+        Ok(Reply { results, receipt, ..Reply::default() })
+    }
+
+    /// Returns `error`, which states that the write had no effect, unless an earlier attempt of the
+    /// write may have been applied.
+    fn unknown_if(
+        &self,
+        in_doubt: bool,
+        write: &PreparedWrite,
+        error: RequestError,
+    ) -> RequestError {
+        if !in_doubt || error.outcome() == Outcome::Unknown {
+            return error;
+        }
+        let reason = format!(
+            "the write may have been applied: shard {} did not respond to one attempt, and a \
+             retry failed with the code {}",
+            self.group_name(write.group),
+            error.code()
+        );
+        RequestError::Unfinished { reason }
+    }
+
+    /// Rejects operations that need a newer protocol version than the cluster has activated,
+    /// because some members would be unable to decode them.
+    fn check_protocol_version(&self, operations: &[TxnOp]) -> Result<(), RequestError> {
+        let required =
+            operations.iter().map(|operation| operation.action.min_protocol_version()).max();
+        let required = required.filter(|required| *required > ProtocolVersion::OLDEST);
+        required.map_or(Ok(()), |required| self.client.gateway.check_protocol_version(required))
+    }
+
+    fn build_write_command(&self, operations: TxnOps, session: Option<SessionTag>) -> Command {
+        // The command has no time yet. The group's leader fills it in.
+        Command {
+            max_value_bytes: u32::try_from(self.limits.max_value_bytes).unwrap_or(u32::MAX),
+            session,
+            ..Command::new(Write(operations))
+        }
+    }
+
+    async fn read(&self, key: &Key, options: &RequestOptions) -> Result<Reply, RequestError> {
+        let consistency = self.requested_read_consistency(options)?;
+        let group = self.group_for_key(key);
+        let deadline = self.request_deadline(options);
+        let RecordRead { mut record, mut revision, .. } =
+            self.read_record(group, key, consistency, deadline).await?;
+        // The value has expired by the confirmed time, but perhaps not by the Raft group's
+        // time. A stale read can simply report it as absent. Any other read must first commit the
+        // expiry through the group, and then read again.
+        let is_expired = record.as_ref().is_some_and(|record| self.is_expired_locally(record));
+        plant!(
+            ExpiryByReaderClock if is_expired && !matches!(consistency, Consistency::Stale { .. }),
+            let is_expired = {
+                record = None;
+                false
+            }
+        );
+        if is_expired {
+            record = match consistency {
+                Consistency::Stale { .. } => {
+                    record.map(|stored_row| Record { value: None, ..stored_row })
+                }
+                _ => {
+                    let keyspace = self.keyspace.id;
+                    let read = TxnOp { keyspace, key: key.clone(), action: Action::Read };
+                    let read = TxnOps::from_buf([read]);
+                    Box::pin(self.advance_group_clock(group, read, deadline)).await?;
+                    let again = Box::pin(self.read_record(group, key, consistency, deadline));
+                    let again = again.await?;
+                    revision = again.revision;
+                    again.record
+                }
+            };
+        }
+        let stored = record.as_ref().map(StoredValue::from_record).transpose();
+        let stored = stored.map_err(|_| unknown_response_error(self.group_name(group)))?;
+        let receipt = self.build_receipt(
+            group,
+            stored.as_ref().map(|stored_row| stored_row.modified),
+            consistency,
+        );
+        let stored = stored.unwrap_or_default();
+        Ok(Reply {
+            value: stored.value,
+            kind: stored.kind,
+            read_revision: Some(revision),
+            receipt: Receipt { expires_at: stored.expires_at, ..receipt },
+            ..Reply::default()
+        })
+    }
+
+    async fn read_record(
+        &self,
+        group: GroupId,
+        key: &Key,
+        consistency: Consistency,
+        deadline: Moment,
+    ) -> Result<RecordRead, RequestError> {
+        let request =
+            || GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
+        match self.send_read(group, &request, deadline).await? {
+            GroupResponse::Read { record, applied, revision } => {
+                Ok(RecordRead { record, applied, revision })
+            }
+            _ => Err(unknown_response_error(self.group_name(group))),
+        }
+    }
+
+    /// Returns whether a value has expired by the confirmed time but has not been replaced with a
+    /// tombstone yet. The Raft group's time may not have reached the expiry time.
+    fn is_expired_locally(&self, record: &Record) -> bool {
+        record.expires_at.is_some() && record.is_expired(self.clock.confirmed_reached_ms())
+    }
+
+    /// Advances the Raft group's time to the leader's confirmed time, by committing a command that
+    /// contains `operations`.
+    ///
+    /// This must happen before an expired value is reported as absent. Otherwise a later read
+    /// through a node with a slower clock could still return the value.
+    async fn advance_group_clock(
+        &self,
+        group: GroupId,
+        operations: TxnOps,
+        deadline: Moment,
+    ) -> Result<(), RequestError> {
+        let command = self.build_write_command(operations, None);
+        self.propose(group, &command, deadline, true).await.map(drop)
+    }
+
+    /// Returns the consistency level that a read requests. Fails if a stale read also has a causal
+    /// context, because a stale read cannot guarantee a result as new as the context.
+    fn requested_read_consistency(
+        &self,
+        options: &RequestOptions,
+    ) -> Result<Consistency, RequestError> {
+        let consistency = options.guarantee.consistency();
+        let is_stale = matches!(consistency, Consistency::Stale { .. });
+        if options.last_seen_version()?.is_some() && is_stale {
+            let problem = "a causal context cannot be combined with a stale read, which may return data \
+                 older than the context; omit one of the two";
+            return Err(RequestError::invalid_field("context", problem));
+        }
+        Ok(consistency)
+    }
+
+    /// Lists one page of a shard's keys, including only keys that have a value. Also returns the
+    /// kind of each value that is not a string.
+    pub(crate) async fn list(
+        &self,
+        shard: PartitionId,
+        range: ListRange,
+        options: &RequestOptions,
+        deadline: Moment,
+    ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let consistency = self.requested_read_consistency(options)?;
+        let (mut page, kinds) = self.read_page(group, &range, consistency, deadline).await?;
+        if !page.rows.iter().any(|(_, record)| self.is_expired_locally(record)) {
+            return Ok((page, kinds));
+        }
+        if let Consistency::Stale { .. } = consistency {
+            page.rows.retain(|(_, record)| !self.is_expired_locally(record));
+            return Ok((page, kinds));
+        }
+        self.advance_group_clock(group, TxnOps::new(), deadline).await?;
+        self.read_page(group, &range, consistency, deadline).await
+    }
+
+    async fn read_page(
+        &self,
+        group: GroupId,
+        range: &ListRange,
+        consistency: Consistency,
+        deadline: Moment,
+    ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
+        let keyspace = self.keyspace.id;
+        let request =
+            || GroupRequest::List { keyspace, range: Box::new(range.clone()), consistency };
+        match self.send_read(group, &request, deadline).await? {
+            GroupResponse::Listed { page, kinds } => Ok((page, kinds)),
+            _ => Err(unknown_response_error(self.group_name(group))),
+        }
+    }
+
+    /// Deletes the first batch of a shard's values in the range `keys` with one command. Returns the
+    /// number of deleted keys and, if the range has more values, the last key of the batch. With
+    /// `atomic`, nothing is deleted in that case.
+    pub(crate) async fn delete_range(
+        &self,
+        shard: PartitionId,
+        keys: KeyRange,
+        atomic: bool,
+        deadline: Moment,
+    ) -> Result<(u32, Option<Key>), RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
+        let mut backoff = ConflictBackoff::new(self.client, deadline);
+        loop {
+            // A duplicate of the command could delete keys that were written in between.
+            let result = self.propose(group, &command, deadline, false).await?;
+            if let GroupResponse::Proposed(reply) = &result.response
+                && let Ok(GroupReply::RangeDeleted { deleted, reached }) = GroupReply::decode(reply)
+            {
+                return Ok((deleted, reached));
+            }
+            match decode_write_result(|| self.group_name(group), &result) {
+                Err(RequestError::Conflict) if backoff.wait().await => {}
+                Err(error) => return Err(error),
+                Ok(_) => return Err(unknown_response_error(self.group_name(group))),
+            }
+        }
+    }
+
+    /// Returns the current position in the Raft log of a shard, and its revision at that position.
+    ///
+    /// The returned index divides the writes. A write that was acknowledged before this method was
+    /// called has at most that index. A write that starts after this method has returned has a
+    /// higher index.
+    pub(crate) async fn current_log_position(
+        &self,
+        shard: PartitionId,
+        options: &RequestOptions,
+    ) -> Result<(LogIndex, Revision), RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let deadline = self.request_deadline(options);
+        // Read the empty key, which never has a value. Only the position in the response is needed.
+        let key = Key::default();
+        let consistency = Consistency::Linearizable;
+        let read = self.read_record(group, &key, consistency, deadline).await?;
+        Ok((read.applied, read.revision))
+    }
+
+    /// Commits an empty command in a shard and returns its revision. Every write that starts
+    /// after this call has returned gets a higher revision.
+    pub(crate) async fn current_revision(
+        &self,
+        shard: PartitionId,
+        options: &RequestOptions,
+    ) -> Result<Revision, RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let command = self.build_write_command(TxnOps::new(), None);
+        let result = self.propose(group, &command, self.request_deadline(options), true).await?;
+        Ok(decode_write_result(|| self.group_name(group), &result)?.0)
+    }
+
+    /// Sends a command to the leader of a shard, like [`GroupClient::send`]. If the keyspace is
+    /// dropped before the command can take effect, fails with [`RequestError::UnknownKeyspace`].
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: &Command,
+        deadline: Moment,
+        idempotent: bool,
+    ) -> Result<GroupCallResult, RequestError> {
+        let request = || GroupRequest::Propose(command.encode());
+        self.client.send(group, &request, deadline, idempotent).await.map_err(|error| match error {
+            RequestError::OutcomeUnknown { waited_ms, .. } => {
+                RequestError::OutcomeUnknown { group: self.group_name(group), waited_ms }
+            }
+            error @ RequestError::Unfinished { .. } => error,
+            error => self.dropped_keyspace_error(group).unwrap_or(error),
+        })
+    }
+
+    /// Sends a read to a shard, like [`GroupClient::send`]. If the keyspace is dropped, fails with
+    /// [`RequestError::UnknownKeyspace`].
+    async fn send_read(
+        &self,
+        group: GroupId,
+        request: RequestBuilder<'_>,
+        deadline: Moment,
+    ) -> Result<GroupResponse, RequestError> {
+        match self.client.send(group, request, deadline, true).await {
+            Ok(result) => Ok(result.response),
+            Err(error) => Err(self.dropped_keyspace_error(group).unwrap_or(error)),
+        }
+    }
+
+    /// Returns the error for a request to `group` if the keyspace has been dropped.
+    fn dropped_keyspace_error(&self, group: GroupId) -> Option<RequestError> {
+        let error = || RequestError::UnknownKeyspace { name: self.keyspace.name.clone() };
+        self.client.gateway.is_group_dropped(group).then(error)
+    }
+
+    /// Returns the name of a shard. Unlike the system state, this works after the keyspace is
+    /// dropped.
+    fn group_name(&self, group: GroupId) -> String {
+        format!("{}/{}", self.keyspace.name, group.shard.0)
+    }
+
+    fn request_deadline(&self, options: &RequestOptions) -> Moment {
+        let timeout = options.timeout.unwrap_or(self.timeout);
+        self.client.env.now() + timeout.min(self.limits.max_request_timeout)
+    }
+
+    fn group_for_key(&self, key: &Key) -> GroupId {
+        self.keyspace.group_for_key(key).expect("invariant: the keyspace is strong")
+    }
+
+    fn build_receipt(
+        &self,
+        group: GroupId,
+        revision: Option<Revision>,
+        consistency: Consistency,
+    ) -> Receipt {
+        let factor = self.keyspace.replication.factor;
+        let replicas = self.client.gateway.guaranteed_voters(group).unwrap_or(factor);
+        Receipt {
+            version: revision.map(Into::into),
+            required: replicas / 2 + 1,
+            replicas,
+            under_replicated: replicas < factor,
+            consistency: Some(consistency.name()),
+            leader: self.client.gateway.known_leader_of(group),
+            ..Receipt::default()
+        }
+    }
+}
+
+/// Sets a group's time back to the confirmed time if it is in the future, and returns whether it
+/// was.
+pub(crate) async fn reset_group_time(
+    client: &GroupClient,
+    group: GroupId,
+    deadline: Moment,
+) -> Result<bool, RequestError> {
+    let request = || GroupRequest::Propose(Command::new(ResetTime).encode());
+    let call_result = client.send(group, &request, deadline, true).await?;
+    let (_, results) = decode_write_result(|| client.gateway.group_name(group), &call_result)?;
+    Ok(results.first().is_some_and(|result| result.count > 0))
+}
+
+/// Makes every later revision of a group higher than `floor`. Safe to repeat.
+pub(crate) async fn raise_group_revision(
+    client: &GroupClient,
+    group: GroupId,
+    floor: Revision,
+    deadline: Moment,
+) -> Result<(), RequestError> {
+    let request = || GroupRequest::Propose(Command::new(RaiseRevision { floor }).encode());
+    let call_result = client.send(group, &request, deadline, true).await?;
+    decode_write_result(|| client.gateway.group_name(group), &call_result).map(drop)
+}
+
+/// Decodes the group's response to a write into its revision and results.
+fn decode_write_result(
+    group_name: impl Fn() -> String,
+    call_result: &GroupCallResult,
+) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
+    let unknown =
+        || RequestError::OutcomeUnknown { group: group_name(), waited_ms: call_result.waited_ms };
+    // If this node cannot decode the response, it cannot know whether the write took effect, so the
+    // outcome is unknown.
+    let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
+    match GroupReply::decode(reply).map_err(|_| unknown())? {
+        GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
+        GroupReply::RangeDeleted { .. } | GroupReply::Called { .. } => Err(unknown()),
+        // The group rejected the client's session, but an earlier attempt of this write may have
+        // been applied before the session expired. The outcome is therefore unknown.
+        GroupReply::Rejected(WriteRejection::Session(_))
+            if call_result.earlier_attempt_in_doubt =>
+        {
+            Err(unknown())
+        }
+        GroupReply::Rejected(rejection) => Err(to_request_error(rejection)),
+        GroupReply::CrossShard(_) => Err(unknown()),
+    }
+}
+
+/// Returns whether any operation of a transaction wrote its key. If so, the transaction's revision
+/// is the new version of that key.
+///
+/// A set update counts as a write even if it changes no element. Deleting a key that does not exist
+/// does not count.
+fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpResult]) -> bool {
+    let changed = |(is_read_only, result): (bool, &TxnOpResult)| {
+        !is_read_only && (result.existed || result.created.is_some())
+    };
+    // Empty results mean that this write was a retry, and the original results were too large for
+    // the session to cache. Assume that the write changed a key.
+    results.is_empty() || read_only.zip(results).any(changed)
+}
+
+/// If `error` reports that a bounded increment of `command` failed, adds the bound to it.
+fn add_violated_bound(mut error: RequestError, command: &Command) -> RequestError {
+    if let RequestError::ConditionFailed { operation_index, current, violated_bound } = &mut error
+        && let Some(operation) = command.operation.ops().get(*operation_index)
+        && let Action::BoundedAdd { by, bounds } = operation.action
+    {
+        *violated_bound = find_bound_violation(current.as_ref(), by, bounds).map(Box::new);
+    }
+    error
+}
+
+fn to_request_error(rejection: WriteRejection) -> RequestError {
+    match rejection {
+        WriteRejection::ConditionFailed { op_index, current } => RequestError::ConditionFailed {
+            operation_index: op_index,
+            current,
+            violated_bound: None,
+        },
+        WriteRejection::ValueTooLarge { bytes, max_bytes, .. } => RequestError::TooLarge {
+            limit: match max_bytes {
+                MAX_TXN_RESULT_BYTES => "the transaction size limit",
+                MAX_CROSS_SHARD_BYTES => "the size limit of a transaction across shards",
+                _ => "--max-value-size",
+            },
+            max: usize::try_from(max_bytes).unwrap_or(usize::MAX),
+            got: usize::try_from(bytes).unwrap_or(usize::MAX),
+        },
+        WriteRejection::WrongValue { op_index, problem } => {
+            RequestError::WrongValue { operation_index: Some(op_index), problem }
+        }
+        WriteRejection::Conflict => RequestError::Conflict,
+        WriteRejection::Session(error) => RequestError::Session(error),
+        WriteRejection::Malformed { .. } => RequestError::invalid_field("request", rejection),
+    }
+}
+
+/// Returns the error for a response from a Raft group that this binary cannot interpret.
+fn unknown_response_error(group: String) -> RequestError {
+    let reason =
+        "the leader sent a response in an unknown format; it may be running a newer version of \
+         Coterie"
+            .to_owned();
+    RequestError::NoLeader { group, reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use coterie_core::shard::SessionError;
+
+    use super::*;
+
+    fn keyed_action(key: &str, action: Action) -> (Key, Action) {
+        (Key::from(key), action)
+    }
+
+    /// If an earlier attempt of a write may have been applied, a session rejection must be reported
+    /// as an unknown outcome. If it were reported as a definite failure, the client would open a
+    /// new session and resend the write. The write could then be applied twice.
+    #[test]
+    fn session_error_after_retry_has_unknown_outcome() {
+        let proposed = |reply: &GroupReply| GroupResponse::Proposed(reply.encode());
+        let outcome = |response: GroupResponse, earlier_attempt_in_doubt: bool| {
+            let call_result = GroupCallResult { response, earlier_attempt_in_doubt, waited_ms: 5 };
+            decode_write_result(String::new, &call_result).map_err(|error| error.outcome())
+        };
+        let session = SessionError::Unknown { sequence: 3, usable_start_ms: 7 };
+        let rejected = GroupReply::Rejected(WriteRejection::Session(session));
+        assert_eq!(outcome(proposed(&rejected), false), Err(Outcome::Failed));
+        assert_eq!(outcome(proposed(&rejected), true), Err(Outcome::Unknown));
+        let result = GroupReply::Written { revision: Revision(7), results: Default::default() };
+        assert_eq!(outcome(proposed(&result), true), Ok((Revision(7), Vec::new())));
+        let garbled = GroupResponse::Proposed(Bytes::from_static(b"?"));
+        assert_eq!(outcome(garbled, false), Err(Outcome::Unknown));
+    }
+
+    #[test]
+    fn only_writes_that_change_a_key_have_a_version() {
+        let result = |existed, created: Option<u64>| TxnOpResult {
+            existed,
+            created: created.map(Revision),
+            ..TxnOpResult::default()
+        };
+        let put = result(false, Some(7));
+        let deleted = result(true, None);
+        let missing = result(false, None);
+        let existing = result(true, Some(3));
+        let changed = |checks: &[bool], results: &[&TxnOpResult]| {
+            let results: Vec<_> = results.iter().copied().cloned().collect();
+            has_written_any_key(checks.iter().copied(), &results)
+        };
+        assert!(changed(&[false], &[&put]) && changed(&[false], &[&deleted]));
+        assert!(!changed(&[false], &[&missing]), "deleting a missing key");
+        assert!(
+            !changed(&[true, false], &[&existing, &missing]),
+            "a check and a delete of a missing key"
+        );
+        assert!(changed(&[true, false], &[&missing, &put]));
+        assert!(changed(&[false], &[]), "a cached response without results");
+    }
+
+    #[test]
+    fn result_size_check_counts_each_appended_key_once_at_max_value_size() {
+        let append = |key| keyed_action(key, Action::Append(Bytes::from_static(b"x")));
+        let put = |key| keyed_action(key, Action::Put(Bytes::from_static(b"12345")));
+        let same_key: Vec<_> = (0..1000).map(|_| append("k")).collect();
+        assert_eq!(check_result_size(&same_key, 100, 101), Ok(()));
+        let puts_and_deletes = [put("a"), put("b"), keyed_action("c", Action::Delete)];
+        assert_eq!(check_result_size(&puts_and_deletes, 100, 13), Ok(()));
+        let set_expiry = |key| keyed_action(key, Action::SetExpiry(None));
+        let fits = |operations: &[_]| check_result_size(operations, 100, 12).is_ok();
+        assert!(
+            fits(&[put("a"), set_expiry("a"), put("b"), set_expiry("b")]),
+            "an expiry keeps the size of the preceding put"
+        );
+        assert!(
+            !fits(&[keyed_action("a", Action::Read), set_expiry("a")]),
+            "an expiry on a value of unknown size"
+        );
+        let two = [append("a"), put("a"), append("b")];
+        let rejected =
+            RequestError::TransactionTooLarge { max: 201, got: 202, max_value_bytes: 100 };
+        assert_eq!(check_result_size(&two, 100, 201), Err(rejected));
+        assert_eq!(check_result_size(&two, 100, 202), Ok(()));
+        let exact = check_result_size(&puts_and_deletes, 100, 12);
+        assert!(matches!(exact, Err(RequestError::TooLarge { got: 13, .. })), "{exact:?}");
+    }
+}
