@@ -14,9 +14,10 @@
 //! differing rows are copied in both directions and merged.
 //!
 //! The code that runs an exchange must supply both replicas' responses to every
-//! [`ExchangeEffect::Request`], and must perform an [`ExchangeEffect::Repair`] before it calls
-//! [`Exchange::on_repaired`]. An exchange that fails is dropped. The next exchange starts from the
-//! beginning, but skips the rows that were already repaired, because they no longer differ.
+//! [`AntiEntropyEffect::Request`], and must perform an [`AntiEntropyEffect::Repair`] before it
+//! calls [`AntiEntropyExchange::on_repaired`]. An exchange that fails is dropped. The next exchange
+//! starts from the beginning, but skips the rows that were already repaired, because they no longer
+//! differ.
 
 pub mod schedule;
 
@@ -40,18 +41,18 @@ pub(crate) const MAX_DIFFERENCES: usize = 256;
 /// unlikely to arrive.
 pub const CONFIRM_DELAY: Duration = Duration::from_secs(2);
 
-/// The next action that the code running an [`Exchange`] must perform. The exchange itself does no
-/// I/O.
+/// The next action that the code running an [`AntiEntropyExchange`] must perform. The exchange
+/// itself does no I/O.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ExchangeEffect {
+pub enum AntiEntropyEffect {
     /// Send this request to both replicas.
     Request(TreeQuery),
-    /// Wait until this time, and then call [`Exchange::poll`] again.
+    /// Wait until this time, and then call [`AntiEntropyExchange::poll`] again.
     Wait(Moment),
-    /// Copy these rows, and then call [`Exchange::on_repaired`].
+    /// Copy these rows, and then call [`AntiEntropyExchange::on_repaired`].
     Repair(RowRepairs),
     /// The exchange has finished with this result, and requires no further action.
-    Done(ExchangeSummary),
+    Done(AntiEntropySummary),
 }
 
 /// The keys to copy between the two replicas.
@@ -66,7 +67,7 @@ pub struct RowRepairs {
 
 /// The result of a completed exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ExchangeSummary {
+pub struct AntiEntropySummary {
     /// The number of rows that were confirmed to differ.
     pub differing: u64,
     /// The number of rows that differed at first but could not be checked again, because the second
@@ -114,7 +115,7 @@ enum ExchangeState {
 
 /// The state machine of one anti-entropy exchange.
 #[derive(Debug, Default)]
-pub struct Exchange {
+pub struct AntiEntropyExchange {
     merge: MergeStrategy,
     /// Writes with a timestamp below this are assumed to be no longer in flight. If a batch of
     /// differing rows contains only such writes, it is repaired immediately, without pausing to
@@ -129,38 +130,38 @@ pub struct Exchange {
     /// The last key of the current batch, or `None` if it is the final batch.
     through: Option<Key>,
     batch: BTreeMap<Key, RowDifference>,
-    summary: ExchangeSummary,
+    summary: AntiEntropySummary,
 }
 
-impl Exchange {
+impl AntiEntropyExchange {
     /// Creates an exchange for a keyspace with the given merge type. Writes with a timestamp below
     /// `in_flight_cutoff` are assumed to be no longer in flight.
-    pub fn new(merge: MergeStrategy, in_flight_cutoff: Timestamp) -> Exchange {
-        Exchange { merge, in_flight_cutoff, ..Exchange::default() }
+    pub fn new(merge: MergeStrategy, in_flight_cutoff: Timestamp) -> AntiEntropyExchange {
+        AntiEntropyExchange { merge, in_flight_cutoff, ..AntiEntropyExchange::default() }
     }
 
     /// Returns the next action that the caller must perform for this exchange.
-    pub fn poll(&mut self, now: Moment) -> ExchangeEffect {
+    pub fn poll(&mut self, now: Moment) -> AntiEntropyEffect {
         if let ExchangeState::Pausing(until) = self.state
             && until <= now
         {
             self.state = ExchangeState::Confirming;
         }
         match &self.state {
-            ExchangeState::Root => ExchangeEffect::Request(TreeQuery::Root),
-            ExchangeState::Branches => ExchangeEffect::Request(TreeQuery::Branches),
+            ExchangeState::Root => AntiEntropyEffect::Request(TreeQuery::Root),
+            ExchangeState::Branches => AntiEntropyEffect::Request(TreeQuery::Branches),
             ExchangeState::Buckets(branches) => {
-                ExchangeEffect::Request(TreeQuery::Buckets(branches.clone()))
+                AntiEntropyEffect::Request(TreeQuery::Buckets(branches.clone()))
             }
             ExchangeState::Listing | ExchangeState::Confirming => {
-                ExchangeEffect::Request(TreeQuery::Rows {
+                AntiEntropyEffect::Request(TreeQuery::Rows {
                     buckets: self.buckets.clone(),
                     after: self.after.clone(),
                 })
             }
-            ExchangeState::Pausing(until) => ExchangeEffect::Wait(*until),
-            ExchangeState::Repairing(repairs) => ExchangeEffect::Repair(repairs.clone()),
-            ExchangeState::Done => ExchangeEffect::Done(self.summary),
+            ExchangeState::Pausing(until) => AntiEntropyEffect::Wait(*until),
+            ExchangeState::Repairing(repairs) => AntiEntropyEffect::Repair(repairs.clone()),
+            ExchangeState::Done => AntiEntropyEffect::Done(self.summary),
         }
     }
 
@@ -221,7 +222,7 @@ impl Exchange {
     }
 
     /// Advances to the next batch of rows. Call this after attempting an
-    /// [`ExchangeEffect::Repair`].
+    /// [`AntiEntropyEffect::Repair`].
     pub fn on_repaired(&mut self) {
         if matches!(self.state, ExchangeState::Repairing(_)) {
             self.advance_to_next_batch();

@@ -85,13 +85,13 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(tombstone_sweep::run(Arc::clone(&node.local)));
     let gateway = Arc::clone(&attached.groups.gateway);
     tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway));
-    let gate = Arc::clone(&attached.ownership);
+    let ownership = Arc::clone(&attached.ownership);
     let groups = attached.groups.clone();
-    tasks.spawn_until_stop(expiry_scan::run(gate, groups));
+    tasks.spawn_until_stop(expiry_scan::run(ownership, groups));
     tasks.spawn_until_stop(transaction_recovery::run(Arc::clone(&attached.groups.client)));
     tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
     let rebalance = Rebalancer {
-        gate: Arc::clone(&attached.ownership),
+        ownership: Arc::clone(&attached.ownership),
         groups: attached.groups.clone(),
         members: Arc::clone(&attached.members),
         handoff: Arc::clone(&attached.handoff),

@@ -149,7 +149,7 @@ fn build_cluster_components(
     let events = node.reports().event_log();
     let verifier = ReplicaVerifier::new(local, &groups.client, node.config.name.clone(), events);
     let reaper = TombstoneGc {
-        gate: Arc::clone(&ownership),
+        ownership: Arc::clone(&ownership),
         anti_entropy: Arc::clone(&anti_entropy),
         groups: groups.clone(),
         gc_state: Mutex::default(),
@@ -256,7 +256,7 @@ fn build_coordinator(
         ),
         max_request_timeout: node.config.limits.max_request_timeout,
         sloppy: node.config.sloppy,
-        gate: Arc::clone(ownership),
+        ownership: Arc::clone(ownership),
         handoff: Arc::clone(handoff),
         latencies: ReplicaLatencies::default(),
         missed_writes: Mutex::default(),

@@ -28,9 +28,9 @@ use coterie_core::message::{
     Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TreeQuery,
     TreeReply, TreeRequest, TreeResult, Write,
 };
-use coterie_core::quorum::anti_entropy::schedule::ExchangeSchedule;
+use coterie_core::quorum::anti_entropy::schedule::AntiEntropySchedule;
 use coterie_core::quorum::anti_entropy::{
-    CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse,
+    AntiEntropyEffect, AntiEntropyExchange, CONFIRM_DELAY, UnexpectedResponse,
 };
 use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, ReplicaPair, Row, Timestamp};
 use coterie_core::version::merging::is_valid_record;
@@ -69,7 +69,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason that an exchange failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ExchangeError {
+pub(crate) enum AntiEntropyError {
     #[error("{0}")]
     Rejected(#[from] ReplicaRejection),
     #[error(
@@ -92,7 +92,7 @@ pub(crate) enum ExchangeError {
     Moving,
 }
 
-impl ExchangeError {
+impl AntiEntropyError {
     /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
     /// a retry may succeed without intervention.
     ///
@@ -105,13 +105,13 @@ impl ExchangeError {
             ReplicaRejection::NotServing,
             ReplicaRejection::Overloaded,
         ];
-        matches!(self, ExchangeError::Rejected(rejection) if transient.contains(&rejection))
+        matches!(self, AntiEntropyError::Rejected(rejection) if transient.contains(&rejection))
     }
 }
 
 /// The row counts of a completed exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ExchangeStats {
+struct AntiEntropyStats {
     differing: u64,
     /// Rows that were copied to the peer.
     sent: u64,
@@ -122,7 +122,7 @@ struct ExchangeStats {
 /// Runs anti-entropy exchanges and serves the queries of peers.
 pub(crate) struct AntiEntropy {
     /// The local replica, wrapped so that each access is checked for partition ownership.
-    gate: Arc<OwnershipCheckedReplica>,
+    ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     /// Limits the number of peer queries that are served concurrently.
     query_permits: Arc<Semaphore>,
@@ -134,7 +134,7 @@ pub(crate) struct AntiEntropy {
     /// these timestamps to the system group, which uses them to decide which tombstones can be
     /// purged.
     pub(super) sync_marks: Mutex<BTreeMap<ReplicaPair, SyncMark>>,
-    schedule: Mutex<ExchangeSchedule>,
+    schedule: Mutex<AntiEntropySchedule>,
     comparisons: Mutex<ComparisonResults>,
     runs: Mutex<RepairRunTracker>,
     wakeup: Notify,
@@ -143,22 +143,25 @@ pub(crate) struct AntiEntropy {
 impl AntiEntropy {
     pub(crate) fn new(
         calls: &Arc<PeerCalls>,
-        gate: &Arc<OwnershipCheckedReplica>,
+        ownership: &Arc<OwnershipCheckedReplica>,
         handoff: &Arc<HintedHandoff>,
     ) -> Arc<AntiEntropy> {
-        let live = &gate.replica.live;
+        let live = &ownership.replica.live;
         Arc::new(AntiEntropy {
-            gate: Arc::clone(gate),
+            ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
             query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
             handoff: Arc::clone(handoff),
             scrubs: ScrubSchedule::new(live.scrub_interval.clone()),
             rate: PacedRateLimiter::new(
-                &gate.replica.admission.pacing,
+                &ownership.replica.admission.pacing,
                 &live.anti_entropy_bytes_per_second,
             ),
             sync_marks: Mutex::default(),
-            schedule: Mutex::new(ExchangeSchedule::new(gate.local_id, anti_entropy_interval(gate))),
+            schedule: Mutex::new(AntiEntropySchedule::new(
+                ownership.local_id,
+                anti_entropy_interval(ownership),
+            )),
             comparisons: Mutex::default(),
             runs: Mutex::default(),
             wakeup: Notify::new(),
@@ -169,23 +172,24 @@ impl AntiEntropy {
     pub(crate) async fn run(self: Arc<Self>) {
         self.restore_missed_writes();
         let mut last_topology = None;
-        let mut check_missed_writes_at = self.gate.env.now();
+        let mut check_missed_writes_at = self.ownership.env.now();
         loop {
             self.schedule
                 .lock()
-                .set_interval(anti_entropy_interval(&self.gate), self.gate.env.now());
+                .set_interval(anti_entropy_interval(&self.ownership), self.ownership.env.now());
             self.refresh_replica_pairs(&mut last_topology);
             // If a hint for a peer was lost, that peer has missed a write. Compare the affected
             // partitions with it now instead of waiting for their regular turn.
-            if self.gate.env.now() >= check_missed_writes_at {
-                check_missed_writes_at = self.gate.env.now() + POLL_INTERVAL;
+            if self.ownership.env.now() >= check_missed_writes_at {
+                check_missed_writes_at = self.ownership.env.now() + POLL_INTERVAL;
                 self.schedule_missed_writes();
                 self.persist_missed_writes().await;
             }
-            let due = match self.gate.replica.has_all_data() {
-                true => {
-                    self.schedule.lock().ready_pairs(MAX_CONCURRENT_EXCHANGES, self.gate.env.now())
-                }
+            let due = match self.ownership.replica.has_all_data() {
+                true => self
+                    .schedule
+                    .lock()
+                    .ready_pairs(MAX_CONCURRENT_EXCHANGES, self.ownership.env.now()),
                 false => Vec::new(),
             };
             if !due.is_empty() {
@@ -195,7 +199,7 @@ impl AntiEntropy {
             let wake_at = self.next_wakeup_time().min(check_missed_writes_at);
             tokio::select! { biased;
                 () = self.wakeup.notified() => {}
-                () = self.gate.env.sleep_until(wake_at) => {}
+                () = self.ownership.env.sleep_until(wake_at) => {}
             }
         }
     }
@@ -203,12 +207,12 @@ impl AntiEntropy {
     /// Starts an on-demand repair, whose replica pairs are compared before all others. Returns the
     /// repair's initial progress.
     pub(crate) fn start_repair(&self, scope: &RepairScope) -> RepairProgress {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let mut schedule = self.schedule.lock();
-        let topology = self.gate.topology.load();
-        schedule.set_pairs(&replica_pairs(&topology, self.gate.local_id, false), now);
+        let topology = self.ownership.topology.load();
+        schedule.set_pairs(&replica_pairs(&topology, self.ownership.local_id, false), now);
         let stable = schedule.mark_urgent(|pair| scope.contains(pair), now);
-        let moving = replica_pairs(&topology, self.gate.local_id, true);
+        let moving = replica_pairs(&topology, self.ownership.local_id, true);
         let moving = moving.into_iter().filter(|pair| scope.contains(pair)).collect();
         let progress = self.runs.lock().start(stable, moving);
         drop(schedule);
@@ -231,23 +235,26 @@ impl AntiEntropy {
     /// A deadline that has already passed is ignored. While this node is refilling after data loss,
     /// exchanges stay overdue but cannot run, so waking for their deadlines would busy-loop.
     fn next_wakeup_time(&self) -> Moment {
-        let latest = self.gate.env.now() + POLL_INTERVAL;
-        let deadline =
-            self.schedule.lock().next_deadline().filter(|deadline| *deadline > self.gate.env.now());
+        let latest = self.ownership.env.now() + POLL_INTERVAL;
+        let deadline = self
+            .schedule
+            .lock()
+            .next_deadline()
+            .filter(|deadline| *deadline > self.ownership.env.now());
         deadline.map_or(latest, |deadline| deadline.min(latest))
     }
 
     /// Updates the set of pairs to compare if the topology has changed.
     fn refresh_replica_pairs(&self, last_topology: &mut Option<Arc<Topology>>) {
         let mut schedule = self.schedule.lock();
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         if last_topology.as_ref().is_some_and(|last_topology| Arc::ptr_eq(last_topology, &topology))
         {
             return;
         }
-        let pairs = replica_pairs(&topology, self.gate.local_id, false);
+        let pairs = replica_pairs(&topology, self.ownership.local_id, false);
         *last_topology = Some(topology);
-        schedule.set_pairs(&pairs, self.gate.env.now());
+        schedule.set_pairs(&pairs, self.ownership.env.now());
         self.runs.lock().fail_pairs_not_in(&pairs);
         drop(schedule);
         self.comparisons.lock().retain(&pairs);
@@ -256,8 +263,8 @@ impl AntiEntropy {
     /// Runs an exchange for each of `pairs` concurrently. Afterward, the bytes read from storage
     /// are charged to the anti-entropy read rate limit.
     async fn compare_replica_pairs(&self, pairs: Vec<ReplicaPair>) {
-        let replica = &self.gate.replica;
-        let started = self.gate.env.now();
+        let replica = &self.ownership.replica;
+        let started = self.ownership.env.now();
         let before = replica.store.anti_entropy_bytes_read();
         join_all(pairs.iter().map(|pair| self.compare_replica_pair(*pair))).await;
         let read = replica.store.anti_entropy_bytes_read() - before;
@@ -269,13 +276,13 @@ impl AntiEntropy {
     /// Runs an exchange for a pair and records its outcome.
     async fn compare_replica_pair(&self, pair: ReplicaPair) {
         let outcome = self.run_exchange(pair).await;
-        let metrics = &self.gate.replica.metrics;
-        let now = self.gate.env.now();
+        let metrics = &self.ownership.replica.metrics;
+        let now = self.ownership.env.now();
         let keyspace = pair.keyspace.0;
         let partition = pair.partition.0;
         self.runs.lock().on_exchange_finished(pair, outcome);
         match outcome {
-            Ok(ExchangeStats { differing, sent, fetched }) => {
+            Ok(AntiEntropyStats { differing, sent, fetched }) => {
                 metrics.anti_entropy_exchanges.inc();
                 self.schedule.lock().on_exchange_completed(pair, now);
                 let partition_total = self.comparisons.lock().record(pair, differing, now);
@@ -294,29 +301,30 @@ impl AntiEntropy {
     }
 
     /// Runs one exchange: compares the hash trees of a pair and copies the rows that differ.
-    async fn run_exchange(&self, pair: ReplicaPair) -> Result<ExchangeStats, ExchangeError> {
+    async fn run_exchange(&self, pair: ReplicaPair) -> Result<AntiEntropyStats, AntiEntropyError> {
         if !self.calls.transport.is_connected(pair.peer) {
-            return Err(ExchangeError::NotConnected);
+            return Err(AntiEntropyError::NotConnected);
         }
         // Use the same ring epoch for the whole exchange. The reap floor (the timestamp up to which
         // tombstones may be purged) can rise during the exchange. If a row was read before the
         // floor rose, the tombstone that supersedes it may since have been purged, so copying the
         // row could resurrect a deleted value. Raising the floor also advances the ring epoch, so
         // such a copy carries an outdated epoch and is rejected.
-        let epoch = self.gate.topology.load().epoch;
-        let time_ms = self.gate.replica.clock.corrected_wall_ms();
+        let epoch = self.ownership.topology.load().epoch;
+        let time_ms = self.ownership.replica.clock.corrected_wall_ms();
         // Writes with a timestamp after `delivered_before` may still be in flight to one of the
         // replicas, so a difference in them may be temporary.
         let delivered_before =
             Timestamp::from_wall_ms(time_ms.saturating_sub(CONFIRM_DELAY.as_millis() as u64));
-        let mut exchange = Exchange::new(pair.keyspace.merge_strategy(), delivered_before);
-        let mut outcome = ExchangeStats::default();
+        let mut exchange =
+            AntiEntropyExchange::new(pair.keyspace.merge_strategy(), delivered_before);
+        let mut outcome = AntiEntropyStats::default();
         let mut fence = Timestamp::default();
         self.handoff.missed_writes.lock().on_exchange_started(pair);
         loop {
-            match exchange.poll(self.gate.env.now()) {
-                ExchangeEffect::Request(query) => {
-                    self.gate
+            match exchange.poll(self.ownership.env.now()) {
+                AntiEntropyEffect::Request(query) => {
+                    self.ownership
                         .replica
                         .admission
                         .wait_until_admitted(TrafficClass::AntiEntropy)
@@ -327,11 +335,11 @@ impl AntiEntropy {
                     // rejects new writes) only in response to the first query. Later queries return
                     // zero, so keep the maximum.
                     fence = fence.max(fences);
-                    exchange.on_responses(local, remote, self.gate.env.now())?;
+                    exchange.on_responses(local, remote, self.ownership.env.now())?;
                 }
-                ExchangeEffect::Wait(until) => self.gate.env.sleep_until(until).await,
+                AntiEntropyEffect::Wait(until) => self.ownership.env.sleep_until(until).await,
                 // If a copy fails, the next exchange finds the remaining differences.
-                ExchangeEffect::Repair(repairs) => {
+                AntiEntropyEffect::Repair(repairs) => {
                     for keys in repairs.send.chunks(MAX_ROWS_IN_FLIGHT) {
                         outcome.sent += self.send_rows(pair, epoch, keys).await?;
                     }
@@ -340,7 +348,7 @@ impl AntiEntropy {
                     }
                     exchange.on_repaired();
                 }
-                ExchangeEffect::Done(summary) => {
+                AntiEntropyEffect::Done(summary) => {
                     // If every difference was resolved, both replicas now have the same rows up to
                     // the timestamp `fence`, and neither accepts new writes at or below it. Record
                     // that, so that tombstones up to this timestamp can eventually be purged.
@@ -348,7 +356,7 @@ impl AntiEntropy {
                         self.sync_marks.lock().insert(pair, SyncMark { at: fence, epoch });
                         self.handoff.missed_writes.lock().on_exchange_completed(pair);
                     }
-                    return Ok(ExchangeStats { differing: summary.differing, ..outcome });
+                    return Ok(AntiEntropyStats { differing: summary.differing, ..outcome });
                 }
             }
         }
@@ -364,7 +372,7 @@ impl AntiEntropy {
         pair: ReplicaPair,
         epoch: Epoch,
         query: TreeQuery,
-    ) -> Result<(TreeResult, TreeResult, Timestamp), ExchangeError> {
+    ) -> Result<(TreeResult, TreeResult, Timestamp), AntiEntropyError> {
         let ReplicaPair { keyspace, partition, peer } = pair;
         // Raise the reap fence before reading the hash tree. Writes at or below the fence are
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
@@ -384,19 +392,19 @@ impl AntiEntropy {
         let local = self.query_local_tree((keyspace, partition), query).await?;
         let (remote, remote_fence) = match self.calls.wait_for_reply(call, QUERY_TIMEOUT).await? {
             Message::TreeReply(TreeReply { complete: false, outcome: Ok(_), .. }) => {
-                return Err(ExchangeError::Incomplete);
+                return Err(AntiEntropyError::Incomplete);
             }
             Message::TreeReply(TreeReply { outcome, fence, .. }) => (outcome?, fence),
-            _ => return Err(ExchangeError::InvalidResponse(UnexpectedResponse)),
+            _ => return Err(AntiEntropyError::InvalidResponse(UnexpectedResponse)),
         };
         let bytes = approximate_response_bytes(&local) + approximate_response_bytes(&remote);
-        self.gate.replica.metrics.anti_entropy_tree_bytes.inc_by(bytes);
+        self.ownership.replica.metrics.anti_entropy_tree_bytes.inc_by(bytes);
         Ok((local, remote, local_fence.min(remote_fence)))
     }
 
     /// Waits until admission control and the rate limit allow more rows.
     async fn wait_for_capacity(&self) {
-        self.gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
         self.rate.wait_until_ready().await;
     }
 
@@ -410,13 +418,16 @@ impl AntiEntropy {
     ) -> Result<Option<Row>, ReplicaRejection> {
         let ReplicaPair { keyspace, partition, .. } = pair;
         let want = ReadMode::Value;
-        let deadline = self.gate.env.now() + COPY_TIMEOUT;
+        let deadline = self.ownership.env.now() + COPY_TIMEOUT;
         // Only a node that has passed its rollback check takes part in an exchange.
         let floor = Timestamp::default();
         let lookup =
             KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
-        let found =
-            self.gate.read_on_blocking_pool(lookup).await.map_err(RejectReason::into_rejection)?;
+        let found = self
+            .ownership
+            .read_on_blocking_pool(lookup)
+            .await
+            .map_err(RejectReason::into_rejection)?;
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
     }
 
@@ -430,7 +441,7 @@ impl AntiEntropy {
         pair: ReplicaPair,
         epoch: Epoch,
         keys: &[Key],
-    ) -> Result<u64, ExchangeError> {
+    ) -> Result<u64, AntiEntropyError> {
         self.wait_for_capacity().await;
         let class = TrafficClass::AntiEntropy;
         let time_left = COPY_TIMEOUT;
@@ -458,17 +469,17 @@ impl AntiEntropy {
         for call in calls {
             let Message::WriteReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
             else {
-                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
+                return Err(AntiEntropyError::InvalidResponse(UnexpectedResponse));
             };
             reply.outcome?;
-            self.gate.replica.metrics.anti_entropy_rows_sent.inc();
+            self.ownership.replica.metrics.anti_entropy_rows_sent.inc();
         }
         Ok(sent)
     }
 
     fn charge_row_to_rate_limit(&self, row: &Row) {
         self.rate.charge(row.cost_bytes() as u64);
-        self.gate.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
+        self.ownership.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
     }
 
     /// Fetches the rows that the peer has for `keys`, waits until they are durable locally, and
@@ -478,12 +489,12 @@ impl AntiEntropy {
         pair: ReplicaPair,
         epoch: Epoch,
         keys: &[Key],
-    ) -> Result<u64, ExchangeError> {
+    ) -> Result<u64, AntiEntropyError> {
         self.wait_for_capacity().await;
         let ReplicaPair { keyspace, partition, peer } = pair;
         let class = TrafficClass::AntiEntropy;
         let mode = ReadMode::Value;
-        let floor = self.gate.topology.load().floor_agreed_by(peer, (keyspace, partition));
+        let floor = self.ownership.topology.load().floor_agreed_by(peer, (keyspace, partition));
         let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
@@ -497,7 +508,7 @@ impl AntiEntropy {
         for (key, call) in calls {
             let Message::ReadReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
             else {
-                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
+                return Err(AntiEntropyError::InvalidResponse(UnexpectedResponse));
             };
             // Skip a record from the peer that is invalid for this keyspace. Read repair can fix
             // such a record later because, unlike an exchange, it is not limited to two replicas.
@@ -505,20 +516,26 @@ impl AntiEntropy {
             let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
             self.charge_row_to_rate_limit(&row);
-            copies.push(self.gate.write_with_ack(row, partition, epoch, class, COPY_TIMEOUT)?);
+            copies.push(self.ownership.write_with_ack(
+                row,
+                partition,
+                epoch,
+                class,
+                COPY_TIMEOUT,
+            )?);
         }
         let fetched = copies.len() as u64;
         for durable in copies {
             durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
-            self.gate.replica.metrics.anti_entropy_rows_fetched.inc();
+            self.ownership.replica.metrics.anti_entropy_rows_fetched.inc();
         }
         Ok(fetched)
     }
 }
 
 /// Returns the anti-entropy interval, or `None` if it runs only on demand.
-fn anti_entropy_interval(gate: &OwnershipCheckedReplica) -> Option<Duration> {
-    Some(gate.replica.live.anti_entropy_interval.get()).filter(|interval| !interval.is_zero())
+fn anti_entropy_interval(ownership: &OwnershipCheckedReplica) -> Option<Duration> {
+    Some(ownership.replica.live.anti_entropy_interval.get()).filter(|interval| !interval.is_zero())
 }
 
 /// Returns the replica pairs of the partitions that this node owns: one `ReplicaPair` for each

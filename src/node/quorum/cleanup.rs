@@ -29,20 +29,21 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
 /// After each ring change, deletes the rows of partitions that this node no longer owns, and
 /// applies the reap floors.
-pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
+pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
     let mut cleaned_epoch = Epoch(0);
-    let env = &gate.env;
+    let env = &ownership.env;
     loop {
-        gate.topology
+        ownership
+            .topology
             .wait_until(|topology| topology.is_registered && topology.epoch != cleaned_epoch)
             .await;
         env.sleep_until(env.now() + CLEANUP_DELAY).await;
         // Raising the fence before the rollback check would erase the evidence of a rollback.
-        if !gate.fence.may_be_raised() {
+        if !ownership.fence.may_be_raised() {
             continue;
         }
-        let topology = gate.topology.load();
-        match apply_floors(&gate, &topology).await {
+        let topology = ownership.topology.load();
+        match apply_floors(&ownership, &topology).await {
             Ok(floor_epoch) => {
                 members.update_metadata(|metadata| metadata.floor_epoch = floor_epoch);
                 cleaned_epoch = topology.epoch;
@@ -57,13 +58,13 @@ pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, members: Arc<Members
 /// Durably drops the partitions that this node does not own, and raises its fence to the highest
 /// floor. Returns the epoch of the newest floor.
 async fn apply_floors(
-    gate: &OwnershipCheckedReplica,
+    ownership: &OwnershipCheckedReplica,
     topology: &Topology,
 ) -> Result<Epoch, ReplicaRejection> {
-    drop_unowned_partitions(gate, topology).await?;
+    drop_unowned_partitions(ownership, topology).await?;
     let floors = || topology.state.reap_state().floors().map(|(_, floor)| floor);
     if let Some(highest) = floors().map(|floor| floor.at).max() {
-        gate.fence.durably_reject_writes_up_to(highest).await?;
+        ownership.fence.durably_reject_writes_up_to(highest).await?;
     }
     Ok(floors().map(|floor| floor.epoch).max().unwrap_or_default())
 }
@@ -71,23 +72,23 @@ async fn apply_floors(
 /// Drops every partition that this node does not own and that may have rows. Returns once the drops
 /// are durable.
 async fn drop_unowned_partitions(
-    gate: &OwnershipCheckedReplica,
+    ownership: &OwnershipCheckedReplica,
     topology: &Topology,
 ) -> Result<(), ReplicaRejection> {
     plant!(LeftoversKept, return Ok(()));
     // The scans must see the rows that were accepted under earlier rings.
-    gate.replica.wait_for_queued_commits().await?;
+    ownership.replica.wait_for_queued_commits().await?;
     let unowned = topology
         .keyspace_partitions()
-        .filter(|(partition_key, _)| !must_keep_rows(topology, gate.local_id, *partition_key));
+        .filter(|(partition_key, _)| !must_keep_rows(topology, ownership.local_id, *partition_key));
     let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
     let mut drops = Vec::new();
     for partition_key in unowned {
-        let store = Arc::clone(&gate.replica.store);
+        let store = Arc::clone(&ownership.replica.store);
         let scan_first = move || store.scan(partition_key, None, 1);
-        let first = run_blocking(&*gate.env, scan_first).await;
+        let first = run_blocking(&*ownership.env, scan_first).await;
         if !first.is_ok_and(|page| page.rows.is_empty() && page.corrupt_keys.is_empty()) {
-            drops.extend(queue_partition_drop(gate, partition_key)?);
+            drops.extend(queue_partition_drop(ownership, partition_key)?);
         }
     }
     for durable in drops {
@@ -103,18 +104,18 @@ async fn drop_unowned_partitions(
 /// can happen between them. Writes are accepted only for owned partitions. So if the partition
 /// later returns to this node, any new write comes after the drop in the WAL and is not discarded.
 fn queue_partition_drop(
-    gate: &OwnershipCheckedReplica,
+    ownership: &OwnershipCheckedReplica,
     partition_key: KeyspacePartition,
 ) -> Result<Option<oneshot::Receiver<Result<(), ReplicaRejection>>>, ReplicaRejection> {
     let (keyspace, partition) = partition_key;
-    gate.topology.with_current(|topology| {
-        if must_keep_rows(topology, gate.local_id, partition_key) {
+    ownership.topology.with_current(|topology| {
+        if must_keep_rows(topology, ownership.local_id, partition_key) {
             return Ok(None);
         }
         let (sender, durable) = oneshot::channel();
         let record = WalRecord::DropPartition(keyspace, partition);
-        gate.replica.committer.submit_raft_records(vec![record], ReplyTo::Waiter(sender))?;
-        gate.replica.metrics.partitions_dropped.inc();
+        ownership.replica.committer.submit_raft_records(vec![record], ReplyTo::Waiter(sender))?;
+        ownership.replica.metrics.partitions_dropped.inc();
         Ok(Some(durable))
     })
 }

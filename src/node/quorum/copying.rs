@@ -86,7 +86,7 @@ pub(super) enum SourceCopyResult {
 
 /// Copies partitions from other nodes at a limited rate.
 pub(crate) struct PartitionCopier {
-    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     rate: PacedRateLimiter,
     reason: CopyReason,
@@ -98,15 +98,15 @@ pub(crate) struct PartitionCopier {
 
 impl PartitionCopier {
     pub(crate) fn new(
-        gate: &Arc<OwnershipCheckedReplica>,
+        ownership: &Arc<OwnershipCheckedReplica>,
         calls: &Arc<PeerCalls>,
         rate: PacedRateLimiter,
         reason: CopyReason,
     ) -> PartitionCopier {
-        let gate = Arc::clone(gate);
+        let ownership = Arc::clone(ownership);
         let calls = Arc::clone(calls);
         PartitionCopier {
-            gate,
+            ownership,
             calls,
             rate,
             reason,
@@ -129,7 +129,7 @@ impl PartitionCopier {
         epoch: Epoch,
         failed_sources: &mut BTreeSet<NodeId>,
     ) {
-        if self.gate.replica.health.is_rolled_back() {
+        if self.ownership.replica.health.is_rolled_back() {
             // The partition may yet be dropped, along with the copied rows.
             return;
         }
@@ -167,9 +167,11 @@ impl PartitionCopier {
 
     /// Returns a phrase that names those of `sources` to which this node has no connection, if any.
     pub(crate) fn describe_unreachable(&self, sources: BTreeSet<NodeId>) -> Option<String> {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let mut names: Vec<String> = (sources.into_iter())
-            .filter(|node| *node != self.gate.local_id && !self.calls.transport.is_connected(*node))
+            .filter(|node| {
+                *node != self.ownership.local_id && !self.calls.transport.is_connected(*node)
+            })
             .map(|node| topology.state.node_name(node))
             .collect();
         names.sort();
@@ -228,7 +230,7 @@ impl PartitionCopier {
         loop {
             // Before each page, wait until admission control (which gives client traffic priority)
             // and the rate limit allow more transfer work.
-            self.gate.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
             self.rate.wait_until_ready().await;
             let mut scan = build_scan_request(partition_key, after.clone(), epoch);
             // Send a digest of the local rows, so that the source can skip a range that is
@@ -259,8 +261,8 @@ impl PartitionCopier {
             };
             plant!(AbsenceProvesDeletion if after.is_none() && page.done && reply.complete, {
                 use coterie_core::types::{Incarnation, Version};
-                let floor = self.gate.topology.load().reap_floor(partition_key.1);
-                let local = self.gate.replica.store.scan(partition_key, None, usize::MAX);
+                let floor = self.ownership.topology.load().reap_floor(partition_key.1);
+                let local = self.ownership.replica.store.scan(partition_key, None, usize::MAX);
                 for (key, record) in local.unwrap_or_default().rows {
                     let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
                     if !page.same && !is_listed && floor.is_at_or_above_record(&record) {
@@ -275,7 +277,7 @@ impl PartitionCopier {
                 continue;
             }
             if self.reason == CopyReason::Transfer {
-                self.gate.replica.metrics.corrupt_rows_skipped.inc_by(corrupt);
+                self.ownership.replica.metrics.corrupt_rows_skipped.inc_by(corrupt);
             }
             return Ok(match (complete, corrupt) {
                 (true, 0) => Some(SourceCopyResult::Complete),
@@ -293,15 +295,16 @@ impl PartitionCopier {
         &self,
         scan: &Scan,
     ) -> Result<Option<RangeDigest>, ReplicaRejection> {
-        let replica = Arc::clone(&self.gate.replica);
+        let replica = Arc::clone(&self.ownership.replica);
         let local = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
-        let local = match run_blocking(&*self.gate.env, move || replica.scan_partition_page(&local))
-            .await
-        {
-            // Too many local rows are corrupt to compare. Request the source's rows in full.
-            Err(ReplicaRejection::Corrupt) => return Ok(None),
-            local => local?,
-        };
+        let local =
+            match run_blocking(&*self.ownership.env, move || replica.scan_partition_page(&local))
+                .await
+            {
+                // Too many local rows are corrupt to compare. Request the source's rows in full.
+                Err(ReplicaRejection::Corrupt) => return Ok(None),
+                local => local?,
+            };
         self.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
         Ok(page_digest(&local))
     }
@@ -312,11 +315,11 @@ impl PartitionCopier {
         source: NodeId,
         scan: Scan,
     ) -> Result<ScanReply, ReplicaRejection> {
-        let env = &self.gate.env;
+        let env = &self.ownership.env;
         let until = env.now() + OVERLOAD_RETRY_TIMEOUT;
         loop {
             let location = (scan.keyspace, scan.partition);
-            let floor = self.gate.topology.load().floor_agreed_by(source, location);
+            let floor = self.ownership.topology.load().floor_agreed_by(source, location);
             let scan = Scan { floor, ..scan.clone() };
             let message = |request| Message::Scan(Scan { request, ..scan });
             let call = self.calls.send(source, TrafficClass::Transfer, message)?;
@@ -337,7 +340,7 @@ impl PartitionCopier {
         partition_key: KeyspacePartition,
         page: ScanPage,
     ) -> Result<(), ReplicaRejection> {
-        let metrics = &self.gate.replica.metrics;
+        let metrics = &self.ownership.replica.metrics;
         let rows = page.rows.len() as u64;
         let bytes = page.cost_bytes();
         match self.reason {
@@ -379,10 +382,12 @@ impl PartitionCopier {
         });
         // The transfer may have been aborted since the page was read. Rows that were stored after
         // the cleanup of the partition would never be dropped.
-        self.gate.topology.with_current(|topology| {
+        self.ownership.topology.with_current(|topology| {
             let placement = topology.placement(keyspace);
-            match placement.is_some_and(|it| it.is_partition_owner(self.gate.local_id, partition)) {
-                true => self.gate.replica.committer.submit(submissions),
+            match placement
+                .is_some_and(|it| it.is_partition_owner(self.ownership.local_id, partition))
+            {
+                true => self.ownership.replica.committer.submit(submissions),
                 false => Err(ReplicaRejection::StaleRing),
             }
         })?;

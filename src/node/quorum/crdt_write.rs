@@ -63,7 +63,7 @@ impl Coordinator {
         self.verify_context(key_request, latest, context.clone()).await?;
         // An update that removes values can only remove those that are known to exist, so first
         // read the key from a read quorum.
-        let origin = RecordOrigin::Replica(self.gate.topology.load().epoch);
+        let origin = RecordOrigin::Replica(self.ownership.topology.load().epoch);
         let (context, known) = match change.requires_prior_read(context.is_some()) {
             true => self.read_context_for_removal(key_request, context).await?,
             false => (context, None),
@@ -73,7 +73,7 @@ impl Coordinator {
         let (record, origin) = self.apply_on_any_owner(key_request, change, context, known).await?;
         let siblings = Siblings::from_record(&record).unwrap_or_default();
         if merge == MergeStrategy::Siblings && siblings.len() >= SIBLINGS_WARN_THRESHOLD {
-            self.gate.replica.metrics.sibling_warnings.inc();
+            self.ownership.replica.metrics.sibling_warnings.inc();
             if siblings.len() == SIBLINGS_WARN_THRESHOLD {
                 tracing::warn!(%key, siblings = SIBLINGS_WARN_THRESHOLD, "key is accumulating siblings; read it and write with its context to resolve \
                      them");
@@ -130,7 +130,7 @@ impl Coordinator {
     ) -> Result<(Record, RecordOrigin), RequestError> {
         let KeyRequest { keyspace, started, deadline, .. } = *key_request;
         loop {
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             let plan = self.plan_write(&topology, key_request)?;
             let first_effect = WriteQuorum::new(plan.setup.clone(), started).poll();
             if let Some(WriteEffect::Respond(Err((error, _)))) = first_effect {
@@ -148,7 +148,7 @@ impl Coordinator {
                 epoch,
                 time_left: Duration::ZERO,
                 floor: topology.agreed_floor((keyspace, plan.partition)).at,
-                unverified: self.gate.unverified_sender(epoch),
+                unverified: self.ownership.unverified_sender(epoch),
             };
             let required = plan.summary.required;
             let mut rejections = Vec::new();
@@ -215,19 +215,19 @@ impl Coordinator {
         mut update: CrdtUpdate,
         deadline: Moment,
     ) -> Result<Record, ReplicaRejection> {
-        let time_left = deadline.since(self.gate.env.now());
+        let time_left = deadline.since(self.ownership.env.now());
         if time_left.is_zero() {
             return Err(ReplicaRejection::Expired);
         }
         // Give the owner half of the remaining time. If the owner cannot start the update by then,
         // it rejects the update, and there is still time to try another owner.
         update.time_left = time_left / 2;
-        if owner != self.gate.local_id {
+        if owner != self.ownership.local_id {
             return self.apply_on_peer(owner, update, time_left).await;
         }
         let (sender, receiver) = oneshot::channel();
         let span = Span::start_for_local_replica(CRDT_UPDATE_SPAN);
-        let outcome = match self.gate.apply_crdt_update(
+        let outcome = match self.ownership.apply_crdt_update(
             partition,
             update,
             ReplyTo::LocalCrdtUpdate(sender),
@@ -235,7 +235,7 @@ impl Coordinator {
             Err(reason) => Err(reason.into_rejection()),
             Ok(()) => tokio::select! { biased;
                 result = receiver => result.unwrap_or(Err(ReplicaRejection::InDoubt)),
-                () = self.gate.env.sleep_until(deadline) => Err(ReplicaRejection::InDoubt),
+                () = self.ownership.env.sleep_until(deadline) => Err(ReplicaRejection::InDoubt),
             },
         };
         Span::end_with_result(span, &outcome);

@@ -104,7 +104,7 @@ pub(crate) struct HintedHandoff {
     members: Arc<MembershipTracker>,
     /// The local replica, wrapped so that each write is checked for partition ownership. It also
     /// provides the clock and the current topology.
-    gate: Arc<OwnershipCheckedReplica>,
+    ownership: Arc<OwnershipCheckedReplica>,
     /// A random offset. A hint's request ID is this offset plus the hint's position in the hint
     /// log.
     ///
@@ -122,15 +122,15 @@ impl HintedHandoff {
     pub(crate) fn new(
         transport: &Arc<dyn Transport>,
         members: &Arc<MembershipTracker>,
-        gate: &Arc<OwnershipCheckedReplica>,
+        ownership: &Arc<OwnershipCheckedReplica>,
     ) -> Arc<HintedHandoff> {
         let handoff = HintedHandoff {
-            id_offset: first_op_id(gate.env.random()),
-            log: Arc::clone(&gate.replica.hint_log),
+            id_offset: first_op_id(ownership.env.random()),
+            log: Arc::clone(&ownership.replica.hint_log),
             missed_writes: Mutex::default(),
             transport: Arc::clone(transport),
             members: Arc::clone(members),
-            gate: Arc::clone(gate),
+            ownership: Arc::clone(ownership),
             targets_by_id: Mutex::new(BTreeMap::new()),
             waiting: Mutex::new(Vec::new()),
             wakeup: Notify::new(),
@@ -142,24 +142,24 @@ impl HintedHandoff {
     }
 
     fn hint_policy(&self) -> HintPolicy {
-        let live = &self.gate.replica.live;
+        let live = &self.ownership.replica.live;
         let max_bytes_per_target = live.max_hint_bytes_per_target.get();
         HintPolicy { window: live.hint_window.get(), max_bytes_per_target }
     }
 
     fn replay_bytes_per_second(&self) -> u64 {
-        self.gate.replica.live.hint_replay_bytes_per_second.get()
+        self.ownership.replica.live.hint_replay_bytes_per_second.get()
     }
 
     /// Records that `target` has just missed `row` and gets no hint, so that anti-entropy compares
     /// the row's partition with `target` early. Otherwise `target` might not receive the row for a
     /// long time.
     pub(crate) fn record_missed_row(&self, target: NodeId, row: &Row) {
-        self.record_row_missed_since(target, row, self.gate.replica.clock.corrected_wall_ms());
+        self.record_row_missed_since(target, row, self.ownership.replica.clock.corrected_wall_ms());
     }
 
     fn record_row_missed_since(&self, target: NodeId, row: &Row, since_ms: u64) {
-        let partition = self.gate.topology.load().ring.partition_of(&row.key);
+        let partition = self.ownership.topology.load().ring.partition_of(&row.key);
         let pair = ReplicaPair { keyspace: row.keyspace, partition, peer: target };
         self.missed_writes.lock().record(MissedWrite { pair, since_ms });
     }
@@ -177,8 +177,8 @@ impl HintedHandoff {
     }
 
     fn is_in_remote_region(&self, node: NodeId) -> bool {
-        let topology = self.gate.topology.load();
-        topology.region_of(node) != topology.region_of(self.gate.local_id)
+        let topology = self.ownership.topology.load();
+        topology.region_of(node) != topology.region_of(self.ownership.local_id)
     }
 
     /// Finds the age of the hints for other regions that were stored before the node started. They
@@ -188,7 +188,7 @@ impl HintedHandoff {
         for target in targets.filter(|target| self.is_in_remote_region(*target)) {
             let log = Arc::clone(&self.log);
             // Delivery reads the same hint again, and reports any error.
-            let first = run_blocking(&*self.gate.env, move || log.read(target, 0, 1)).await;
+            let first = run_blocking(&*self.ownership.env, move || log.read(target, 0, 1)).await;
             if let Some(hint) = first.unwrap_or_default().first() {
                 self.with_target_state(target, |state, _| {
                     state.unfetched_since_ms = Some(hint.created_wall_ms);
@@ -200,8 +200,8 @@ impl HintedHandoff {
     /// Returns whether the keyspace of `row` is confined to regions other than this node's.
     fn is_confined_elsewhere(&self, row: &Row) -> bool {
         plant!(HintsStoredOutsideRegions, return false);
-        let topology = self.gate.topology.load();
-        let region = topology.region_of(self.gate.local_id);
+        let topology = self.ownership.topology.load();
+        let region = topology.region_of(self.ownership.local_id);
         let partition = topology.ring.partition_of(&row.key);
         topology.placement(row.keyspace).is_none_or(|it| !it.allows_data_in(region, partition))
     }
@@ -215,7 +215,7 @@ impl HintedHandoff {
         }
         if let Err(reason) = self.check_can_store_hint(target, &row) {
             tracing::debug!(%target, %reason, "hint rejected");
-            self.gate.replica.metrics.hints_rejected.inc();
+            self.ownership.replica.metrics.hints_rejected.inc();
             self.record_missed_row(target, &row);
             return false;
         }
@@ -235,7 +235,7 @@ impl HintedHandoff {
         row: Row,
         waiter: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
-        self.gate.replica.health.check_writable()?;
+        self.ownership.replica.health.check_writable()?;
         if !self.try_store_hint(target, row) {
             return Err(ReplicaRejection::HintNotAdmitted);
         }
@@ -254,7 +254,7 @@ impl HintedHandoff {
         outcome: Result<(), ReplicaRejection>,
     ) {
         let id = number.wrapping_sub(self.id_offset) & (OP_ID_COUNT - 1);
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let mut targets_by_id = self.targets_by_id.lock();
         for (target, state) in targets_by_id.iter_mut() {
             let id = id.wrapping_sub(target.0) & (OP_ID_COUNT - 1);
@@ -266,7 +266,7 @@ impl HintedHandoff {
         match outcome {
             Ok(()) => {
                 state.finish_hint(id, now);
-                self.gate.replica.metrics.hints_delivered.inc();
+                self.ownership.replica.metrics.hints_delivered.inc();
             }
             // Leave the row to anti-entropy.
             Err(rejection) if is_permanent(rejection) => {
@@ -274,7 +274,7 @@ impl HintedHandoff {
                     self.record_row_missed_since(from, &hint.row, hint.created_wall_ms);
                 }
                 state.finish_hint(id, now);
-                self.gate.replica.metrics.hints_expired.inc();
+                self.ownership.replica.metrics.hints_expired.inc();
             }
             Err(_) => state.delivery.on_send_failed(id, now),
         }
@@ -289,7 +289,7 @@ impl HintedHandoff {
         from: NodeId,
         outcome: Result<(), ReplicaRejection>,
     ) {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let Some(forwarded) = state.forwarded.get_mut(&id) else { return };
         self.wakeup.notify_one();
         match outcome {
@@ -307,19 +307,19 @@ impl HintedHandoff {
             }
         }
         state.finish_hint(id, now);
-        self.gate.replica.metrics.hints_redirected.inc();
+        self.ownership.replica.metrics.hints_redirected.inc();
     }
 
     pub(crate) fn on_peer_reachable(&self, peer: NodeId) {
         if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
-            state.delivery.on_target_up(self.gate.env.now());
+            state.delivery.on_target_up(self.ownership.env.now());
             self.wakeup.notify_one();
         }
     }
 
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
         if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
-            state.delivery.on_target_down(self.gate.env.now());
+            state.delivery.on_target_down(self.ownership.env.now());
         }
     }
 
@@ -330,14 +330,14 @@ impl HintedHandoff {
         mut stop: StopSignal,
     ) {
         self.read_age_of_recovered_hints().await;
-        let mut flushed_at = self.gate.env.now();
+        let mut flushed_at = self.ownership.env.now();
         while !stop.is_stop_requested() {
             // Flush periodically, or immediately if a sloppy quorum write is waiting.
-            let overdue = self.gate.env.now().since(flushed_at) >= FLUSH_INTERVAL;
+            let overdue = self.ownership.env.now().since(flushed_at) >= FLUSH_INTERVAL;
             let needs_flush = overdue && self.log.buffered_bytes() > 0;
             if needs_flush || !self.waiting.lock().is_empty() {
                 self.flush(&*completions).await;
-                flushed_at = self.gate.env.now();
+                flushed_at = self.ownership.env.now();
             }
             let work = self.poll_deliveries();
             let worked = !work.is_empty();
@@ -348,12 +348,12 @@ impl HintedHandoff {
                 continue;
             }
             let next = self.next_deadline(flushed_at);
-            let timer = self.gate.env.sleep_until(next.unwrap_or_default());
+            let timer = self.ownership.env.sleep_until(next.unwrap_or_default());
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
                 () = self.wakeup.notified() => {}
                 () = timer, if next.is_some() => {
-                    let now = self.gate.env.now();
+                    let now = self.ownership.env.now();
                     self.targets_by_id.lock().values_mut().for_each(|state| state.delivery.on_tick(now));
                 }
             }
@@ -365,7 +365,7 @@ impl HintedHandoff {
         // Take the waiters before flushing, so that the flush includes all of their hints.
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let log = Arc::clone(&self.log);
-        let flushed = run_blocking(&*self.gate.env, move || log.flush()).await;
+        let flushed = run_blocking(&*self.ownership.env, move || log.flush()).await;
         if let Err(error) = &flushed {
             tracing::error!(%error, "cannot write hints to disk; keeping them in memory");
         }
@@ -388,7 +388,7 @@ impl HintedHandoff {
             (_, true) => "busy",
             (_, false) => "waiting",
         };
-        let delivered = self.gate.replica.metrics.hints_delivered.get();
+        let delivered = self.ownership.replica.metrics.hints_delivered.get();
         let detail =
             format!("{hints} hints ({bytes}) for {} nodes, {delivered} delivered", targets.len());
         Activity::new("hinted handoff", state, detail)
@@ -396,13 +396,13 @@ impl HintedHandoff {
 
     fn check_can_store_hint(&self, target: NodeId, row: &Row) -> Result<(), HintRejection> {
         let is_stuck = self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES;
-        if is_stuck || self.gate.replica.health.check_writable().is_err() {
+        if is_stuck || self.ownership.replica.health.check_writable().is_err() {
             return Err(HintRejection::NotWritable);
         }
         if !self.members.is_member(target) {
             return Err(HintRejection::UnknownTarget);
         }
-        if row.record.version.timestamp <= self.gate.fence.fence_timestamp() {
+        if row.record.version.timestamp <= self.ownership.fence.fence_timestamp() {
             return Err(HintRejection::BelowFence);
         }
         let down_for = self.members.downtime_of(target);
@@ -411,9 +411,9 @@ impl HintedHandoff {
     }
 
     fn append_hint(&self, target: NodeId, row: Row) {
-        let wall_ms = self.gate.replica.clock.corrected_wall_ms();
+        let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         let id = self.log.append(target, row, wall_ms);
-        self.gate.replica.metrics.hints_stored.inc();
+        self.ownership.replica.metrics.hints_stored.inc();
         self.with_target_state(target, |state, now| {
             state.last_appended = state.last_appended.max(id);
             state.unfetched_since_ms.get_or_insert(wall_ms);
@@ -429,14 +429,14 @@ impl HintedHandoff {
     }
 
     fn with_target_state(&self, target: NodeId, event: impl FnOnce(&mut HintTargetState, Moment)) {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let mut targets_by_id = self.targets_by_id.lock();
         let state = targets_by_id.entry(target).or_insert_with(|| {
             let config = match self.is_in_remote_region(target) {
                 true => DeliveryConfig::for_remote_region(self.replay_bytes_per_second()),
                 false => DeliveryConfig::with_rate(self.replay_bytes_per_second()),
             };
-            let mut delivery = HintDelivery::new(config, self.gate.env.random(), now);
+            let mut delivery = HintDelivery::new(config, self.ownership.env.random(), now);
             if self.transport.is_connected(target) {
                 delivery.on_target_up(now);
             }
@@ -461,7 +461,7 @@ impl HintedHandoff {
     /// returns the operations that require disk I/O.
     fn poll_deliveries(&self) -> Vec<(NodeId, HintDiskOperation)> {
         let mut work = Vec::new();
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let mut targets_by_id = self.targets_by_id.lock();
         let targets = self.log.stats_by_target();
         // Handle targets that were removed from the cluster.
@@ -485,7 +485,7 @@ impl HintedHandoff {
             if state.delivery.is_target_up() && !state.fetched.is_empty() {
                 state
                     .delivery
-                    .set_throttle_factor(self.gate.replica.admission.pacing.throttle_factor());
+                    .set_throttle_factor(self.ownership.replica.admission.pacing.throttle_factor());
             }
             state.delivery.set_rate(self.replay_bytes_per_second(), now);
             while let Some(effect) = state.delivery.poll() {
@@ -502,7 +502,7 @@ impl HintedHandoff {
                         state.forwarded = state.forwarded.split_off(&(up_to + 1));
                         let later = state.fetched.split_off(&(up_to + 1));
                         for hint in std::mem::replace(&mut state.fetched, later).into_values() {
-                            self.gate.replica.metrics.hints_expired.inc();
+                            self.ownership.replica.metrics.hints_expired.inc();
                             self.record_row_missed_since(*target, &hint.row, hint.created_wall_ms);
                         }
                         work.push((*target, HintDiskOperation::Acknowledge { up_to }));
@@ -523,13 +523,13 @@ impl HintedHandoff {
         now: Moment,
     ) -> Option<HintDiskOperation> {
         let row = &state.fetched.get(&id)?.row;
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         if topology.is_keyspace_dropped(row.keyspace) {
             state.finish_hint(id, now);
-            self.gate.replica.metrics.hints_expired.inc();
+            self.ownership.replica.metrics.hints_expired.inc();
             return None;
         }
-        if !self.gate.replica.admission.may_start_work(TrafficClass::Hint) {
+        if !self.ownership.replica.admission.may_start_work(TrafficClass::Hint) {
             state.delivery.on_send_failed(id, now);
             return None;
         }
@@ -593,7 +593,7 @@ impl HintedHandoff {
         let class = TrafficClass::Hint;
         let time_left = HINT_TIMEOUT;
         // The row may have been read in any earlier epoch.
-        let unverified = self.gate.unverified_sender(Epoch::default());
+        let unverified = self.ownership.unverified_sender(Epoch::default());
         let write =
             Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
         self.transport.send(to, TrafficClass::Hint, Message::Write(write)).is_ok()
@@ -601,7 +601,7 @@ impl HintedHandoff {
 
     async fn run_disk_operation(&self, target: NodeId, item: HintDiskOperation) {
         let log = Arc::clone(&self.log);
-        let env = &*self.gate.env;
+        let env = &*self.ownership.env;
         let done: Result<(), HintLogError> = match item {
             HintDiskOperation::Fetch { after, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
@@ -640,7 +640,7 @@ impl HintedHandoff {
             return Ok(());
         });
         for owner in owners {
-            if owner != self.gate.local_id {
+            if owner != self.ownership.local_id {
                 self.append_hint(owner, row.clone());
             } else if let Err(error) = self.write_to_local_replica(row).await
                 // A row that is too old for a hint is rejected permanently.
@@ -652,25 +652,25 @@ impl HintedHandoff {
             }
         }
         let log = Arc::clone(&self.log);
-        run_blocking(&*self.gate.env, move || log.flush()).await?;
+        run_blocking(&*self.ownership.env, move || log.flush()).await?;
         self.finish_redirected_hint(target, id);
         Ok(())
     }
 
     /// Marks the hint `id` for `target` as done, now that it has been redirected.
     fn finish_redirected_hint(&self, target: NodeId, id: u64) {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         if let Some(state) = self.targets_by_id.lock().get_mut(&target) {
             state.finish_hint(id, now);
         }
-        self.gate.replica.metrics.hints_redirected.inc();
+        self.ownership.replica.metrics.hints_redirected.inc();
     }
 
     async fn write_to_local_replica(&self, row: &Row) -> Result<(), ReplicaRejection> {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let partition = topology.ring.partition_of(&row.key);
         let epoch = topology.epoch;
-        let durable = self.gate.write_with_ack(
+        let durable = self.ownership.write_with_ack(
             row.clone(),
             partition,
             epoch,
@@ -687,8 +687,8 @@ impl HintedHandoff {
     /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
     /// state machine of `target`. They are the hints that follow the ID `after`.
     fn on_hints_read_from_log(&self, target: NodeId, after: u64, hints: Vec<Hint>) {
-        let now = self.gate.env.now();
-        let wall_ms = self.gate.replica.clock.corrected_wall_ms();
+        let now = self.ownership.env.now();
+        let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         let mut targets_by_id = self.targets_by_id.lock();
         let Some(state) = targets_by_id.get_mut(&target) else { return };
         let mut fetched = Vec::with_capacity(hints.len());

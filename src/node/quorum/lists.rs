@@ -42,7 +42,7 @@ const MAX_LISTINGS: usize = 64;
 /// pages from the local store. As a coordinator, it requests pages from a read quorum and merges
 /// them.
 pub(crate) struct ListService {
-    gate: Arc<OwnershipCheckedReplica>,
+    ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     read_permits: Semaphore,
     queue_permits: Arc<Semaphore>,
@@ -50,9 +50,12 @@ pub(crate) struct ListService {
 }
 
 impl ListService {
-    pub(crate) fn new(gate: &Arc<OwnershipCheckedReplica>, calls: &Arc<PeerCalls>) -> ListService {
+    pub(crate) fn new(
+        ownership: &Arc<OwnershipCheckedReplica>,
+        calls: &Arc<PeerCalls>,
+    ) -> ListService {
         ListService {
-            gate: Arc::clone(gate),
+            ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
             read_permits: Semaphore::new(MAX_CONCURRENT_READS),
             queue_permits: Arc::new(Semaphore::new(MAX_PENDING_PAGES)),
@@ -80,7 +83,7 @@ impl ListService {
         keyspace: KeyspaceId,
         topology: &Topology,
     ) -> Result<MergedPage, RequestError> {
-        let env = &self.gate.env;
+        let env = &self.ownership.env;
         let deadline = setup.deadline;
         let mut core = ListQuorum::new(setup, env.now());
         let mut in_flight = FuturesUnordered::new();
@@ -115,15 +118,15 @@ impl ListService {
     ) -> (usize, Option<Result<ListPage, ReplicaRejection>>) {
         let PageRequest { id, node, partitions, range } = page;
         let (request, mut call) = self.calls.register_call(node);
-        let time_left = deadline.since(self.gate.env.now());
+        let time_left = deadline.since(self.ownership.env.now());
         let epoch = topology.epoch;
         let floors =
             partitions.iter().map(|partition| topology.agreed_floor((keyspace, *partition)).at);
         let floor = floors.max().unwrap_or_default();
-        let unverified = self.gate.unverified_sender(epoch);
+        let unverified = self.ownership.unverified_sender(epoch);
         let list =
             List { request, keyspace, partitions, range, epoch, time_left, floor, unverified };
-        let sent = if node == self.gate.local_id {
+        let sent = if node == self.ownership.local_id {
             self.serve_page_request(node, list);
             Ok(())
         } else {
@@ -147,7 +150,7 @@ impl ListService {
             return self.send_reply(from, list.request, Err(ReplicaRejection::Overloaded));
         };
         let lists = Arc::clone(self);
-        self.gate.tasks.spawn(async move {
+        self.ownership.tasks.spawn(async move {
             let request = list.request;
             let outcome = lists.read_page(list).await;
             drop(permit);
@@ -157,20 +160,21 @@ impl ListService {
 
     /// Reads a page from the local replica.
     async fn read_page(&self, list: List) -> Result<ListPage, ReplicaRejection> {
-        let deadline = self.gate.env.now() + list.time_left;
+        let deadline = self.ownership.env.now() + list.time_left;
         let permit = self.read_permits.acquire().await.map_err(|_| ReplicaRejection::NotServing)?;
         // The request may have expired while it was queued.
-        if self.gate.env.now() >= deadline {
+        if self.ownership.env.now() >= deadline {
             return Err(ReplicaRejection::Expired);
         }
-        self.gate.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
-        let replica = Arc::clone(&self.gate.replica);
+        self.ownership.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
+        let replica = Arc::clone(&self.ownership.replica);
         let request = list.clone();
         let page =
-            run_blocking(&*self.gate.env, move || replica.list_partition_page(&request)).await?;
+            run_blocking(&*self.ownership.env, move || replica.list_partition_page(&request))
+                .await?;
         drop(permit);
         // Check ownership again: a partition may have moved away during the read.
-        self.gate.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
+        self.ownership.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
         Ok(page)
     }
 
@@ -181,7 +185,7 @@ impl ListService {
         outcome: Result<ListPage, ReplicaRejection>,
     ) {
         let reply = Message::ListReply(ListReply { request, outcome });
-        match to == self.gate.local_id {
+        match to == self.ownership.local_id {
             true => self.calls.on_reply(to, reply),
             false => self.calls.send_reply(to, TrafficClass::Client, reply),
         }
@@ -211,9 +215,9 @@ impl Coordinator {
         options: &RequestOptions,
         deadline: Moment,
     ) -> Result<MergedPage, RequestError> {
-        let started = self.gate.env.now();
+        let started = self.ownership.env.now();
         loop {
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
             let mut quorums = Vec::with_capacity(partitions.len());
             for partition in partitions.iter().copied() {
@@ -243,11 +247,11 @@ impl Coordinator {
                 Ok(merged) => return Ok(merged),
                 Err(error) => error,
             };
-            let retry_at = self.gate.env.now() + RETRY_BACKOFF;
+            let retry_at = self.ownership.env.now() + RETRY_BACKOFF;
             // A replica rejects the request with `NotServing` if it has not learned about the
             // keyspace or the ring yet, so retry after a short delay.
             if has_rejection(&error, ReplicaRejection::NotServing) && retry_at < deadline {
-                self.gate.env.sleep_until(retry_at).await;
+                self.ownership.env.sleep_until(retry_at).await;
             } else {
                 let error = match unavailable {
                     Some(partition) => {
@@ -271,7 +275,7 @@ impl Coordinator {
             }
         }
         let required = quorums.iter().map(|quorum| quorum.required).min()?;
-        let hedge_after = self.order_replicas(&mut nodes, required, self.gate.env.now());
+        let hedge_after = self.order_replicas(&mut nodes, required, self.ownership.env.now());
         for quorum in quorums.iter_mut() {
             quorum.primaries.sort_by_key(|primary| nodes.iter().position(|node| node == primary));
         }
@@ -293,7 +297,7 @@ impl Coordinator {
         options: &RequestOptions,
     ) {
         for key in keys.into_iter().take(MAX_REPAIR_READS) {
-            if !self.gate.replica.admission.may_start_work(TrafficClass::Repair) {
+            if !self.ownership.replica.admission.may_start_work(TrafficClass::Repair) {
                 return;
             }
             let operation = Operation::Get { one: false };

@@ -75,7 +75,7 @@ pub(crate) struct Coordinator {
     pub(crate) max_request_timeout: Duration,
     /// Whether writes use a sloppy quorum if the request does not specify it.
     pub(crate) sloppy: bool,
-    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) handoff: Arc<HintedHandoff>,
     pub(crate) latencies: ReplicaLatencies,
     /// The replicas that have recently missed a write from this node, and when they last did.
@@ -116,10 +116,10 @@ impl Coordinator {
         request: &Request,
     ) -> Result<Reply, RequestError> {
         // The request counts as in flight for as long as the client waits.
-        let _permit = self.gate.replica.admission.admit_request()?;
+        let _permit = self.ownership.replica.admission.admit_request()?;
         let key_request = self.new_key_request(keyspace, &request.key, &request.options);
         self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
-            let partition = self.gate.topology.load().ring.partition_of(&request.key);
+            let partition = self.ownership.topology.load().ring.partition_of(&request.key);
             let is_read = matches!(request.operation, Operation::Get { .. } | Operation::Exists);
             let access = if is_read { AccessKind::Read } else { AccessKind::Write };
             self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
@@ -175,7 +175,7 @@ impl Coordinator {
         key: &'r Key,
         options: &'r RequestOptions,
     ) -> KeyRequest<'r> {
-        let started = self.gate.env.now();
+        let started = self.ownership.env.now();
         let deadline = started + self.request_timeout(options.timeout);
         KeyRequest { keyspace, key, options, started, deadline }
     }
@@ -192,7 +192,7 @@ impl Coordinator {
         let unknown = || RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() };
         let placement = topology.placement(keyspace).ok_or_else(unknown)?;
         let requested = options.guarantee.quorum_size();
-        Ok(QuorumRule::new(topology, placement, access, requested, self.gate.local_id))
+        Ok(QuorumRule::new(topology, placement, access, requested, self.ownership.local_id))
     }
 
     /// Returns the options for a read that prepares the write `key_request`.
@@ -201,7 +201,7 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
     ) -> Result<RequestOptions, RequestError> {
         let KeyRequest { keyspace, options, .. } = *key_request;
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let write = self.quorum_rule(&topology, keyspace, AccessKind::Write, options)?;
         let default_read = write.placement.default_level(AccessKind::Read);
         let level = level_for_preparatory_read(write.level(), default_read);
@@ -236,7 +236,7 @@ impl Coordinator {
 
     /// Notifies all operations in flight that the connection to `peer` was lost.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         for op_id in self.writes.op_ids() {
             self.on_write_connection_lost(op_id, peer, now);
         }
@@ -256,7 +256,7 @@ impl Coordinator {
                 self.deadlines.schedule(next);
             }
         };
-        self.deadlines.run(&*self.gate.env, stop, fire_timers).await;
+        self.deadlines.run(&*self.ownership.env, stop, fire_timers).await;
     }
 
     /// Returns the number of operations in flight, including those that only wait for late
@@ -270,7 +270,7 @@ impl Coordinator {
     /// If too many such requests are tracked, the oldest one stops waiting. Without this limit, a
     /// slow replica would make requests pile up until their deadlines.
     fn track_request_awaiting_replicas(&self, request: RequestId, now: Moment) {
-        let max = self.gate.replica.live.max_requests_in_flight.get();
+        let max = self.ownership.replica.live.max_requests_in_flight.get();
         let max = max.saturating_mul(AWAITING_REPLICAS_FACTOR);
         let mut awaiting_replicas = self.awaiting_replicas.lock();
         awaiting_replicas.push_back(request);
@@ -290,7 +290,7 @@ impl Coordinator {
             _ => false,
         };
         if abandoned {
-            self.gate.replica.metrics.replica_waits_abandoned.inc();
+            self.ownership.replica.metrics.replica_waits_abandoned.inc();
         }
     }
 
@@ -323,7 +323,11 @@ impl Coordinator {
     ) -> Result<(), RequestError> {
         let is_stale = has_rejection(&error, ReplicaRejection::StaleRing);
         match is_stale
-            && self.gate.topology.wait_for_newer_epoch(epoch, &*self.gate.env, deadline).await
+            && self
+                .ownership
+                .topology
+                .wait_for_newer_epoch(epoch, &*self.ownership.env, deadline)
+                .await
         {
             true => Ok(()),
             false => Err(self.record_error(error, started)),
@@ -331,13 +335,13 @@ impl Coordinator {
     }
 
     fn is_reachable(&self, up: &BTreeSet<NodeId>, node: NodeId) -> bool {
-        node == self.gate.local_id
+        node == self.ownership.local_id
             || (up.contains(&node) && self.calls.transport.is_connected(node))
     }
 
     /// Returns the requested or the default timeout, capped at `max_request_timeout`.
     pub(crate) fn request_timeout(&self, requested: Option<Duration>) -> Duration {
-        let default = || self.gate.replica.live.request_timeout.get();
+        let default = || self.ownership.replica.live.request_timeout.get();
         requested.unwrap_or_else(default).min(self.max_request_timeout)
     }
 
@@ -354,7 +358,7 @@ impl Coordinator {
         options: &RequestOptions,
     ) -> RequestError {
         let RequestError::QuorumUnavailable { outage, .. } = &mut error else { return error };
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let Ok(rule) = self.quorum_rule(&topology, keyspace, access, options) else { return error };
         let placement = rule.placement;
         let mut owners = ReplicaList::new();
@@ -382,13 +386,13 @@ impl Coordinator {
     /// is a timeout, and the names of any nodes that rejected the request.
     fn record_error(&self, mut error: RequestError, started: Moment) -> RequestError {
         if let RequestError::Timeout { waited_ms, .. } = &mut error {
-            self.gate.replica.metrics.quorum_timeouts.inc();
-            let waited = self.gate.env.now().since(started).as_millis();
+            self.ownership.replica.metrics.quorum_timeouts.inc();
+            let waited = self.ownership.env.now().since(started).as_millis();
             *waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
         } else if let RequestError::ContextNotReached { .. } = error {
-            self.gate.replica.metrics.context_read_failures.inc();
+            self.ownership.replica.metrics.context_read_failures.inc();
         }
-        error.with_node_names(|node| self.gate.topology.load().state.node_name(node))
+        error.with_node_names(|node| self.ownership.topology.load().state.node_name(node))
     }
 }
 

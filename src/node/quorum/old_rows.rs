@@ -36,34 +36,34 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Decides on the rows of every partition, and then lets the node serve again. Returns immediately
 /// unless a rollback was declared.
 pub(super) async fn review_old_rows(copier: &PartitionCopier) {
-    let gate = &copier.gate;
-    let health = &gate.replica.health;
+    let ownership = &copier.ownership;
+    let health = &ownership.replica.health;
     while health.is_rolled_back() && !health.is_failed() {
         // The registration is committed after all floors that rose without this incarnation.
-        gate.topology.wait_until(|topology| topology.is_registered).await;
+        ownership.topology.wait_until(|topology| topology.is_registered).await;
         if let Err(rejection) = try_review(copier).await {
             tracing::debug!(%rejection, "cannot review the rolled-back rows yet");
-            gate.env.sleep_until(gate.env.now() + RETRY_INTERVAL).await;
+            ownership.env.sleep_until(ownership.env.now() + RETRY_INTERVAL).await;
         }
     }
 }
 
 async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
-    let gate = &copier.gate;
-    let topology = gate.topology.load();
+    let ownership = &copier.ownership;
+    let topology = ownership.topology.load();
     let mut drops = Vec::new();
-    let mut highest_floor = gate.fence.fence_timestamp();
+    let mut highest_floor = ownership.fence.fence_timestamp();
     for ((keyspace, partition), placement) in topology.keyspace_partitions() {
         highest_floor = highest_floor.max(topology.reap_floor(partition).at);
-        let floor = topology.floor_agreed_by(gate.local_id, (keyspace, partition));
-        if floor <= gate.fence.fence_timestamp() {
+        let floor = topology.floor_agreed_by(ownership.local_id, (keyspace, partition));
+        if floor <= ownership.fence.fence_timestamp() {
             continue;
         }
         let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
         let removed = topology.state.removed_nodes();
         let outages = topology.state.partition_map().outages();
         let others = owners
-            .filter(|it| *it != gate.local_id && !removed.contains(it))
+            .filter(|it| *it != ownership.local_id && !removed.contains(it))
             .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
             .collect();
         if has_intact_owner(copier, &topology, (keyspace, partition), others).await? {
@@ -76,14 +76,14 @@ async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
         "replacing the rolled-back partitions that may have deleted keys and have an intact replica"
     );
     let (sender, dropped) = tokio::sync::oneshot::channel();
-    gate.replica.committer.submit_raft_records(drops, ReplyTo::Waiter(sender))?;
+    ownership.replica.committer.submit_raft_records(drops, ReplyTo::Waiter(sender))?;
     dropped.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
     // The fence is the evidence of the rows' age, so it must rise only after the drops are durable.
-    gate.fence.durably_reject_writes_up_to(highest_floor).await?;
-    let identity = Arc::clone(&gate.replica.identity);
+    ownership.fence.durably_reject_writes_up_to(highest_floor).await?;
+    let identity = Arc::clone(&ownership.replica.identity);
     let persist = move || identity.update(|stored| stored.rollback.has_old_rows = false);
-    run_blocking(&*gate.env, persist).await.map_err(|_| ReplicaRejection::Storage)?;
-    gate.replica.health.set_rolled_back(false);
+    run_blocking(&*ownership.env, persist).await.map_err(|_| ReplicaRejection::Storage)?;
+    ownership.replica.health.set_rolled_back(false);
     Ok(())
 }
 

@@ -68,7 +68,7 @@ impl Coordinator {
             true => key_request.options.causal_context(key_request.keyspace, key_request.key)?,
         };
         let (record, receipt) = self.read_row(key_request, seen).await?;
-        let wall_ms = || self.gate.replica.clock.expiry_check_ms();
+        let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
         let reply = build_reply(record, receipt, key_request, wall_ms);
         match reply.siblings.len() {
             siblings if one && siblings > 1 => Err(RequestError::SeveralSiblings { siblings }),
@@ -85,7 +85,7 @@ impl Coordinator {
     ) -> Result<(Option<Record>, Receipt), RequestError> {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         loop {
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
             let partition = rule.placement.ring.partition_of(key_request.key);
             let summary = rule.summarize(rule.placement.ring_for_reads(partition), partition)?;
@@ -101,7 +101,7 @@ impl Coordinator {
                         version: record.as_ref().map(|record| record.version),
                         acknowledged,
                         repaired,
-                        ..summary.to_receipt(&topology, self.gate.local_id)
+                        ..summary.to_receipt(&topology, self.ownership.local_id)
                     };
                     return Ok((record, receipt));
                 }
@@ -120,7 +120,7 @@ impl Coordinator {
         deadline: Moment,
     ) -> Result<Option<Version>, RequestError> {
         let KeyRequest { keyspace, key, options, .. } = *key_request;
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let rule = self.quorum_rule(topology, keyspace, AccessKind::Write, options)?;
         let partition = rule.placement.ring.partition_of(key);
         let ring = rule.placement.ring_for_reads(partition);
@@ -236,9 +236,9 @@ impl Coordinator {
         now: Moment,
     ) -> Option<Duration> {
         // The local replica comes first, because reading it needs no message.
-        primaries.sort_by_key(|primary| primary.node != self.gate.local_id);
+        primaries.sort_by_key(|primary| primary.node != self.ownership.local_id);
         let local_count =
-            usize::from(primaries.first().is_some_and(|p| p.node == self.gate.local_id));
+            usize::from(primaries.first().is_some_and(|p| p.node == self.ownership.local_id));
         let remote = &mut primaries[local_count..];
         let mut latencies = self.latencies.reads.lock();
         latencies.sort_by_latency(remote, |primary| primary.node, now);
@@ -267,7 +267,7 @@ impl Coordinator {
         let mut decided = None;
         while let Some(effect) = core.poll() {
             match effect {
-                ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
+                ReadEffect::SendRequest { to, want } if to == self.ownership.local_id => {
                     match self.read_local(&lookup, want) {
                         // `read_local` returns `None` if the read may block on the disk. In that
                         // case, postpone the local read until the operation is registered.
@@ -288,7 +288,7 @@ impl Coordinator {
             Some(result) => {
                 let operation = Box::new(ReadOperation { core, lookup, client: None });
                 let request = RequestKind::Read.request_id(self.register_read(operation, effects));
-                self.track_request_awaiting_replicas(request, self.gate.env.now());
+                self.track_request_awaiting_replicas(request, self.ownership.env.now());
                 Either::Left(ready(result))
             }
             None => {
@@ -311,7 +311,7 @@ impl Coordinator {
         if let Some(timer) = timer {
             self.deadlines.schedule(timer);
         }
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         for effect in effects.drain(..) {
             self.execute_read_effect(op_id, &lookup, effect, now);
         }
@@ -355,7 +355,7 @@ impl Coordinator {
             (hedges, false)
         });
         if next == Some(true) {
-            self.gate.replica.metrics.reads_hedged.inc();
+            self.ownership.replica.metrics.reads_hedged.inc();
         }
         let mut unresponsive = ReplicaList::new();
         self.apply_read_event(op_id, now, |core| {
@@ -376,7 +376,7 @@ impl Coordinator {
     fn record_unresponsive_replicas(&self, unresponsive: &[(NodeId, Moment)], now: Moment) {
         let mut latencies = self.latencies.reads.lock();
         // The local replica is always read first, so its latency is not tracked.
-        let others = unresponsive.iter().filter(|(node, _)| *node != self.gate.local_id);
+        let others = unresponsive.iter().filter(|(node, _)| *node != self.ownership.local_id);
         for (node, sent_at) in others {
             latencies.on_no_response(*node, now.since(*sent_at), now);
         }
@@ -415,7 +415,7 @@ impl Coordinator {
 
     fn execute_read_effect(&self, op_id: u64, lookup: &KeyLookup, effect: ReadEffect, now: Moment) {
         match effect {
-            ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
+            ReadEffect::SendRequest { to, want } if to == self.ownership.local_id => {
                 match self.read_local(lookup, want) {
                     Some(outcome) => self.on_local_read_result(op_id, outcome),
                     None => self.read_local_on_blocking_pool(op_id, lookup, want),
@@ -440,7 +440,7 @@ impl Coordinator {
     ) -> Option<Result<ReplicaReadResult, ReplicaRejection>> {
         let lookup = KeyLookup { want, ..lookup.clone() };
         let span = Span::start_for_local_replica(READ_SPAN);
-        let found = self.gate.read(&lookup).map_err(RejectReason::into_rejection).transpose();
+        let found = self.ownership.read(&lookup).map_err(RejectReason::into_rejection).transpose();
         match (span, &found) {
             (span, Some(outcome)) => Span::end_with_result(span, outcome),
             (Some(span), None) => span.discard(),
@@ -454,12 +454,12 @@ impl Coordinator {
     fn read_local_on_blocking_pool(&self, op_id: u64, lookup: &KeyLookup, want: ReadMode) {
         let coordinator = Weak::clone(&self.weak_self);
         let span = Span::start_for_local_replica(READ_SPAN);
-        if let Some(tracer) = &self.gate.replica.tracer {
+        if let Some(tracer) = &self.ownership.replica.tracer {
             // Record the read's parent trace span now. If the disk is slow, the first request to a
             // peer is sent from another task, which does not know the current span.
             tracer.trace_parent_for_request(RequestKind::Read.request_id(op_id), lookup.deadline);
         }
-        self.gate.queue_read(KeyLookup { want, ..lookup.clone() }, move |outcome| {
+        self.ownership.queue_read(KeyLookup { want, ..lookup.clone() }, move |outcome| {
             let outcome = outcome.map_err(RejectReason::into_rejection);
             Span::end_with_result(span, &outcome);
             if let Some(coordinator) = coordinator.upgrade() {
@@ -473,9 +473,9 @@ impl Coordinator {
         op_id: u64,
         outcome: Result<ReplicaReadResult, ReplicaRejection>,
     ) {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         self.apply_read_event(op_id, now, |core| {
-            apply_replica_response(core, self.gate.local_id, outcome, now)
+            apply_replica_response(core, self.ownership.local_id, outcome, now)
         });
     }
 
@@ -510,21 +510,22 @@ impl Coordinator {
         record: Record,
         blocking: bool,
     ) {
-        self.gate.replica.metrics.read_repairs.inc();
+        self.ownership.replica.metrics.read_repairs.inc();
         let request = RequestKind::Read.request_id(op_id);
         let row = Row { keyspace: lookup.keyspace, key: lookup.key.clone(), record };
         let epoch = lookup.epoch;
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let time_left = lookup.deadline.since(now);
         let class = if blocking { TrafficClass::Client } else { TrafficClass::Repair };
-        let rejected = if to == self.gate.local_id {
+        let rejected = if to == self.ownership.local_id {
             let reply_to = ReplyTo::Local(request, None);
-            let queued = self.gate.write(row, lookup.partition, epoch, class, time_left, reply_to);
+            let queued =
+                self.ownership.write(row, lookup.partition, epoch, class, time_left, reply_to);
             queued.map_err(RejectReason::into_rejection).err()
-        } else if !self.gate.replica.admission.may_start_work(class) {
+        } else if !self.ownership.replica.admission.may_start_work(class) {
             Some(ReplicaRejection::Overloaded)
         } else {
-            let unverified = self.gate.unverified_sender(epoch);
+            let unverified = self.ownership.unverified_sender(epoch);
             let write = Write {
                 request,
                 row,

@@ -43,7 +43,7 @@ const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The background task that advances partition transfers, node departures and protocol upgrades by
 /// proposing commands to the system group.
 pub(crate) struct Rebalancer {
-    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) groups: GroupHandles,
     pub(crate) members: Arc<MembershipTracker>,
     pub(crate) handoff: Arc<HintedHandoff>,
@@ -65,15 +65,15 @@ struct LeaveProgress {
 impl Rebalancer {
     pub(crate) async fn run(self) {
         let mut progress = LeaveProgress::default();
-        let env = &self.gate.env;
+        let env = &self.ownership.env;
         loop {
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             let busy = self.has_pending_work(&topology.state);
             if busy {
                 self.poll(&topology.state, &mut progress).await;
             }
             tokio::select! { biased;
-                () = self.gate.topology.wait_until(|latest| !std::ptr::eq(latest, &*topology)) => {}
+                () = self.ownership.topology.wait_until(|latest| !std::ptr::eq(latest, &*topology)) => {}
                 () = env.sleep_until(env.now() + POLL_INTERVAL), if busy => {}
             }
         }
@@ -100,7 +100,7 @@ impl Rebalancer {
         if any_member_leaving(state) {
             self.members.gossip_oldest_request_epoch();
         }
-        if self.groups.gateway.known_leader_of(GroupId::SYSTEM) == Some(self.gate.local_id)
+        if self.groups.gateway.known_leader_of(GroupId::SYSTEM) == Some(self.ownership.local_id)
             && let Some(command) = self.next_command(state)
         {
             // If the proposal fails and is still needed, the next poll repeats it.
@@ -108,9 +108,10 @@ impl Rebalancer {
                 tracing::debug!(%error, "cannot propose the next rebalancing step");
             }
         }
-        let local = state.members().get(&self.gate.local_id);
+        let local = state.members().get(&self.ownership.local_id);
         let is_leaving = local.is_some_and(|local| local.ring_state == RingState::Leaving);
-        let is_unneeded = is_leaving && state.reason_cannot_retire(self.gate.local_id).is_none();
+        let is_unneeded =
+            is_leaving && state.reason_cannot_retire(self.ownership.local_id).is_none();
         // A leaving node must deliver all its hints before it is removed from the member list,
         // because a hint may be the only copy of a write.
         let has_no_hints = || {
@@ -139,7 +140,7 @@ impl Rebalancer {
     /// Returns true once no member is expected to send more requests to this node: all members have
     /// a ring in which this node holds no replicas, and their earlier requests have finished.
     fn have_requests_drained(&self, state: &SystemState, progress: &mut LeaveProgress) -> bool {
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let (since, seen_at) = *progress.unneeded.get_or_insert((state.epoch(), now));
         // First wait until all live members have the ring without this node. Then wait until the
         // requests that they routed with an older ring have finished.
@@ -151,7 +152,7 @@ impl Rebalancer {
         {
             progress.propagated_at = Some(now);
         }
-        let request_timeout = self.gate.replica.live.request_timeout.get();
+        let request_timeout = self.ownership.replica.live.request_timeout.get();
         let max_request_timeout = self.config.limits.max_request_timeout;
         let is_drained = |propagated_at: Moment| {
             let waited = now.since(propagated_at);
@@ -179,7 +180,7 @@ impl Rebalancer {
         if is_voter {
             return;
         }
-        let command = SystemCommand::Retire { node: self.gate.local_id };
+        let command = SystemCommand::Retire { node: self.ownership.local_id };
         match self.groups.system.propose(command, PROPOSAL_TIMEOUT).await {
             Ok(_) => self.members.on_left(),
             Err(error) => {

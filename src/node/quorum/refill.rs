@@ -32,21 +32,22 @@ impl PartitionCopier {
     /// Copies this node's partitions back from the other replicas after data loss, and then calls
     /// `completed`.
     pub(crate) async fn refill_partitions(self: Arc<Self>, completed: impl FnOnce()) {
-        let gate = &self.gate;
+        let ownership = &self.ownership;
         review_old_rows(&self).await;
-        while gate.replica.health.is_rebuilding() && !gate.replica.health.is_rolled_back() {
+        while ownership.replica.health.is_rebuilding() && !ownership.replica.health.is_rolled_back()
+        {
             // An older state may lack the floors that reveal a source to be rolled back.
-            gate.topology.wait_until(|topology| topology.is_registered).await;
-            let plan = plan_refill(&gate.topology.load(), gate.local_id);
+            ownership.topology.wait_until(|topology| topology.is_registered).await;
+            let plan = plan_refill(&ownership.topology.load(), ownership.local_id);
             self.copy_from_pending_sources(&plan).await;
             if self.is_refill_complete(&plan) {
                 return completed();
             }
             self.forget_copies_from_refilled_sources(&plan).await;
-            let retry = gate.env.now() + RETRY_INTERVAL;
+            let retry = ownership.env.now() + RETRY_INTERVAL;
             tokio::select! { biased;
                 () = self.wakeup.notified() => {}
-                () = gate.env.sleep_until(retry) => {}
+                () = ownership.env.sleep_until(retry) => {}
             }
         }
     }
@@ -54,7 +55,7 @@ impl PartitionCopier {
     /// Returns the number of finished copy tasks and the total number of copy tasks, for status
     /// output. A task copies one partition from one source.
     pub(crate) fn refill_progress(&self) -> (usize, usize) {
-        let plan = plan_refill(&self.gate.topology.load(), self.gate.local_id);
+        let plan = plan_refill(&self.ownership.topology.load(), self.ownership.local_id);
         let copied = self.copied.lock();
         (
             partition_source_pairs(&plan).filter(|task| copied.contains_key(task)).count(),
@@ -65,9 +66,9 @@ impl PartitionCopier {
     fn is_refill_complete(&self, plan: &RefillPlan) -> bool {
         // The refill is complete only if `plan` still matches the current rings. If the rings have
         // changed, the caller computes a new plan.
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         topology.is_registered
-            && plan_refill(&topology, self.gate.local_id) == *plan
+            && plan_refill(&topology, self.ownership.local_id) == *plan
             && plan.iter().all(|(partition_key, copy_sources)| {
                 self.has_copied_enough_sources(*partition_key, copy_sources)
             })
@@ -101,8 +102,8 @@ impl PartitionCopier {
     /// fails is skipped until the next call.
     async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
         let mut failed_sources = BTreeSet::new();
-        let topology = self.gate.topology.load();
-        let region = topology.region_of(self.gate.local_id);
+        let topology = self.ownership.topology.load();
+        let region = topology.region_of(self.ownership.local_id);
         for (partition_key, copy_sources) in plan {
             let partition = partition_key.1;
             let ring = topology.default_placement().ring_for_reads(partition);

@@ -39,7 +39,7 @@ const MIN_PAGE_BYTES: u32 = 32 << 10;
 
 /// Serves pages of rows to peers that are copying a partition from this node.
 pub(crate) struct ScanService {
-    gate: Arc<OwnershipCheckedReplica>,
+    ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     /// Limits how many pages are read concurrently.
     slots: Semaphore,
@@ -50,21 +50,21 @@ pub(crate) struct ScanService {
 
 impl ScanService {
     pub(crate) fn new(
-        gate: &Arc<OwnershipCheckedReplica>,
+        ownership: &Arc<OwnershipCheckedReplica>,
         calls: &Arc<PeerCalls>,
         rate: PacedRateLimiter,
     ) -> Arc<ScanService> {
-        let gate = Arc::clone(gate);
+        let ownership = Arc::clone(ownership);
         let calls = Arc::clone(calls);
         let slots = Semaphore::new(MAX_CONCURRENT_SCANS);
         let queue = Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS + MAX_QUEUED_SCANS));
-        Arc::new(ScanService { gate, calls, slots, queue, rate })
+        Arc::new(ScanService { ownership, calls, slots, queue, rate })
     }
 
     /// Reads a page in a background task and sends it to `from`. Rejects the request if the queue
     /// is full or admission control defers transfers.
     pub(crate) fn serve_scan_request(self: &Arc<Self>, from: NodeId, scan: Scan) {
-        let is_admitted = self.gate.replica.admission.may_start_work(TrafficClass::Transfer);
+        let is_admitted = self.ownership.replica.admission.may_start_work(TrafficClass::Transfer);
         let permit = Arc::clone(&self.queue).try_acquire_owned().ok().filter(|_| is_admitted);
         let Some(permit) = permit else {
             return self.send_scan_reply(
@@ -75,7 +75,7 @@ impl ScanService {
         // Reject the scan until this node has received the ring in which the transfer started. With
         // an older ring, this node could still accept writes that are not sent to the new owners,
         // and the scan might miss them.
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let is_ring_outdated = topology.epoch < scan.epoch;
         plant!(UnfencedSource, let is_ring_outdated = false);
         if is_ring_outdated {
@@ -85,12 +85,13 @@ impl ScanService {
             );
         }
         let location = (scan.keyspace, scan.partition);
-        if let Err(reason) = self.gate.check_rows_are_current(&topology, location, scan.floor) {
+        if let Err(reason) = self.ownership.check_rows_are_current(&topology, location, scan.floor)
+        {
             return self
                 .send_scan_reply(from, rejection_reply(scan.request, reason.into_rejection()));
         }
         let this = Arc::clone(self);
-        self.gate.tasks.spawn_until_stop(async move {
+        self.ownership.tasks.spawn_until_stop(async move {
             let reply = this.build_reply(scan).await;
             this.send_scan_reply(from, reply);
             drop(permit);
@@ -101,10 +102,10 @@ impl ScanService {
     /// another, and then reads the requested page.
     async fn build_reply(&self, scan: Scan) -> ScanReply {
         let request = scan.request;
-        if let Err(rejection) = self.gate.replica.check_not_rolled_back() {
+        if let Err(rejection) = self.ownership.replica.check_not_rolled_back() {
             return rejection_reply(request, rejection);
         }
-        let env = &self.gate.env;
+        let env = &self.ownership.env;
         let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.
         let _slot = self.slots.acquire().await;
@@ -119,15 +120,16 @@ impl ScanService {
         // Before the first page of a transfer, wait until the writes that were accepted under the
         // old ring have been committed, so that the scan sees them.
         let starts_transfer = scan.epoch > Epoch(0) && scan.after.is_none();
-        if starts_transfer && let Err(rejection) = self.gate.replica.wait_for_queued_commits().await
+        if starts_transfer
+            && let Err(rejection) = self.ownership.replica.wait_for_queued_commits().await
         {
             return rejection_reply(request, rejection);
         }
         // Record whether this replica has all its data first, and read the page afterward. A
         // replica that is still copying data from its peers could otherwise finish during the read,
         // and report an incomplete page as complete.
-        let complete = self.gate.replica.has_all_data();
-        let replica = Arc::clone(&self.gate.replica);
+        let complete = self.ownership.replica.has_all_data();
+        let replica = Arc::clone(&self.ownership.replica);
         let found = run_blocking(&**env, move || read_page(&replica, &scan)).await;
         let outcome = found.map(|(page, read)| {
             self.rate.charge(page.cost_bytes().max(read / READ_COST_DIVISOR));

@@ -92,7 +92,7 @@ pub(crate) struct PausedPartitions {
 pub(crate) struct TombstoneGc {
     /// The local replica, wrapped in the partition ownership checks. Also gives access to the
     /// topology and the reap fence.
-    pub(crate) gate: Arc<OwnershipCheckedReplica>,
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) groups: GroupHandles,
     pub(crate) gc_state: Mutex<GcState>,
@@ -102,23 +102,23 @@ impl TombstoneGc {
     /// Runs the tombstone GC loop until shutdown. Each iteration applies new reap floors, reports
     /// synchronized partitions to the system group when a report is due, and deletes reaped rows.
     pub(crate) async fn run(self: Arc<Self>, mut stop: StopSignal) {
-        let mut topologies = self.gate.topology.subscribe();
-        let mut next_report = self.gate.env.now();
-        let reap_after = self.gate.fence.reap_after;
-        let rate = self.gate.replica.live.anti_entropy_read_bytes_per_second.get();
+        let mut topologies = self.ownership.topology.subscribe();
+        let mut next_report = self.ownership.env.now();
+        let reap_after = self.ownership.fence.reap_after;
+        let rate = self.ownership.replica.live.anti_entropy_read_bytes_per_second.get();
         let mut sweep = TombstoneSweep { rate: Throttle::new(rate, SWEEP_BURST), cursor: None };
         while !stop.is_stop_requested() {
             // Apply the reap floors that the system group has committed, and compare them with this
             // node's reap fence to detect a rolled-back data directory.
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             self.apply_reap_floors(&topology);
             self.check_for_rollback(&topology).await;
             // The reap fence advances in steps of `reap_after / FENCE_STEPS`. Report about once per
             // step, because the fence does not move in between.
-            if self.gate.env.now() >= next_report {
+            if self.ownership.env.now() >= next_report {
                 let (min, max) = REPORT_INTERVAL_BOUNDS;
                 let interval = (reap_after / FENCE_STEPS).clamp(min, max);
-                next_report = self.gate.env.now() + interval;
+                next_report = self.ownership.env.now() + interval;
                 self.report_synced_partitions().await;
             }
             // Delete reaped rows until the rate limit is reached. Then sleep until the rate limit
@@ -129,16 +129,16 @@ impl TombstoneGc {
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
                 changed = topologies.changed() => if changed.is_err() { return },
-                () = self.gate.env.sleep_until(wake_at) => {}
+                () = self.ownership.env.sleep_until(wake_at) => {}
             }
         }
     }
 
     /// Returns the local partitions in which tombstone GC is paused.
     pub(crate) fn paused_partitions(&self) -> PausedPartitions {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let mut paused = PausedPartitions::default();
-        if self.gate.fence.reap_after.is_zero() || topology.members.is_subset(&topology.up) {
+        if self.ownership.fence.reap_after.is_zero() || topology.members.is_subset(&topology.up) {
             return paused;
         }
         for partition in self.owned_partitions(&topology) {
@@ -157,13 +157,13 @@ impl TombstoneGc {
 
     /// Returns the lowest reap floor among the local partitions. It is zero until each has one.
     pub(crate) fn oldest_floor(&self) -> Timestamp {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let owned = self.owned_partitions(&topology).into_iter();
         owned.map(|partition| topology.reap_floor(partition).at).min().unwrap_or_default()
     }
 
     fn owned_partitions(&self, topology: &Topology) -> BTreeSet<PartitionId> {
-        let owned = topology.partitions_owned_by(self.gate.local_id);
+        let owned = topology.partitions_owned_by(self.ownership.local_id);
         owned.map(|((_, partition), ..)| partition).collect()
     }
 
@@ -171,7 +171,7 @@ impl TombstoneGc {
         let paused = self.paused_partitions();
         if paused.count > 0 {
             let cause =
-                describe_unreachable(&self.gate.topology.load(), &paused.unreachable_owners);
+                describe_unreachable(&self.ownership.topology.load(), &paused.unreachable_owners);
             let detail = format!("paused for {} partitions because {cause}", paused.count);
             return Activity::new("reaping", "waiting", detail);
         }
@@ -183,19 +183,20 @@ impl TombstoneGc {
             .count();
         let oldest =
             gc_state.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
-        let ago = human_millis(self.gate.env.wall_ms().saturating_sub(oldest));
-        let reaped = self.gate.replica.metrics.rows_reaped.get();
-        let (state, detail) = match (self.gate.fence.reap_after.is_zero(), gc_state.floors.len()) {
-            (true, _) => ("off", "tombstones are never reaped (--reap-after 0s)".to_owned()),
-            (false, 0) => ("idle", "no partition has a reap floor yet".to_owned()),
-            (false, count) => (
-                if waiting > 0 { "busy" } else { "idle" },
-                format!(
-                    "{count} keyspace partitions have a reap floor, the oldest from {ago} ago; \
+        let ago = human_millis(self.ownership.env.wall_ms().saturating_sub(oldest));
+        let reaped = self.ownership.replica.metrics.rows_reaped.get();
+        let (state, detail) =
+            match (self.ownership.fence.reap_after.is_zero(), gc_state.floors.len()) {
+                (true, _) => ("off", "tombstones are never reaped (--reap-after 0s)".to_owned()),
+                (false, 0) => ("idle", "no partition has a reap floor yet".to_owned()),
+                (false, count) => (
+                    if waiting > 0 { "busy" } else { "idle" },
+                    format!(
+                        "{count} keyspace partitions have a reap floor, the oldest from {ago} ago; \
                      {waiting} waiting to be swept, {reaped} rows reaped"
+                    ),
                 ),
-            ),
-        };
+            };
         Activity::new("reaping", state, detail)
     }
 
@@ -203,7 +204,7 @@ impl TombstoneGc {
     /// at or below those floors.
     fn apply_reap_floors(&self, topology: &Topology) {
         let owned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
-            placement.is_partition_owner(self.gate.local_id, partition_key.1)
+            placement.is_partition_owner(self.ownership.local_id, partition_key.1)
         });
         let owned_floors =
             owned.map(|(partition_key, _)| (partition_key, topology.reap_floor(partition_key.1)));
@@ -211,7 +212,7 @@ impl TombstoneGc {
             owned_floors.filter(|(_, floor)| floor.at > Timestamp::default()).collect();
         let mut gc_state = self.gc_state.lock();
         if gc_state.floors != floors {
-            self.gate.replica.store.set_reap_floors(floors.clone());
+            self.ownership.replica.store.set_reap_floors(floors.clone());
             gc_state.swept.retain(|partition_key, _| floors.contains_key(partition_key));
             gc_state.floors = floors;
         }
@@ -227,27 +228,27 @@ impl TombstoneGc {
     /// A refilling node is no exception. It has lost its rows but not its fence, and an image may
     /// have been taken during a refill.
     async fn check_for_rollback(&self, topology: &Topology) {
-        let fence = &self.gate.fence;
-        if fence.may_be_raised() || self.gate.replica.health.is_rolled_back() {
+        let fence = &self.ownership.fence;
+        if fence.may_be_raised() || self.ownership.replica.health.is_rolled_back() {
             return;
         }
         let is_above_fence = |(location, _)| {
-            topology.floor_agreed_by(self.gate.local_id, location) > fence.fence_timestamp()
+            topology.floor_agreed_by(self.ownership.local_id, location) > fence.fence_timestamp()
         };
         let is_rolled_back = topology.keyspace_partitions().any(is_above_fence);
         plant!(OutdatedRowsKept, let is_rolled_back = false);
-        plant!(RefillHidesRollback if !self.gate.replica.has_all_data(), let is_rolled_back = false);
+        plant!(RefillHidesRollback if !self.ownership.replica.has_all_data(), let is_rolled_back = false);
         if is_rolled_back {
             plant!(RollbackErasesRows, {
                 use coterie_storage::wal::WalRecord::DropPartition;
                 let partitions = topology.keyspace_partitions();
                 let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
                 let discard = crate::replica::committer::ReplyTo::Discard;
-                _ = self.gate.replica.committer.submit_raft_records(drops, discard);
-                _ = self.gate.replica.wait_for_queued_commits().await;
+                _ = self.ownership.replica.committer.submit_raft_records(drops, discard);
+                _ = self.ownership.replica.wait_for_queued_commits().await;
             });
             let evidence = "it predates a removal of tombstones that this node agreed to";
-            self.gate.replica.on_rollback_detected(&self.gate.tasks, evidence.to_owned());
+            self.ownership.replica.on_rollback_detected(&self.ownership.tasks, evidence.to_owned());
         } else if self.is_caught_up_with_system_group(topology) {
             fence.allow_raising();
         }
@@ -265,10 +266,10 @@ impl TombstoneGc {
         let Some(state) = state.filter(|state| state.epoch() <= topology.epoch) else {
             return false;
         };
-        let record = state.members().get(&self.gate.local_id);
+        let record = state.members().get(&self.ownership.local_id);
         record.is_some_and(|record| {
-            record.member.incarnation == self.gate.replica.identity.incarnation()
-                && record.member.revision >= self.gate.replica.identity.startup_count()
+            record.member.incarnation == self.ownership.replica.identity.incarnation()
+                && record.member.revision >= self.ownership.replica.identity.startup_count()
         })
     }
 
@@ -282,8 +283,8 @@ impl TombstoneGc {
                  or below which this node rejects writes)");
             }
         };
-        let node = self.gate.local_id;
-        let incarnation = self.gate.replica.identity.incarnation();
+        let node = self.ownership.local_id;
+        let incarnation = self.ownership.replica.identity.incarnation();
         let command =
             SystemCommand::ReportSyncMarks { node, incarnation, partitions: reports.clone() };
         match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
@@ -301,20 +302,22 @@ impl TombstoneGc {
     async fn collect_sync_reports(
         &self,
     ) -> Result<BTreeMap<PartitionId, SyncMark>, ReplicaRejection> {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         // This node cannot confirm that a partition is synchronized if the node has not been
         // admitted to the cluster, has not passed the startup rollback check, or is still copying
         // lost data from other replicas.
         if !topology.is_registered
-            || !self.gate.fence.may_be_raised()
-            || !self.gate.replica.has_all_data()
+            || !self.ownership.fence.may_be_raised()
+            || !self.ownership.replica.has_all_data()
         {
             return Ok(BTreeMap::new());
         }
-        let local_share = SyncMark { at: self.gate.fence.raise().await?, epoch: topology.epoch };
+        let local_share =
+            SyncMark { at: self.ownership.fence.raise().await?, epoch: topology.epoch };
         // Only partitions that are not being transferred can get a new reap floor.
-        let pairs = replica_pairs(&topology, self.gate.local_id, false);
-        let stable = topology.partitions_owned_by(self.gate.local_id).filter(|(.., moves)| !moves);
+        let pairs = replica_pairs(&topology, self.ownership.local_id, false);
+        let stable =
+            topology.partitions_owned_by(self.ownership.local_id).filter(|(.., moves)| !moves);
         let stable = stable.map(|((_, partition), ..)| partition);
         let mut shares = self.anti_entropy.sync_marks.lock();
         // Discard the anti-entropy results for pairs of replicas that no longer exist because
@@ -323,7 +326,7 @@ impl TombstoneGc {
         plant!(ReapedBeforeSync, let pairs = Default::default());
         // For each pair of replicas, the node with the lower ID reports the result of their
         // comparison.
-        let compared = pairs.into_iter().filter(|pair| pair.peer > self.gate.local_id);
+        let compared = pairs.into_iter().filter(|pair| pair.peer > self.ownership.local_id);
         let mut reports = partition_sync_marks(&shares, stable, compared, local_share);
         drop(shares);
         let gc_state = self.gc_state.lock();
@@ -355,7 +358,7 @@ impl TombstoneGc {
         // Before this node learned the new reap floor, it may have accepted writes with timestamps
         // below that floor. Wait until such writes are committed, so that the sweep sees their
         // tombstones too.
-        if waiting.is_empty() || self.gate.replica.wait_for_queued_commits().await.is_err() {
+        if waiting.is_empty() || self.ownership.replica.wait_for_queued_commits().await.is_err() {
             return None;
         }
         for (partition_key, floor) in waiting {
@@ -363,7 +366,7 @@ impl TombstoneGc {
                 Ok(true) => {}
                 Ok(false) => return Some(sweep.rate.ready_at() + SWEEP_BURST / 2),
                 Err(error) => {
-                    self.gate
+                    self.ownership
                         .replica
                         .health
                         .mark_failed(format!("the storage engine failed: {error}"));
@@ -383,8 +386,8 @@ impl TombstoneGc {
         floor: ReapFloor,
         sweep: &mut TombstoneSweep,
     ) -> Result<bool, StoreError> {
-        let replica = &self.gate.replica;
-        let env = &self.gate.env;
+        let replica = &self.ownership.replica;
+        let env = &self.ownership.env;
         // If the reap floor rose while the sweep was paused, keep using the old floor. The rows
         // before the cursor were swept only up to the old floor, so the partition cannot be
         // recorded as swept up to the new one.

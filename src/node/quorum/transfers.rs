@@ -62,7 +62,7 @@ pub(crate) struct TransferReceiver {
 
 impl TransferReceiver {
     pub(crate) async fn run(self: Arc<Self>) {
-        let env = &self.copier.gate.env;
+        let env = &self.copier.ownership.env;
         loop {
             let incoming = self.refresh_incoming_partitions();
             let has_incoming = !incoming.is_empty();
@@ -77,12 +77,12 @@ impl TransferReceiver {
     pub(crate) fn activity_status(&self) -> Activity {
         let incoming = self.incoming.lock().clone();
         let copies = incoming.len();
-        let metrics = &self.copier.gate.replica.metrics;
+        let metrics = &self.copier.ownership.replica.metrics;
         let rows = metrics.transfer_rows.get();
         let bytes = human_size(metrics.transfer_bytes.get());
         let state = if copies > 0 { "busy" } else { "idle" };
         let mut detail = format!("{copies} incoming partitions; {rows} rows ({bytes}) received");
-        let topology = self.copier.gate.topology.load();
+        let topology = self.copier.ownership.topology.load();
         let sources = (incoming.into_keys())
             .flat_map(|partition| self.copy_sources_by_keyspace(&topology, partition))
             .flat_map(|(_, copy_sources)| copy_sources.sources);
@@ -95,8 +95,8 @@ impl TransferReceiver {
     /// Reloads and returns the partitions that this node still has to copy, according to its
     /// current topology.
     fn refresh_incoming_partitions(&self) -> IncomingPartitions {
-        let gate = &self.copier.gate;
-        let incoming = incoming_partitions(&gate.topology.load().state, gate.local_id);
+        let ownership = &self.copier.ownership;
+        let incoming = incoming_partitions(&ownership.topology.load().state, ownership.local_id);
         let mut previous = self.incoming.lock();
         // Discard the copy progress of each transfer that has ended or restarted. Rows copied for
         // an earlier transfer cannot be reused, because this node has missed the writes made since
@@ -124,14 +124,14 @@ impl TransferReceiver {
     /// Reports to the system group that this node has finished copying `partitions`, so that their
     /// transfers can proceed.
     async fn report_copied_partitions(&self, partitions: IncomingPartitions) {
-        let gate = &self.copier.gate;
+        let ownership = &self.copier.ownership;
         // Do not report until the startup check in tombstone GC has verified that the data
         // directory was not rolled back to an earlier state.
-        if !gate.fence.may_be_raised() {
+        if !ownership.fence.may_be_raised() {
             return;
         }
-        let node = gate.local_id;
-        let incarnation = gate.replica.identity.incarnation();
+        let node = ownership.local_id;
+        let incarnation = ownership.replica.identity.incarnation();
         let command = SystemCommand::ReportCopied { node, incarnation, partitions };
         if let Err(error) = self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
             tracing::debug!(%error, "cannot report synced partitions to the system group; will retry");
@@ -143,7 +143,7 @@ impl TransferReceiver {
     /// starts.
     async fn wait_for_ring_propagation(&self, incoming: &IncomingPartitions) {
         let Some(newest) = incoming.values().max() else { return };
-        let env = &self.copier.gate.env;
+        let env = &self.copier.ownership.env;
         let until = env.now() + RING_PROPAGATION_TIMEOUT;
         while env.now() < until {
             let reports = self.members.member_reports();
@@ -157,9 +157,9 @@ impl TransferReceiver {
     /// Copies a partition for all quorum keyspaces. `since` is the ring epoch in which the transfer
     /// was prepared. Returns `true` if the copy is complete.
     async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
-        let gate = &self.copier.gate;
-        let topology = gate.topology.load();
-        let region = topology.region_of(gate.local_id);
+        let ownership = &self.copier.ownership;
+        let topology = ownership.topology.load();
+        let region = topology.region_of(ownership.local_id);
         let ring = topology.default_placement().rings_for_writes(partition).current;
         for (partition_key, copy_sources) in self.copy_sources_by_keyspace(&topology, partition) {
             let sources = copy_sources.in_copy_order(partition, ring, region);
@@ -168,7 +168,7 @@ impl TransferReceiver {
                 .await;
         }
         // Reload the topology, because a keyspace may have been created during the copy.
-        let copy_sources = self.copy_sources_by_keyspace(&gate.topology.load(), partition);
+        let copy_sources = self.copy_sources_by_keyspace(&ownership.topology.load(), partition);
         copy_sources.iter().all(|(partition_key, copy_sources)| {
             self.copier.has_copied_enough_sources(*partition_key, copy_sources)
         })
@@ -180,7 +180,7 @@ impl TransferReceiver {
         topology: &Topology,
         partition: PartitionId,
     ) -> Vec<(KeyspacePartition, CopySources)> {
-        let local_id = self.copier.gate.local_id;
+        let local_id = self.copier.ownership.local_id;
         let is_member = |node: &NodeId| self.members.is_member(*node);
         let map = topology.state.partition_map();
         let is_handover = map.locate_partition(partition).is_in_handover();

@@ -106,8 +106,9 @@ impl Coordinator {
     ) -> Result<Reply, RequestError> {
         let seen = key_request.options.last_seen_version()?.map(|context| context.timestamp);
         // Compute the expiry once on the coordinator, so that all replicas agree on it.
-        let expires_at =
-            ttl.map(|ttl| expiry_from_ttl(self.gate.replica.clock.ttl_start_ms(), ttl)).transpose();
+        let expires_at = ttl
+            .map(|ttl| expiry_from_ttl(self.ownership.replica.clock.ttl_start_ms(), ttl))
+            .transpose();
         let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
         self.verify_context(key_request, seen, None).await?;
         // The new version must be higher than the one that the client has seen.
@@ -142,7 +143,7 @@ impl Coordinator {
         let mut is_version_fetched = false;
         loop {
             // Plan each attempt with the latest ring.
-            let topology = self.gate.topology.load();
+            let topology = self.ownership.topology.load();
             let mut plan = self
                 .plan_write(&topology, key_request)
                 .map_err(|error| adjust_outcome(error, may_exist))?;
@@ -169,7 +170,7 @@ impl Coordinator {
                         hinted,
                         fallbacks,
                         unseen,
-                        ..summary.to_receipt(&topology, self.gate.local_id)
+                        ..summary.to_receipt(&topology, self.ownership.local_id)
                     });
                 }
                 Err(error) => error,
@@ -180,9 +181,9 @@ impl Coordinator {
             // Replicas have a newer version, for example from a node whose clock is ahead. Retry
             // with a timestamp above it.
             if let Some(newer) = newer.filter(|_| may_change_version)
-                && self.gate.env.now() < deadline
+                && self.ownership.env.now() < deadline
             {
-                self.gate.replica.metrics.writes_superseded.inc();
+                self.ownership.replica.metrics.writes_superseded.inc();
                 record.version = self.new_version_after(Some(newer.timestamp));
                 continue;
             }
@@ -199,7 +200,7 @@ impl Coordinator {
     fn needs_version_fetch(&self, topology: &Topology, setup: &WriteParams) -> bool {
         let mut missed_writes = self.missed_writes.lock();
         if !missed_writes.is_empty() {
-            let now = self.gate.env.now();
+            let now = self.ownership.env.now();
             missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
         }
         setup.needs_version_fetch(|node| {
@@ -217,8 +218,8 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         version: &mut Version,
     ) -> bool {
-        self.gate.replica.metrics.write_version_fetches.inc();
-        let now = self.gate.env.now();
+        self.ownership.replica.metrics.write_version_fetches.inc();
+        let now = self.ownership.env.now();
         let deadline = now + key_request.deadline.since(now) / 2;
         let fetched = self.fetch_newest_version(topology, key_request, deadline).await;
         let Ok(newest) = fetched else { return false };
@@ -231,7 +232,7 @@ impl Coordinator {
 
     /// Records that `node` did not store a write, or could not compare it with its own version.
     fn record_missed_write(&self, node: NodeId) {
-        self.missed_writes.lock().insert(node, self.gate.env.now());
+        self.missed_writes.lock().insert(node, self.ownership.env.now());
     }
 
     /// Writes a row from a backup to all owners and waits for the write quorum.
@@ -317,7 +318,7 @@ impl Coordinator {
             RecordOrigin::Backup => RequestKind::Restored,
         };
         let unverified = match origin {
-            RecordOrigin::Replica(read_in) => self.gate.unverified_sender(read_in),
+            RecordOrigin::Replica(read_in) => self.ownership.unverified_sender(read_in),
             RecordOrigin::Client | RecordOrigin::Backup => None,
         };
         let write = Write {
@@ -331,7 +332,7 @@ impl Coordinator {
             unverified,
         };
         let fan_out = self.plan_fan_out(topology, &setup.primaries);
-        let now = self.gate.env.now();
+        let now = self.ownership.env.now();
         let timer = match fan_out.as_ref().is_some_and(FanOut::has_targets) {
             true => now + resend_delay(deadline.since(now)),
             false => deadline,
@@ -377,7 +378,7 @@ impl Coordinator {
                 .writes
                 .with_operation(op_id, |write| (write.conflicts.insert(conflict), false));
             if is_new == Some(true) {
-                self.gate.replica.metrics.concurrent_writes_discarded.inc();
+                self.ownership.replica.metrics.concurrent_writes_discarded.inc();
             }
         }
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
@@ -431,8 +432,8 @@ impl Coordinator {
 
     fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
         match action {
-            WriteAction::Send { to, write, partition } if to == self.gate.local_id => {
-                let tracer = self.gate.replica.tracer.as_ref();
+            WriteAction::Send { to, write, partition } if to == self.ownership.local_id => {
+                let tracer = self.ownership.replica.tracer.as_ref();
                 let request = write.request;
                 tracer.inspect(|tracer| tracer.on_local_write(&write));
                 if let Err(rejection) = self.write_local(write, partition) {
@@ -461,7 +462,7 @@ impl Coordinator {
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.
-                if target == self.gate.local_id || !self.handoff.try_store_hint(target, row) {
+                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, row) {
                     self.writes
                         .with_operation(op_id, |write| (write.rejected_hints.push(target), false));
                 }
@@ -493,7 +494,8 @@ impl Coordinator {
             Some(target) => self.handoff.store_hint_durably(target, write.row, reply_to),
             None => {
                 let Write { row, epoch, class, time_left, .. } = write;
-                let queued = self.gate.write(row, partition, epoch, class, time_left, reply_to);
+                let queued =
+                    self.ownership.write(row, partition, epoch, class, time_left, reply_to);
                 queued.map_err(RejectReason::into_rejection)
             }
         }
@@ -503,7 +505,7 @@ impl Coordinator {
     /// timestamp.
     fn new_version_after(&self, above: Option<Timestamp>) -> Version {
         Version {
-            timestamp: self.gate.replica.clock.timestamp_for_client_write(above),
+            timestamp: self.ownership.replica.clock.timestamp_for_client_write(above),
             incarnation: self.incarnation,
         }
     }
@@ -520,7 +522,7 @@ impl Coordinator {
         latest: Option<Timestamp>,
         seen: Option<Context>,
     ) -> Result<(), RequestError> {
-        if latest.is_none_or(|latest| !self.gate.replica.clock.is_too_far_ahead(latest)) {
+        if latest.is_none_or(|latest| !self.ownership.replica.clock.is_too_far_ahead(latest)) {
             return Ok(());
         }
         let options = RequestOptions {

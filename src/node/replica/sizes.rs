@@ -93,13 +93,13 @@ struct PartitionCount {
 }
 
 impl SizeEstimator {
-    pub(crate) async fn run(self: Arc<Self>, gate: Arc<OwnershipCheckedReplica>) {
-        let env = &gate.env;
-        let replica = &gate.replica;
+    pub(crate) async fn run(self: Arc<Self>, ownership: Arc<OwnershipCheckedReplica>) {
+        let env = &ownership.env;
+        let replica = &ownership.replica;
         let mut changes_at_start = None;
         let mut started_at = env.now();
         loop {
-            let topology = gate.topology.load();
+            let topology = ownership.topology.load();
             let now = env.now();
             // These counters change with every write. If they are unchanged, the partitions are not
             // scanned again until `IDLE_INTERVAL` has passed.
@@ -110,7 +110,7 @@ impl SizeEstimator {
                 && self
                     .counts
                     .lock()
-                    .start_pass_if_all_counted(&local_partitions(&topology, gate.local_id))
+                    .start_pass_if_all_counted(&local_partitions(&topology, ownership.local_id))
             {
                 changes_at_start = changes;
                 started_at = now;
@@ -128,9 +128,9 @@ impl SizeEstimator {
     /// pauses. The background task's figures can be far too low for minutes after a bulk load.
     ///
     /// Concurrent calls share one scan.
-    pub(crate) async fn measure_now(&self, gate: &OwnershipCheckedReplica) -> KeyspaceSizes {
+    pub(crate) async fn measure_now(&self, ownership: &OwnershipCheckedReplica) -> KeyspaceSizes {
         let measurement = self.join_measurement();
-        measurement.get_or_init(|| self.measure(gate)).await.clone()
+        measurement.get_or_init(|| self.measure(ownership)).await.clone()
     }
 
     /// Returns the measurement that other callers are waiting for, or else a new one.
@@ -142,20 +142,20 @@ impl SizeEstimator {
         measurement
     }
 
-    async fn measure(&self, gate: &OwnershipCheckedReplica) -> KeyspaceSizes {
+    async fn measure(&self, ownership: &OwnershipCheckedReplica) -> KeyspaceSizes {
         let mut counts = PartitionCounts::default();
-        for location in local_partitions(&gate.topology.load(), gate.local_id) {
+        for location in local_partitions(&ownership.topology.load(), ownership.local_id) {
             let known = self.counts.lock().by_partition.get(&location).copied().unwrap_or_default();
             let previous = known.current.unwrap_or(known.previous);
             counts.by_partition.insert(location, PartitionCount { previous, current: None });
         }
         let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts), ..Self::default() });
-        let deadline = gate.env.now() + MAX_MEASURE_TIME;
-        while !measured.counts.lock().is_pass_complete() && gate.env.now() < deadline {
+        let deadline = ownership.env.now() + MAX_MEASURE_TIME;
+        while !measured.counts.lock().is_pass_complete() && ownership.env.now() < deadline {
             let sizes = Arc::clone(&measured);
-            let store = Arc::clone(&gate.replica.store);
-            let now_ms = gate.replica.clock.corrected_wall_ms();
-            run_blocking(&*gate.env, move || sizes.count_next_rows(&store, now_ms)).await;
+            let store = Arc::clone(&ownership.replica.store);
+            let now_ms = ownership.replica.clock.corrected_wall_ms();
+            run_blocking(&*ownership.env, move || sizes.count_next_rows(&store, now_ms)).await;
         }
         measured.sizes_by_keyspace()
     }

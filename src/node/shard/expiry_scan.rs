@@ -39,20 +39,20 @@ const SLICE_BYTES: usize = 64 << 10;
 ///
 /// After each pass, the task sleeps for at least as long as the pass took. Otherwise it could run
 /// continuously, because shards with many expiring values need another scan immediately.
-pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles) {
-    let env = &gate.env;
+pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, groups: GroupHandles) {
+    let env = &ownership.env;
     let gateway = &groups.gateway;
     loop {
         let started = env.now();
         for group in gateway.stats().needs_expiry_scan {
             // Leadership may have changed while earlier shards were scanned.
-            if gateway.known_leader_of(group) != Some(gate.local_id) {
+            if gateway.known_leader_of(group) != Some(ownership.local_id) {
                 continue;
             }
             // Report the start of the scan to the Raft driver before reading any rows, so that a
             // snapshot that is installed during the scan triggers another scan.
             gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
-            if !scan_shard(&gate, &groups, group).await {
+            if !scan_shard(&ownership, &groups, group).await {
                 gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Failed));
                 env.sleep_until(env.now() + ERROR_BACKOFF).await;
             }
@@ -63,11 +63,15 @@ pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles
 }
 
 /// Scans one shard. Returns false if some rows could not be read.
-async fn scan_shard(gate: &OwnershipCheckedReplica, groups: &GroupHandles, group: GroupId) -> bool {
+async fn scan_shard(
+    ownership: &OwnershipCheckedReplica,
+    groups: &GroupHandles,
+    group: GroupId,
+) -> bool {
     let Some(state) = groups.gateway.durable_system_state() else { return false };
     let limits = Limits::default();
     let client = &groups.client;
-    let clock = &*gate.replica.clock;
+    let clock = &*ownership.replica.clock;
     let timeout = limits.request_timeout;
     let report = |found| {
         groups.gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Found(found)))
@@ -80,11 +84,11 @@ async fn scan_shard(gate: &OwnershipCheckedReplica, groups: &GroupHandles, group
     let location = group.data_location();
     let mut after = None::<Key>;
     loop {
-        gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
-        let store = Arc::clone(&gate.replica.store);
+        ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        let store = Arc::clone(&ownership.replica.store);
         let from = after.take();
         let scan = move || store.scan(location, from.as_ref(), SLICE_BYTES);
-        let page = match run_blocking(&*gate.env, scan).await {
+        let page = match run_blocking(&*ownership.env, scan).await {
             Ok(page) => page,
             Err(error) => {
                 tracing::warn!(%group, %error,

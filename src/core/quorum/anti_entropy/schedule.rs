@@ -28,7 +28,7 @@ struct ScheduleEntry {
 
 /// The schedule of a node's anti-entropy exchanges.
 #[derive(Debug)]
-pub struct ExchangeSchedule {
+pub struct AntiEntropySchedule {
     /// How often each replica pair is compared, or `None` if exchanges run only on demand.
     interval: Option<Duration>,
     local_id: NodeId,
@@ -44,11 +44,11 @@ pub struct ExchangeSchedule {
     backoff_per_exchange: Duration,
 }
 
-impl ExchangeSchedule {
+impl AntiEntropySchedule {
     /// Creates an empty schedule. If `interval` is set, each pair whose peer has a higher ID than
     /// `local_id` is compared once per interval.
-    pub fn new(local_id: NodeId, interval: Option<Duration>) -> ExchangeSchedule {
-        ExchangeSchedule {
+    pub fn new(local_id: NodeId, interval: Option<Duration>) -> AntiEntropySchedule {
+        AntiEntropySchedule {
             interval,
             local_id,
             pairs: BTreeMap::new(),
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn repeated_urgency_does_not_shorten_the_retry_delay() {
-        let mut schedule = ExchangeSchedule::new(NodeId(1), Some(INTERVAL));
+        let mut schedule = AntiEntropySchedule::new(NodeId(1), Some(INTERVAL));
         let pair = replica_pair(1);
         let now = moment_at_seconds(0);
         schedule.set_pairs(&BTreeSet::from([pair]), now);
@@ -227,12 +227,12 @@ mod tests {
         assert_eq!(schedule.next_deadline(), Some(now + RETRY_DELAY));
     }
 
-    fn next_ready_pair(schedule: &ExchangeSchedule, now: Moment) -> Option<ReplicaPair> {
+    fn next_ready_pair(schedule: &AntiEntropySchedule, now: Moment) -> Option<ReplicaPair> {
         schedule.ready_pairs(1, now).first().copied()
     }
 
-    fn schedule_with_pairs(pairs: u16, interval: Option<Duration>) -> ExchangeSchedule {
-        let mut schedule = ExchangeSchedule::new(NodeId(4), interval);
+    fn schedule_with_pairs(pairs: u16, interval: Option<Duration>) -> AntiEntropySchedule {
+        let mut schedule = AntiEntropySchedule::new(NodeId(4), interval);
         schedule.set_pairs(&(0..pairs).map(replica_pair).collect(), moment_at_seconds(0));
         schedule
     }
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn lower_node_id_initiates_exchange_unless_urgent() {
-        let mut schedule = ExchangeSchedule::new(NodeId(6), Some(INTERVAL));
+        let mut schedule = AntiEntropySchedule::new(NodeId(6), Some(INTERVAL));
         schedule.set_pairs(&BTreeSet::from([replica_pair(1)]), moment_at_seconds(0));
         assert_eq!(schedule.next_deadline(), None);
         schedule.mark_urgent(|_| true, moment_at_seconds(1));

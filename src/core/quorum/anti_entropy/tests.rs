@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::quorum::anti_entropy::schedule::ExchangeSchedule;
+use crate::quorum::anti_entropy::schedule::AntiEntropySchedule;
 use crate::quorum::merkle::{BucketSet, MerkleTree, bucket_for_key};
 use crate::types::{Incarnation, KeyspaceId, NodeId, PartitionId, ReplicaPair, Timestamp};
 
@@ -89,12 +89,12 @@ impl ExchangeHarness {
     fn run(
         &mut self,
         mut during_pause: impl FnMut(&mut RowVersions, &mut RowVersions),
-    ) -> ExchangeSummary {
-        let mut exchange = Exchange::new(self.merge, self.in_flight_cutoff);
+    ) -> AntiEntropySummary {
+        let mut exchange = AntiEntropyExchange::new(self.merge, self.in_flight_cutoff);
         let mut now = Moment(0);
         loop {
             match exchange.poll(now) {
-                ExchangeEffect::Request(request) => {
+                AntiEntropyEffect::Request(request) => {
                     self.requests += 1;
                     let local = answer_tree_query(&self.local, &request, self.max_rows);
                     let remote = answer_tree_query(&self.remote, &request, self.max_rows);
@@ -102,12 +102,12 @@ impl ExchangeHarness {
                         .on_responses(local, remote, now)
                         .expect("the responses match the request");
                 }
-                ExchangeEffect::Wait(until) => {
+                AntiEntropyEffect::Wait(until) => {
                     assert!(until > now);
                     now = until;
                     during_pause(&mut self.local, &mut self.remote);
                 }
-                ExchangeEffect::Repair(repairs) => {
+                AntiEntropyEffect::Repair(repairs) => {
                     for key in &repairs.send {
                         copy_row(key, &self.local, &mut self.remote);
                     }
@@ -117,7 +117,7 @@ impl ExchangeHarness {
                     self.copied.extend(repairs.send.into_iter().chain(repairs.fetch));
                     exchange.on_repaired();
                 }
-                ExchangeEffect::Done(summary) => return summary,
+                AntiEntropyEffect::Done(summary) => return summary,
             }
         }
     }
@@ -142,7 +142,7 @@ fn old_rows_are_repaired_without_a_pause() {
 fn identical_replicas_compare_only_merkle_roots() {
     let same = rows(&[(1, 1), (2, 2)]);
     let mut harness = ExchangeHarness::new(same.clone(), same, 10);
-    assert_eq!(harness.run(no_writes), ExchangeSummary::default());
+    assert_eq!(harness.run(no_writes), AntiEntropySummary::default());
     assert_eq!((harness.requests, harness.copied.len()), (1, 0));
 }
 
@@ -153,7 +153,7 @@ fn only_newer_rows_are_copied() {
         rows(&[(1, 1), (2, 8), (4, 4), (5, 5)]),
         10,
     );
-    assert_eq!(harness.run(no_writes), ExchangeSummary { differing: 4, unconfirmed: 0 });
+    assert_eq!(harness.run(no_writes), AntiEntropySummary { differing: 4, unconfirmed: 0 });
     assert_eq!(harness.local, rows(&[(1, 9), (2, 8), (3, 3), (4, 4), (5, 5)]));
     assert_eq!(harness.local, harness.remote);
     assert!(!harness.copied.contains(&numbered_key(5)));
@@ -170,7 +170,7 @@ fn in_flight_write_is_not_repaired() {
         remote.insert(numbered_key(2), version_at(7));
         local.insert(numbered_key(2), version_at(8));
     });
-    assert_eq!(summary, ExchangeSummary::default());
+    assert_eq!(summary, AntiEntropySummary::default());
     assert!(harness.copied.is_empty());
 }
 
@@ -180,7 +180,7 @@ fn stale_replica_is_repaired_despite_new_writes() {
     let summary = harness.run(|local, _| {
         local.insert(numbered_key(1), version_at(10));
     });
-    assert_eq!(summary, ExchangeSummary { differing: 1, unconfirmed: 0 });
+    assert_eq!(summary, AntiEntropySummary { differing: 1, unconfirmed: 0 });
     assert_eq!(harness.remote, rows(&[(1, 10)]));
 }
 
@@ -197,7 +197,7 @@ fn rows_are_copied_both_ways_if_keyspace_merges_writes() {
         // ways.
         remote.insert(numbered_key(1), version_at(20));
     });
-    assert_eq!(summary, ExchangeSummary { differing: 3, unconfirmed: 0 });
+    assert_eq!(summary, AntiEntropySummary { differing: 3, unconfirmed: 0 });
     assert_eq!(
         harness.copied,
         [numbered_key(1), numbered_key(3), numbered_key(1), numbered_key(4)],
@@ -213,12 +213,16 @@ fn unexpected_response_aborts_exchange() {
         [(hashes(2), hashes(1)), (hashes(1), hashes(0)), (list(), hashes(1)), (list(), list())];
     for (local, remote) in cases {
         assert_eq!(
-            Exchange::new(MergeStrategy::Lww, Timestamp(0)).on_responses(local, remote, Moment(0)),
+            AntiEntropyExchange::new(MergeStrategy::Lww, Timestamp(0)).on_responses(
+                local,
+                remote,
+                Moment(0)
+            ),
             Err(UnexpectedResponse)
         );
     }
     assert_eq!(
-        Exchange::new(MergeStrategy::Lww, Timestamp(0)).on_responses(
+        AntiEntropyExchange::new(MergeStrategy::Lww, Timestamp(0)).on_responses(
             hashes(1),
             hashes(1),
             Moment(0)
@@ -229,11 +233,11 @@ fn unexpected_response_aborts_exchange() {
 
 #[test]
 fn row_listing_that_does_not_advance_aborts_exchange() {
-    let mut exchange = Exchange {
+    let mut exchange = AntiEntropyExchange {
         state: ExchangeState::Listing,
         buckets: vec![1],
         after: Some(numbered_key(5)),
-        ..Exchange::new(MergeStrategy::Lww, Timestamp(0))
+        ..AntiEntropyExchange::new(MergeStrategy::Lww, Timestamp(0))
     };
     let stuck =
         || TreeResult::Rows(VersionPage { rows: Vec::new(), reached: Some(numbered_key(5)) });
@@ -245,7 +249,7 @@ fn many_differences_are_repaired_in_batches() {
     let local: RowVersions =
         (0..2000).map(|number| (numbered_key(number), version_at(1))).collect();
     let mut harness = ExchangeHarness::new(local.clone(), RowVersions::new(), 700);
-    assert_eq!(harness.run(no_writes), ExchangeSummary { differing: 2000, unconfirmed: 0 });
+    assert_eq!(harness.run(no_writes), AntiEntropySummary { differing: 2000, unconfirmed: 0 });
     assert_eq!(harness.remote, local);
 }
 
@@ -263,7 +267,7 @@ proptest! {
         let unequal = merged.keys().filter(|key| local.get(*key) != remote.get(*key)).count();
         let mut harness = ExchangeHarness::new(local, remote, max_rows);
         let summary = harness.run(no_writes);
-        prop_assert_eq!(summary, ExchangeSummary { differing: unequal as u64, unconfirmed: 0 });
+        prop_assert_eq!(summary, AntiEntropySummary { differing: unequal as u64, unconfirmed: 0 });
         prop_assert_eq!(&harness.local, &merged);
         prop_assert_eq!(&harness.remote, &merged);
         prop_assert_eq!(harness.copied.len(), unequal);
@@ -306,7 +310,7 @@ fn expensive_exchanges_are_throttled_unless_urgent() {
         partition: PartitionId(number),
         peer: NodeId(2),
     };
-    let mut schedule = ExchangeSchedule::new(NodeId(1), Some(Duration::from_secs(1)));
+    let mut schedule = AntiEntropySchedule::new(NodeId(1), Some(Duration::from_secs(1)));
     schedule.set_pairs(&(0..20).map(pair).collect(), at(0));
     for (cost_seconds, batch_size) in [(0, 16), (32, 4), (1000, 1)] {
         schedule.on_batch_read(16, at(10), Duration::from_secs(cost_seconds));

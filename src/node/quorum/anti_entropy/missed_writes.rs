@@ -21,7 +21,7 @@ use crate::topology::{Topology, WriteRings};
 /// How a replica's missed writes are repaired.
 enum RepairAction {
     /// This node compares its rows with the replica.
-    Exchange,
+    AntiEntropyExchange,
     /// This other owner must compare its rows with the replica.
     Delegate(NodeId),
     /// No exchange is possible yet.
@@ -33,7 +33,7 @@ enum RepairAction {
 impl AntiEntropy {
     /// Records missed writes whose repair a coordinator has delegated to this node.
     pub(crate) fn on_missed_writes(&self, missed: Vec<MissedWrite>) {
-        let partitions = self.gate.topology.load().ring.partition_count();
+        let partitions = self.ownership.topology.load().ring.partition_count();
         let mut listed = self.handoff.missed_writes.lock();
         for write in missed {
             if u32::from(write.pair.partition.0) < partitions {
@@ -44,8 +44,8 @@ impl AntiEntropy {
 
     /// Lists all partitions of the remote replicas that had missed writes before this node started.
     pub(super) fn restore_missed_writes(&self) {
-        let topology = self.gate.topology.load();
-        let lagging_replicas = self.gate.replica.identity.get().lagging_replicas;
+        let topology = self.ownership.topology.load();
+        let lagging_replicas = self.ownership.replica.identity.get().lagging_replicas;
         let mut listed = self.handoff.missed_writes.lock();
         for (peer, since_ms) in lagging_replicas {
             for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
@@ -58,29 +58,31 @@ impl AntiEntropy {
     /// Persists which remote replicas have missed writes, if that has changed. After a failure, the
     /// next call tries again.
     pub(super) async fn persist_missed_writes(&self) {
-        let topology = self.gate.topology.load();
-        let local_region = topology.region_of(self.gate.local_id);
+        let topology = self.ownership.topology.load();
+        let local_region = topology.region_of(self.ownership.local_id);
         let mut lagging_replicas = self.handoff.missed_writes.lock().oldest_by_peer();
         lagging_replicas.retain(|peer, _| topology.region_of(*peer) != local_region);
-        let identity = Arc::clone(&self.gate.replica.identity);
+        let identity = Arc::clone(&self.ownership.replica.identity);
         if identity.has_lagging_replicas(&lagging_replicas) {
             return;
         }
         let store = move || identity.update(|stored| stored.lagging_replicas = lagging_replicas);
-        if let Err(error) = run_blocking(&*self.gate.env, store).await {
+        if let Err(error) = run_blocking(&*self.ownership.env, store).await {
             tracing::debug!(%error, "cannot persist the replicas that have missed writes");
         }
     }
 
     /// Makes the pairs with missed writes urgent, or delegates them to an owner.
     pub(super) fn schedule_missed_writes(&self) {
-        let topology = self.gate.topology.load();
-        let now = self.gate.env.now();
+        let topology = self.ownership.topology.load();
+        let now = self.ownership.env.now();
         let listed: Vec<MissedWrite> = self.handoff.missed_writes.lock().iter().collect();
         let mut delegated = BTreeMap::<NodeId, Vec<MissedWrite>>::new();
         for write in listed {
             match self.choose_repair_action(&topology, write.pair) {
-                RepairAction::Exchange => self.schedule.lock().ensure_urgent(write.pair, now),
+                RepairAction::AntiEntropyExchange => {
+                    self.schedule.lock().ensure_urgent(write.pair, now)
+                }
                 RepairAction::Delegate(owner) => {
                     self.handoff.missed_writes.lock().remove(write.pair);
                     delegated.entry(owner).or_default().push(write);
@@ -99,7 +101,7 @@ impl AntiEntropy {
 
     fn choose_repair_action(&self, topology: &Topology, pair: ReplicaPair) -> RepairAction {
         let ReplicaPair { keyspace, partition, peer } = pair;
-        let local_id = self.gate.local_id;
+        let local_id = self.ownership.local_id;
         let placement = topology.placement(keyspace);
         let Some(placement) = placement.filter(|it| it.is_partition_owner(peer, partition)) else {
             return RepairAction::Forget;
@@ -119,7 +121,7 @@ impl AntiEntropy {
             return RepairAction::Wait;
         }
         if is_owner {
-            return RepairAction::Exchange;
+            return RepairAction::AntiEntropyExchange;
         }
         // The owners in this region are the most likely to have the writes, and those in the
         // peer's region the least.

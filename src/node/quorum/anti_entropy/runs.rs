@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::types::{KeyspaceId, PartitionId, ReplicaPair};
 
-use crate::quorum::anti_entropy::{ExchangeError, ExchangeStats};
+use crate::quorum::anti_entropy::{AntiEntropyError, AntiEntropyStats};
 
 /// The number of recent on-demand repairs whose progress is kept.
 const MAX_RUNS: usize = 32;
@@ -57,7 +57,7 @@ impl RepairProgress {
         self.compared + self.failed == self.pairs
     }
 
-    fn record_failed_pair(&mut self, error: ExchangeError) {
+    fn record_failed_pair(&mut self, error: AntiEntropyError) {
         self.failed += 1;
         *self.failures.entry(error.to_string()).or_default() += 1;
     }
@@ -95,7 +95,7 @@ impl RepairRunTracker {
         let progress = RepairProgress { run: self.last, pairs, ..Default::default() };
         let remaining = remaining.into_iter().map(|pair| (pair, 0)).collect();
         let mut run = RepairRun { remaining, progress };
-        moving.iter().for_each(|_| run.progress.record_failed_pair(ExchangeError::Moving));
+        moving.iter().for_each(|_| run.progress.record_failed_pair(AntiEntropyError::Moving));
         let progress = run.progress.clone();
         self.runs.insert(self.last, run);
         progress
@@ -122,7 +122,7 @@ impl RepairRunTracker {
             let before = remaining.len();
             remaining.retain(|pair, _| pairs.contains(pair));
             (remaining.len()..before)
-                .for_each(|_| progress.record_failed_pair(ExchangeError::Moving));
+                .for_each(|_| progress.record_failed_pair(AntiEntropyError::Moving));
         }
     }
 
@@ -130,17 +130,17 @@ impl RepairRunTracker {
     pub(super) fn on_exchange_finished(
         &mut self,
         pair: ReplicaPair,
-        outcome: Result<ExchangeStats, ExchangeError>,
+        outcome: Result<AntiEntropyStats, AntiEntropyError>,
     ) {
         for RepairRun { remaining, progress } in self.runs.values_mut() {
             let Some(attempts) = remaining.get_mut(&pair) else { continue };
             *attempts += 1;
-            if *attempts < MAX_ATTEMPTS && outcome.is_err_and(ExchangeError::is_transient) {
+            if *attempts < MAX_ATTEMPTS && outcome.is_err_and(AntiEntropyError::is_transient) {
                 continue;
             }
             remaining.remove(&pair);
             match outcome {
-                Ok(ExchangeStats { differing, sent, fetched }) => {
+                Ok(AntiEntropyStats { differing, sent, fetched }) => {
                     progress.compared += 1;
                     progress.differing += differing;
                     progress.sent += sent;
@@ -170,14 +170,14 @@ mod tests {
         let run = runs.start(vec![replica_pair(1), replica_pair(2)], Vec::new()).run;
         runs.on_exchange_finished(
             replica_pair(1),
-            Ok(ExchangeStats { differing: 3, sent: 1, fetched: 2 }),
+            Ok(AntiEntropyStats { differing: 3, sent: 1, fetched: 2 }),
         );
         runs.on_exchange_finished(
             replica_pair(1),
-            Ok(ExchangeStats { differing: 3, sent: 1, fetched: 2 }),
+            Ok(AntiEntropyStats { differing: 3, sent: 1, fetched: 2 }),
         );
         assert!(!runs.progress(run).expect("run is tracked").is_done());
-        runs.on_exchange_finished(replica_pair(2), Err(ExchangeError::NotConnected));
+        runs.on_exchange_finished(replica_pair(2), Err(AntiEntropyError::NotConnected));
         let progress = runs.progress(run).expect("run is tracked");
         assert!(progress.is_done());
         assert_eq!((progress.compared, progress.failed, progress.differing), (1, 1, 3));
@@ -190,22 +190,22 @@ mod tests {
         let mut runs = RepairRunTracker::default();
         let started = runs.start(vec![replica_pair(1), replica_pair(2)], vec![replica_pair(3)]);
         assert_eq!((started.pairs, started.failed, started.is_done()), (3, 1, false));
-        runs.on_exchange_finished(replica_pair(1), Ok(ExchangeStats::default()));
+        runs.on_exchange_finished(replica_pair(1), Ok(AntiEntropyStats::default()));
         // The second partition starts to move, so it is no longer compared.
         runs.fail_pairs_not_in(&BTreeSet::from([replica_pair(1)]));
         let progress = runs.progress(started.run).expect("run is tracked");
         assert!(progress.is_done());
-        assert_eq!(progress.failures, BTreeMap::from([(ExchangeError::Moving.to_string(), 2)]));
+        assert_eq!(progress.failures, BTreeMap::from([(AntiEntropyError::Moving.to_string(), 2)]));
     }
 
     #[test]
     fn stale_ring_rejection_is_retried() {
-        let stale = Err(ExchangeError::Rejected(ReplicaRejection::StaleRing));
+        let stale = Err(AntiEntropyError::Rejected(ReplicaRejection::StaleRing));
         let mut runs = RepairRunTracker::default();
         let once = runs.start(vec![replica_pair(1)], Vec::new()).run;
         runs.on_exchange_finished(replica_pair(1), stale);
         assert!(!runs.progress(once).expect("run is tracked").is_done());
-        runs.on_exchange_finished(replica_pair(1), Ok(ExchangeStats::default()));
+        runs.on_exchange_finished(replica_pair(1), Ok(AntiEntropyStats::default()));
         let progress = runs.progress(once).expect("run is tracked");
         assert_eq!((progress.compared, progress.failed), (1, 0));
         let never = runs.start(vec![replica_pair(2)], Vec::new()).run;

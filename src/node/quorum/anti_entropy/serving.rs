@@ -32,7 +32,8 @@ impl AntiEntropy {
     /// If the peer has a newer ring, the query waits briefly for this node to receive that ring.
     /// Otherwise a repair that is started right after a ring change would fail.
     pub(crate) fn serve_tree_request(self: &Arc<Self>, from: NodeId, tree_request: TreeRequest) {
-        let is_admitted = self.gate.replica.admission.may_start_work(TrafficClass::AntiEntropy);
+        let is_admitted =
+            self.ownership.replica.admission.may_start_work(TrafficClass::AntiEntropy);
         let slot = Arc::clone(&self.query_permits).try_acquire_owned().ok().filter(|_| is_admitted);
         let Some(slot) = slot else {
             return self.send_tree_reply(
@@ -41,7 +42,7 @@ impl AntiEntropy {
             );
         };
         let this = Arc::clone(self);
-        self.gate.tasks.spawn(async move {
+        self.ownership.tasks.spawn(async move {
             let request = tree_request.request;
             let reply = this.build_reply(tree_request).await;
             this.send_tree_reply(
@@ -54,16 +55,16 @@ impl AntiEntropy {
 
     async fn build_reply(&self, tree_request: TreeRequest) -> Result<TreeReply, ReplicaRejection> {
         let TreeRequest { request, keyspace, partition, epoch, query } = tree_request;
-        let gate = &self.gate;
-        let env = &self.gate.env;
+        let ownership = &self.ownership;
+        let env = &self.ownership.env;
         tokio::select! { biased;
-            () = gate.topology.wait_until(|topology| topology.epoch >= epoch) => {}
+            () = ownership.topology.wait_until(|topology| topology.epoch >= epoch) => {}
             () = env.sleep_until(env.now() + RING_WAIT_TIMEOUT) => {}
         }
         let partition_key = (keyspace, partition);
-        let topology = gate.topology.load();
+        let topology = ownership.topology.load();
         topology
-            .check_can_serve_request(gate.local_id, AccessKind::Read, partition_key, epoch)
+            .check_can_serve_request(ownership.local_id, AccessKind::Read, partition_key, epoch)
             .map_err(RejectReason::into_rejection)?;
         if epoch < topology.reap_floor(partition).epoch {
             // The peer's ring epoch predates the last rise of the reap floor (the timestamp up to
@@ -74,7 +75,7 @@ impl AntiEntropy {
         if epoch > topology.epoch {
             return Err(ReplicaRejection::NotServing);
         }
-        let complete = gate.replica.has_all_data();
+        let complete = ownership.replica.has_all_data();
         // Raise the reap fence before reading the hash tree. Writes at or below the fence are
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
         let fence = self.raise_reap_fence_if_root_query(&query).await?;
@@ -92,7 +93,7 @@ impl AntiEntropy {
         query: &TreeQuery,
     ) -> Result<Timestamp, ReplicaRejection> {
         match query {
-            TreeQuery::Root => self.gate.fence.raise().await,
+            TreeQuery::Root => self.ownership.fence.raise().await,
             _ => Ok(Timestamp::default()),
         }
     }
@@ -103,9 +104,9 @@ impl AntiEntropy {
         partition_key: KeyspacePartition,
         query: TreeQuery,
     ) -> Result<TreeResult, ReplicaRejection> {
-        let env = &self.gate.env;
+        let env = &self.ownership.env;
         let pass = self.scrubs.refresh_mode_for(partition_key, &query, env.now());
-        let replica = Arc::clone(&self.gate.replica);
+        let replica = Arc::clone(&self.ownership.replica);
         let (keyspace, partition) = partition_key;
         run_blocking(&**env, move || replica.serve_tree_query(keyspace, partition, &query, pass))
             .await

@@ -55,10 +55,10 @@ impl AntiEntropy {
         let schedule = self.schedule.lock();
         let ago = results
             .oldest_comparison_time()
-            .map(|oldest_comparison_time| self.gate.env.now().since(oldest_comparison_time));
+            .map(|oldest_comparison_time| self.ownership.env.now().since(oldest_comparison_time));
         let ago = human_duration(ago.unwrap_or_default());
         let divergent_partitions = results.divergent_partitions();
-        let metrics = &self.gate.replica.metrics;
+        let metrics = &self.ownership.replica.metrics;
         let sent = metrics.anti_entropy_rows_sent.get();
         let fetched = metrics.anti_entropy_rows_fetched.get();
         let detail = format!(
@@ -69,8 +69,8 @@ impl AntiEntropy {
             describe_divergent_partitions(&divergent_partitions)
         );
         let state = match schedule.urgent_count() {
-            0 if self.gate.replica.live.anti_entropy_interval.get().is_zero() => "off",
-            0 if schedule.is_backing_off(self.gate.env.now()) => "throttled",
+            0 if self.ownership.replica.live.anti_entropy_interval.get().is_zero() => "off",
+            0 if schedule.is_backing_off(self.ownership.env.now()) => "throttled",
             0 => "idle",
             _ => "busy",
         };

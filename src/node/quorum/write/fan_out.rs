@@ -24,8 +24,8 @@ impl Coordinator {
         if !topology.ring.has_regions() {
             return None;
         }
-        let local_region = topology.region_of(self.gate.local_id);
-        let now = self.gate.env.now();
+        let local_region = topology.region_of(self.ownership.local_id);
+        let now = self.ownership.env.now();
         let suspects = self.suspect_forwarders.lock();
         let reachable = primaries.iter().filter(|primary| primary.reachable);
         let replicas = reachable.map(|&PrimaryReplica { node, .. }| RemoteReplica {
@@ -47,7 +47,7 @@ impl Coordinator {
         now: Moment,
     ) {
         let FanOutWrite { write, targets } = &*fan_out;
-        if let Some(tracer) = &self.gate.replica.tracer {
+        if let Some(tracer) = &self.ownership.replica.tracer {
             targets.iter().for_each(|target| tracer.on_forwarded_write(*target, write));
         }
         let failure = FanOutFailure { request: write.request, targets: targets.clone() };
@@ -157,7 +157,7 @@ impl Coordinator {
         actions: &mut ReplicaList<WriteAction>,
     ) {
         for &to in targets {
-            self.gate.replica.metrics.forwarded_writes_resent.inc();
+            self.ownership.replica.metrics.forwarded_writes_resent.inc();
             let write = operation.write_message(op_id, None, now);
             actions.push(WriteAction::Send { to, write, partition: operation.partition });
         }
