@@ -1,8 +1,11 @@
 //! Finds import cycles among the files in `src/`. A file in a cycle cannot be understood, moved or
 //! tested without the other files in that cycle.
+//!
+//! Crates whose modules have an order are checked module by module instead. See `modules.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::modules::module_order_of;
 use crate::scanner::SourceFile;
 
 /// The import graph: for each file, the indexes of the files that it imports.
@@ -11,7 +14,9 @@ type ImportGraph = Vec<BTreeSet<usize>>;
 /// Returns the import cycles, largest first, each as a list of paths.
 pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
     let is_production = |source: &&SourceFile| source.path.starts_with("src/") && !source.test_only;
-    let files: Vec<&SourceFile> = sources.iter().filter(is_production).collect();
+    let is_unordered = |source: &&SourceFile| module_order_of(source).is_none();
+    let files: Vec<&SourceFile> =
+        sources.iter().filter(is_production).filter(is_unordered).collect();
     let modules: BTreeMap<String, usize> = files
         .iter()
         .enumerate()
@@ -35,17 +40,16 @@ pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
     components
 }
 
-/// Converts a path to a module path: `src/node/raft/mod.rs` becomes `node::raft`, and
-/// `src/node/lib.rs` becomes `node`.
+/// Converts a path to a module path: `src/net/peer/mod.rs` becomes `net::peer`, and
+/// `src/net/lib.rs` becomes `net`.
 fn module_path_of_file(path: &str) -> String {
     let path = path.trim_start_matches("src/").trim_end_matches(".rs");
     let path = path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path);
     path.replace('/', "::")
 }
 
-/// Returns the module path that `crate::` stands for in a file: `node::` in
-/// `src/node/quorum/hints.rs`. It is empty for the root package, which consists of `src/cli` and
-/// the files directly in `src`.
+/// Returns the module path that `crate::` stands for in a file: `net::` in `src/net/tls.rs`. It is
+/// empty for the root package, which consists of `src/cli` and the files directly in `src`.
 fn crate_prefix(path: &str) -> String {
     match path.trim_start_matches("src/").split_once('/') {
         Some((directory, _)) if directory != "cli" => format!("{directory}::"),

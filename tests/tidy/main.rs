@@ -5,6 +5,7 @@
 //! checked by `deny.toml`, and the purity of the core by `src/core/clippy.toml`.
 
 mod cycles;
+mod modules;
 mod rules;
 mod scanner;
 
@@ -12,6 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cycles::find_import_cycles;
+use modules::{MODULE_ORDERS, find_upward_imports};
 use rules::{RULES, RuleViolation, SLEEP_ALLOWLIST};
 use scanner::SourceFile;
 
@@ -30,7 +32,27 @@ fn every_source_file_follows_the_style_rules() {
 }
 
 #[test]
-fn source_files_have_no_import_cycles() {
+fn modules_of_core_and_node_import_only_lower_modules() {
+    let sources = load_sources();
+    let findings: Vec<String> = sources.iter().flat_map(find_upward_imports).collect();
+    assert!(
+        findings.is_empty(),
+        "{} violations of the order in tests/tidy/modules.rs: move the shared code to a lower module\n{}",
+        findings.len(),
+        findings.join("\n")
+    );
+    for order in MODULE_ORDERS {
+        for module in order.modules {
+            let stem = format!("{}{module}", order.dir);
+            let roots = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
+            let exists = sources.iter().any(|source| roots.contains(&source.path));
+            assert!(exists, "{stem} does not exist: remove it from MODULE_ORDERS");
+        }
+    }
+}
+
+#[test]
+fn files_of_other_crates_have_no_import_cycles() {
     let found_cycles = find_import_cycles(&load_sources());
     let descriptions: Vec<String> = found_cycles.iter().map(|cycle| cycle.join(", ")).collect();
     assert!(

@@ -15,9 +15,8 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 10] = [
+pub(crate) const RULES: [(&str, Rule); 9] = [
     ("pure crates", check_pure_crates),
-    ("node import direction", check_node_import_direction),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),
     ("glob re-exports", check_glob_re_exports),
@@ -26,28 +25,6 @@ pub(crate) const RULES: [(&str, Rule); 10] = [
     ("sleeping tests", check_sleeps_in_tests),
     ("unwrapping", check_unwrap_in_production_code),
     ("ignored tests", check_ignored_tests),
-];
-
-/// The modules of `coterie-node`. Each module may import only the modules listed before it.
-const NODE_LAYERS: &[&str] = &[
-    "config",
-    "telemetry",
-    "overview",
-    "backup",
-    "context",
-    "broadcast",
-    "peers",
-    "topology",
-    "replica",
-    "hints",
-    "quorum",
-    "raft",
-    "partitions",
-    "backups",
-    "dispatcher",
-    "service",
-    "frontend",
-    "launch",
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -84,73 +61,6 @@ impl SourceFile {
     fn is_in_src_dir(&self) -> bool {
         self.path.starts_with("src/")
     }
-}
-
-/// Checks that each module of `src/node` imports only from the modules listed before it in
-/// `NODE_LAYERS`.
-fn check_node_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
-    let Some(path) = source.path.strip_prefix("src/node/") else { return Vec::new() };
-    let module = leading_word(path);
-    let rank = |name: &str| NODE_LAYERS.iter().position(|module| *module == name);
-    let Some(own_rank) = rank(&module) else {
-        let remedy = format!(
-            "{module} is not a known module of src/node: move it into one of {NODE_LAYERS:?}"
-        );
-        return if module == "lib" { Vec::new() } else { vec![source.violation_at(0, remedy)] };
-    };
-    imported_modules(&source.code)
-        .into_iter()
-        .filter(|(_, to)| rank(to).is_some_and(|rank| rank > own_rank))
-        .filter(|(line, _)| !source.is_in_test_module(*line) && !source.test_only)
-        .map(|(line, to)| {
-            let remedy = format!(
-                "{module} must not import {to}, which is a higher layer: move the shared code to a \
-                 lower one"
-            );
-            source.violation_at(line, remedy)
-        })
-        .collect()
-}
-
-/// Returns the top-level modules that the code refers to through `crate::`, each with the
-/// zero-based number of the line that refers to it.
-fn imported_modules(code: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    for (byte, path) in code.match_indices("crate::") {
-        let line = code[..byte].matches('\n').count();
-        let rest = &code[byte + path.len()..];
-        let names = match rest.strip_prefix('{') {
-            Some(group) => import_group_members(group),
-            None => vec![leading_word(rest)],
-        };
-        found.extend(names.into_iter().map(|name| (line, name)));
-    }
-    found
-}
-
-/// Returns the first path segment of each member of a braced import group. For `{a::b, c::{d, e}}`,
-/// these are `a` and `c`.
-fn import_group_members(group: &str) -> Vec<String> {
-    let mut depth = 0_usize;
-    let mut members = Vec::new();
-    let mut member = String::new();
-    for c in group.chars() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => members.push(std::mem::take(&mut member)),
-            _ if depth == 0 => member.push(c),
-            _ => {}
-        }
-    }
-    members.push(member);
-    let words = members.iter().map(|member| leading_word(member.trim()));
-    words.filter(|word| !word.is_empty()).collect()
-}
-
-fn leading_word(text: &str) -> String {
-    text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
 /// Flags code in `src` that reaches other modules through chained `super` paths.
@@ -291,13 +201,6 @@ mod tests {
     type RuleTestCase<'a> = (&'a str, &'a str, &'a str, &'a str);
 
     const CASES: &[RuleTestCase<'_>] = &[
-        (
-            "node import direction",
-            "src/node/peers/a.rs",
-            "use crate::{context::Env, raft::x};",
-            "use crate::context::x;",
-        ),
-        ("node import direction", "src/node/attic.rs", "fn f() {}", ""),
         ("pure crates", "src/core/a.rs", "async fn f() {}", "fn f() {}"),
         ("pure crates", "src/primitives/a.rs", "use std::{fs, mem};", "use std::mem;"),
         ("upward paths", "src/net/a.rs", "use super::super::node;", "use super::b;"),
