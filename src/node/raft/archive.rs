@@ -1,13 +1,117 @@
 //! Reads compacted entries from the log archive for followers that are behind.
+//!
+//! A node that returns may be behind in thousands of groups. Their appends share one connection with
+//! heartbeats and client requests, so a driver has one [`SendWindow`] for each node. The followers on
+//! that node take turns in the order of their requests.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use coterie_core::raft::ArchiveRead;
-use coterie_core::types::GroupId;
+use coterie_core::raft::entry::LogSlice;
+use coterie_core::raft::window::SendWindow;
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 
-use crate::raft::archive_reads::ArchiveJob;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
+use crate::raft::host::GroupHost;
+
+/// The reads of one driver for the followers on one node.
+#[derive(Default)]
+pub(super) struct ArchiveReads {
+    /// The reads that wait for the window. The Raft core has at most one for each follower.
+    waiting: VecDeque<(GroupId, ArchiveRead)>,
+    /// The number of reads in progress.
+    reading: usize,
+    unacknowledged: Vec<SentAppend>,
+    window: SendWindow,
+}
+
+/// An append with entries from the archive.
+struct SentAppend {
+    group: GroupId,
+    to: ReplicaId,
+    last: LogIndex,
+    sent_tick: u64,
+}
+
+/// A read of the archive that has been started, and eventually its result.
+pub(crate) struct ArchiveJob {
+    pub(super) group: GroupId,
+    /// The local replica whose entries were read.
+    pub(super) replica: ReplicaId,
+    /// The follower's node.
+    pub(super) node: NodeId,
+    pub(super) read: ArchiveRead,
+    pub(super) slice: Option<LogSlice>,
+}
+
+impl ArchiveReads {
+    /// Queues a read that the Raft core of `group` has requested.
+    pub(super) fn push(&mut self, group: GroupId, read: ArchiveRead) {
+        self.waiting.push_back((group, read));
+    }
+
+    /// Adds as many queued reads to `jobs` as the window allows. `node` is the followers' node.
+    pub(super) fn start_jobs(
+        &mut self,
+        host: &GroupHost,
+        node: NodeId,
+        jobs: &mut Vec<ArchiveJob>,
+    ) {
+        self.release_finished_appends(host);
+        while self.in_flight() < self.window.size()
+            && let Some((id, read)) = self.waiting.pop_front()
+        {
+            if let Some(group) = host.group(id).filter(|group| group.raft.is_leader()) {
+                self.reading += 1;
+                jobs.push(ArchiveJob {
+                    group: id,
+                    replica: group.replica,
+                    node,
+                    read,
+                    slice: None,
+                });
+            }
+        }
+    }
+
+    /// Records that a read has completed, and that its entries are sent at tick `now`.
+    pub(super) fn on_job_finished(&mut self, job: &ArchiveJob, now: u64) {
+        self.reading -= 1;
+        self.unacknowledged.extend(job.slice.as_ref().map(|slice| SentAppend {
+            group: job.group,
+            to: job.read.to,
+            last: slice.last_position().index,
+            sent_tick: now,
+        }));
+    }
+
+    /// Frees the window of the appends that have been acknowledged or lost.
+    fn release_finished_appends(&mut self, host: &GroupHost) {
+        let window = &mut self.window;
+        self.unacknowledged.retain(|sent| {
+            let Some(group) = host.group(sent.group) else { return false };
+            let follower = group.raft.follower_progress().find(|(id, _)| *id == sent.to);
+            let Some((_, follower)) = follower else { return false };
+            let elapsed = host.now.saturating_sub(sent.sent_tick);
+            if follower.matched >= sent.last {
+                window.on_acknowledged(elapsed);
+                return false;
+            }
+            if elapsed >= window.timeout_ticks() {
+                window.on_loss();
+                return false;
+            }
+            follower.has_appends_in_flight()
+        });
+    }
+
+    /// Returns the number of reads in progress and unacknowledged appends.
+    pub(super) fn in_flight(&self) -> usize {
+        self.reading + self.unacknowledged.len()
+    }
+}
 
 impl RaftDriver {
     /// Queues a read that the Raft core of `group` has requested.

@@ -34,12 +34,14 @@ use tokio::sync::oneshot;
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
 use crate::context::tasks::{NodeTasks, StopSignal};
-use crate::raft::archive_reads::ArchiveReads;
-use crate::raft::cooldowns::{AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns};
+use crate::raft::archive::ArchiveReads;
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
 use crate::raft::idle_rounds::IdleRounds;
+use crate::raft::leadership::{
+    AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns,
+};
 use crate::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, LeaderlessTracker};

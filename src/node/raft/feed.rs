@@ -8,16 +8,41 @@ use coterie_core::message::GroupResponse;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::feed::FeedRow;
-use coterie_core::shard::watch::WatchPage;
 use coterie_core::shard::watch::feed::page_from_feed_rows;
-use coterie_core::types::{GroupId, KeyspaceId};
-use coterie_storage::store::StoreError;
+use coterie_core::shard::watch::{KeySelection, WatchPage};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex};
+use coterie_storage::store::{Store, StoreError};
 
-use crate::raft::feed_read::FeedRead;
 use crate::raft::fetch::{FetchRequest, FetchStartState, RowFetch};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
-use crate::raft::pending::GroupResult;
+use crate::raft::pending::{GroupResult, Requester};
+
+/// A watch poll whose next change is no longer in the in-memory history.
+#[derive(Debug)]
+pub(crate) struct FeedRead {
+    pub(super) selection: KeySelection,
+    /// The watch's position.
+    pub(super) after: LogIndex,
+    /// The oldest position that the in-memory history can serve.
+    pub(super) history_start: LogIndex,
+    pub(super) max_bytes: usize,
+    pub(super) requester: Requester,
+}
+
+impl FeedRead {
+    /// Reads the next page of changes from the store. Blocks on the disk.
+    pub(super) fn read_page(&self, group: GroupId, store: &Store) -> Result<WatchPage, StoreError> {
+        let after = FeedRow::key_for(self.after);
+        let rows = store.scan(group.feed_location(), Some(&after), self.max_bytes)?.rows;
+        let rows = || rows.iter().map(|(key, record)| (key, record));
+        let page = page_from_feed_rows(rows(), self.after, &self.selection, self.max_bytes);
+        Ok(page.unwrap_or_else(|| {
+            let first = rows().find_map(|(key, record)| FeedRow::decode(key, record));
+            WatchPage::Gone { oldest: first.map_or(self.history_start, |row| row.previous) }
+        }))
+    }
+}
 
 impl GroupHost {
     /// Copies the feed settings of the keyspaces from the system state.

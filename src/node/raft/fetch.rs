@@ -21,7 +21,7 @@ use coterie_core::types::{
 };
 use coterie_storage::store::{Store, StoreError};
 
-use crate::raft::feed_read::FeedRead;
+use crate::raft::feed::FeedRead;
 use crate::raft::pending::{PendingRead, ReadTarget, Requester};
 use crate::raft::range_fetch::{FetchedRange, RangeToFetch};
 use crate::replica::group_rows::GroupError;

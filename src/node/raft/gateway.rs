@@ -20,7 +20,7 @@ use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::raft::archive_reads::ArchiveJob;
+use crate::raft::archive::ArchiveJob;
 use crate::raft::fetch::FetchResult;
 use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};

@@ -29,10 +29,10 @@ use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::context::observer::AppliedEntry;
 use crate::raft::batch::{AppliedChanges, WalBatch};
+use crate::raft::calls::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::raft::fetch::{FetchTracker, RowFetch};
 use crate::raft::in_flight::InFlightEstimate;
 use crate::raft::incoming::{ChunkAction, IncomingSnapshot};
-use crate::raft::leader_calls::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};

@@ -44,7 +44,7 @@ use crate::raft::fetch::{FetchResult, FetchedData};
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
-use crate::raft::quiet_groups::QuietGroups;
+use crate::raft::quiet::QuietGroups;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
 use crate::raft::watches::WatchPolls;
 use crate::replica::group_rows::GroupError;

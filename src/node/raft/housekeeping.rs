@@ -25,10 +25,10 @@ use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Timestamp};
 use tokio::sync::oneshot;
 
 use crate::peers::pending::RequestKind;
+use crate::raft::calls::HeldProposal;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, ReplicaInitialState};
-use crate::raft::leader_calls::HeldProposal;
 use crate::raft::open;
 use crate::raft::pending::Requester;
 use crate::raft::timers::duration_to_ticks;

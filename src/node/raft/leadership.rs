@@ -9,7 +9,8 @@
 //! moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::planner::{is_in_leader_region, leader_preference_order};
@@ -17,10 +18,10 @@ use coterie_core::kv::RequestError;
 use coterie_core::plant;
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 
-use crate::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
 use crate::raft::driver::RaftDriver;
 use crate::raft::group::GroupReplica;
 use crate::raft::housekeeping::is_caught_up;
+use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
 /// round. It is small because each transfer leaves its group briefly without a leader.
@@ -41,6 +42,33 @@ const MIN_UP_ROUNDS: u32 = 6;
 /// node transfers its leaderships. If other disks stalled at the same time, gossip reports that in
 /// the meantime.
 const MIN_STALLED_ROUNDS: u32 = 3;
+
+/// How long the leader balancer does not move a group's leadership after a manual transfer. This
+/// leaves enough time for maintenance on the previous leader's node.
+pub(super) const MANUAL_TRANSFER_COOLDOWN: Duration = Duration::from_secs(300);
+
+/// How long the leader balancer leaves a group's leadership in place after an automatic transfer
+/// attempt.
+///
+/// The cooldown applies on both the old and the new leader. The new leader may not know yet why the
+/// old one gave up leadership, so without a cooldown it could transfer the leadership straight
+/// back.
+pub(super) const AUTO_TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
+
+/// The groups that the leader balancer must not move, with the tick at which each cooldown ends.
+#[derive(Debug, Default)]
+pub(super) struct TransferCooldowns(BTreeMap<GroupId, u64>);
+
+impl TransferCooldowns {
+    pub(super) fn is_active(&self, group: GroupId, now: u64) -> bool {
+        self.0.get(&group).is_some_and(|until| now < *until)
+    }
+
+    pub(super) fn start(&mut self, group: GroupId, now: u64, duration: Duration) {
+        self.0.retain(|_, until| now < *until);
+        self.0.insert(group, now.saturating_add(duration_to_ticks(duration)));
+    }
+}
 
 impl RaftDriver {
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
@@ -328,4 +356,36 @@ fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {
 fn voting_nodes(group: &GroupReplica) -> BTreeSet<NodeId> {
     let membership = group.raft.log().membership();
     membership.voters.iter().filter_map(|replica| membership.node_hosting(*replica)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cooldown_applies_to_one_group_until_it_ends() {
+        let mut cooldowns = TransferCooldowns::default();
+        cooldowns.start(GroupId::for_test(1), 10, MANUAL_TRANSFER_COOLDOWN);
+        assert!(
+            cooldowns.is_active(GroupId::for_test(1), 10)
+                && !cooldowns.is_active(GroupId::for_test(2), 10)
+        );
+        let last = 10 + duration_to_ticks(MANUAL_TRANSFER_COOLDOWN) - 1;
+        assert!(
+            cooldowns.is_active(GroupId::for_test(1), last)
+                && !cooldowns.is_active(GroupId::for_test(1), last + 1)
+        );
+    }
+
+    #[test]
+    fn expired_cooldowns_are_pruned() {
+        let mut cooldowns = TransferCooldowns::default();
+        cooldowns.start(GroupId::for_test(1), 10, MANUAL_TRANSFER_COOLDOWN);
+        cooldowns.start(
+            GroupId::for_test(2),
+            10 + duration_to_ticks(MANUAL_TRANSFER_COOLDOWN),
+            MANUAL_TRANSFER_COOLDOWN,
+        );
+        assert_eq!(cooldowns.0.keys().copied().collect::<Vec<_>>(), [GroupId::for_test(2)]);
+    }
 }

@@ -12,16 +12,13 @@
 //! tick clock.
 
 mod archive;
-mod archive_reads;
 mod batch;
 mod calls;
 mod campaigns;
 pub(crate) mod client;
-mod cooldowns;
 mod digests;
 pub(crate) mod driver;
 mod feed;
-mod feed_read;
 pub(crate) mod fetch;
 mod fetched_state;
 mod frozen;
@@ -32,7 +29,6 @@ mod housekeeping;
 mod idle_rounds;
 mod in_flight;
 mod incoming;
-mod leader_calls;
 mod leadership;
 pub(crate) mod machine;
 pub(crate) mod open;
@@ -40,7 +36,6 @@ pub(crate) mod outgoing;
 mod overlay;
 pub(crate) mod pending;
 mod quiet;
-mod quiet_groups;
 mod range_fetch;
 mod recovery;
 mod reduced_housekeeping;

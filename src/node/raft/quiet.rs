@@ -7,13 +7,16 @@
 //! The system group is never quiet, because nodes rely on its heartbeats to know that their
 //! cluster metadata is current.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
+use coterie_core::raft::RaftOptions;
 use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
 use coterie_core::types::{GroupId, NodeId};
+use parking_lot::Mutex;
 
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::{DriverEvent, driver_index_of};
@@ -22,6 +25,57 @@ use crate::raft::group::GroupReplica;
 /// A node stops its heartbeats if one of its drivers has not run for this many ticks, so that other
 /// nodes take over that driver's groups. An idle driver runs every 10 ticks.
 const MAX_DRIVER_DELAY_TICKS: u64 = 30;
+
+/// Maximum number of idle groups that a driver steps in one tick because of node heartbeats. When a
+/// node fails, this spreads the elections of thousands of groups over several ticks. A group that
+/// receives a request or a message does not wait for its turn.
+const MAX_AFFECTED_PER_TICK: usize = 512;
+
+/// Connects the replicas of one driver to the node's [`NodeLiveness`].
+pub(super) struct QuietGroups {
+    pub(super) liveness: Arc<Mutex<NodeLiveness>>,
+    /// The groups that must be stepped because the status of another replica has changed.
+    pub(super) affected: BTreeSet<GroupId>,
+    /// The tick in which `stepped` groups were taken from `affected`.
+    tick: u64,
+    stepped: usize,
+}
+
+impl QuietGroups {
+    pub(super) fn new(options: &RaftOptions, seed: u64) -> QuietGroups {
+        let liveness = Arc::new(Mutex::new(NodeLiveness::new(options, seed)));
+        QuietGroups { liveness, affected: BTreeSet::new(), tick: 0, stepped: 0 }
+    }
+
+    /// Publishes the replica's idle report, and suspends or resumes its timers. Must be called
+    /// after each step, before the resulting messages are sent.
+    pub(super) fn sync(&self, group: &mut GroupReplica) {
+        if group.id != GroupId::SYSTEM && group.raft.needs_liveness_sync() {
+            self.liveness.lock().sync(group.id, &mut group.raft);
+        }
+    }
+
+    /// Brings a replica up to date before it handles a message or a request. A quiet replica has
+    /// not seen the node heartbeats since its last step.
+    pub(super) fn advance_to(&self, group: &mut GroupReplica, now: u64) {
+        group.raft.tick(now);
+        if group.raft.is_quiet() {
+            self.sync(group);
+        }
+    }
+
+    /// Returns the affected groups that may be stepped in tick `now`.
+    pub(super) fn take_affected(&mut self, now: u64) -> Vec<GroupId> {
+        if std::mem::replace(&mut self.tick, now) != now {
+            self.stepped = 0;
+        }
+        let limit = MAX_AFFECTED_PER_TICK - self.stepped;
+        let groups: Vec<GroupId> =
+            std::iter::from_fn(|| self.affected.pop_first()).take(limit).collect();
+        self.stepped += groups.len();
+        groups
+    }
+}
 
 impl RaftDriver {
     /// Sends the node heartbeats that are due, and detects silent nodes.

@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 
 use crate::config::Limits;
 use crate::context::tasks::NodeTasks;
-use crate::raft::leader_calls::ShardTombstoneRuns;
+use crate::raft::calls::ShardTombstoneRuns;
 use crate::raft::overlay::RowOverlay;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;

@@ -15,7 +15,7 @@ use coterie_core::shard::watch::history::{HistoryLimits, WatchHistory};
 use coterie_core::shard::watch::{WatchPage, WatchPoll, WatchTarget};
 use coterie_core::types::{GroupId, LogIndex};
 
-use crate::raft::feed_read::FeedRead;
+use crate::raft::feed::FeedRead;
 use crate::raft::group::GroupReplica;
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::timers::duration_to_ticks;
