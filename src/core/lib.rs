@@ -11,20 +11,24 @@
 //! same outputs. Unit tests need no runtime, and the simulation can reproduce any failure from its
 //! seed.
 //!
-//! # Main modules
+//! # Modules
 //!
-//! * Shared types: [`types`] has identifiers, versions and records, [`kv`] has client requests and
-//!   errors, and [`message`] has the messages between nodes.
-//! * Placement: [`ring`] maps keys to partitions and partitions to nodes.
-//! * Quorum keyspaces: [`quorum`] coordinates reads and writes, [`hlc`] timestamps them, and
-//!   [`version`] resolves conflicts. [`hints`], [`merkle`] and [`exchange`] repair replicas, and
-//!   [`reaping`] decides when tombstones may be removed.
-//! * Strong keyspaces: [`raft`] is the consensus algorithm, [`group`] is the state machine that it
-//!   replicates, and [`watch`] streams the changes. A [`procedure`] runs at a shard's leader, and
-//!   can store a [`collection`] of elements under one key.
-//! * Cluster metadata: [`system`] is the state machine of the system group, which owns
-//!   [`membership`], keyspaces and [`access`] control.
-//! * Load control: [`admission`], [`pacing`] and [`rate_limit`].
+//! Each module imports only the modules that precede it in this table.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`types`] | Identifiers, versions, records and consistency levels |
+//! | [`time`] | The hybrid logical clock, clock skew and TTLs |
+//! | [`listing`] | Key ranges, pages and cursors |
+//! | [`ring`] | The mapping of keys to partitions, and of partitions to nodes |
+//! | [`version`] | Conflict resolution and CRDTs |
+//! | [`load`] | Admission control, rate limits and pacing |
+//! | [`raft`] | The consensus algorithm, without any knowledge of keys |
+//! | [`cluster`] | The system group's state, membership and access control |
+//! | [`shard`] | Strong keyspaces: the state machine, collections, procedures and watches |
+//! | [`message`] | Messages between nodes |
+//! | [`kv`] | Client requests, replies and errors |
+//! | [`quorum`] | Quorum keyspaces: reads, writes, hints and anti-entropy |
 //!
 //! # Features
 //!

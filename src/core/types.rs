@@ -2,6 +2,10 @@
 //!
 //! Everything here is a plain value with no I/O, clock or randomness. Every other layer imports
 //! this module, and it imports nothing from the rest of the crate.
+//!
+//! The submodules have the other values that both kinds of keyspace or several layers share: a
+//! request's [`level`], [`consistency`] and [`trace`] context, the [`digest`] of rows, and the keys
+//! for [`sealing`] messages.
 
 pub mod consistency;
 pub mod digest;

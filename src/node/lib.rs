@@ -34,17 +34,15 @@
 //! | [`config`] | Settings, their defaults and their validation |
 //! | [`telemetry`] | Prometheus metrics |
 //! | [`overview`] | Aggregation of node reports, and diagnosis of problems |
-//! | [`backup`] | Backup file formats and destinations |
 //! | [`context`] | Clock, randomness, tasks and health |
 //! | [`broadcast`] | This node's subscriptions to broadcast topics |
 //! | `peers` | Requests to other nodes |
 //! | `topology` | An immutable snapshot of the ring and the live members |
 //! | [`replica`] | The rows that this node stores |
-//! | `hints` | Hinted handoff |
-//! | `quorum` | The coordinator for quorum keyspaces |
-//! | [`raft`] | Raft groups and strong keyspaces |
-//! | `partitions` | Transfers, anti-entropy and garbage collection |
-//! | `backups` | Backing up and restoring partitions |
+//! | [`raft`] | Hosting of Raft groups |
+//! | `quorum` | Quorum keyspaces: the coordinator, hints, anti-entropy, transfers and tombstone GC |
+//! | `shard` | Strong keyspaces: the coordinator, transactions, verification and sweeps |
+//! | `backup` | Backup and restore tasks, and their coordinator |
 //! | `dispatcher` | Routing of messages from peers |
 //! | [`service`] | `Node` and its services, which the protocol servers call |
 //! | [`frontend`] | Admission and batch execution, shared by the protocol servers |

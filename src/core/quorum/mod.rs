@@ -1,4 +1,4 @@
-//! State machines for quorum reads, writes and listings.
+//! Quorum keyspaces: state machines for reads, writes, listings and the repair of replicas.
 //!
 //! [`write::WriteQuorum`] and [`read::ReadQuorum`] each handle one request (DeCandia et al.,
 //! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in, polls
@@ -6,6 +6,9 @@
 //! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
 //! state machines produce are meant to be returned to the client. [`owners`] describes which
 //! replicas a request needs.
+//!
+//! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
+//! compares [`merkle`] trees. [`crate::cluster::reaping`] decides when tombstones may be removed.
 
 pub mod anti_entropy;
 pub mod fan_out;

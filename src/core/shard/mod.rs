@@ -1,5 +1,7 @@
-//! The replicated key-value state machine that the Raft group of each shard of a strong keyspace
-//! runs.
+//! Strong keyspaces: the replicated key-value state machine that the Raft group of each shard runs.
+//!
+//! A [`procedure`] runs at a shard's leader, and can store a [`collection`] of elements under one
+//! key. A [`watch`] streams a shard's changes. The other modules make up the state machine:
 //!
 //! * [`command`]: the commands stored in the Raft log.
 //! * `effects`: the encoding of the rows that a procedure wrote.

@@ -1,7 +1,7 @@
 //! Runs backup and restore tasks on one node. [`coterie_backup`] defines the file formats and the
 //! destinations (where backup files are stored).
 //!
-//! The node that coordinates a backup distributes the work by sending tasks to the members. A task
+//! The [`coordinator`] of a backup distributes the work by sending tasks to the members. A task
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 

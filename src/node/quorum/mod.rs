@@ -1,5 +1,12 @@
-//! The coordinator for quorum keyspaces. It drives the state machines in
-//! [`coterie_core::quorum`].
+//! Quorum keyspaces: drives the state machines in [`coterie_core::quorum`].
+//!
+//! * Requests: the [`Coordinator`] serves reads and writes, and [`lists`] serves listings.
+//! * Repair: [`hints`] and [`anti_entropy`] deliver the writes that a replica has missed.
+//! * Moving partitions: [`transfers`] and [`refill`] receive them by [`copying`] the rows that
+//!   [`scans`] serves. [`rebalance`] drives the moves, and [`cleanup`] drops the old copies.
+//! * [`tombstone_gc`] removes the tombstones that all owners have received.
+//!
+//! # The coordinator
 //!
 //! Each operation is stored in a [`PendingOperations`] table under the ID that its messages carry.
 //! The task that receives an event (a reply, a commit, a disconnect or a deadline) steps the state

@@ -10,6 +10,8 @@
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
 //! tick clock.
+//!
+//! The code that sends the requests of strong keyspaces to these groups is in `crate::shard`.
 
 mod archive;
 mod batch;

@@ -2,7 +2,7 @@
 //! consistency level and on every node.
 //!
 //! This holds because the read starts as if a replica had already reported that version, and
-//! succeeds only with a record that is at least as new (`protocol/quorum/read.rs`; Terry et al.,
+//! succeeds only with a record that is at least as new (`src/core/quorum/read.rs`; Terry et al.,
 //! "Session Guarantees for Weakly Consistent Replicated Data", 1994, sections 3.1 and 3.2).
 
 use crate::history::{Operation, RecordedRun};
