@@ -1,7 +1,8 @@
 //! Transport-independent request, reply and error types of the key-value API.
 //!
-//! Each client interface (gRPC, HTTP, Redis) builds a [`Request`] and renders the [`Reply`]. The
-//! code in between is independent of the interface. To add an operation, start with [`Operation`].
+//! The gRPC and HTTP servers build a [`Request`] and render the [`Reply`], and so does the Redis
+//! server for the commands that do not run as a procedure. The code in between is independent of
+//! the protocol. To add an operation, start with [`Operation`].
 
 pub mod error;
 pub mod inspection;
