@@ -116,7 +116,9 @@ pub enum RepositoryError {
 /// A backup destination together with the encryption keys for its files.
 #[derive(Clone)]
 pub struct BackupRepository {
+    /// The destination.
     pub store: Arc<dyn ObjectStore>,
+    /// The keys that encrypt and decrypt the files.
     pub keys: BackupKeys,
 }
 

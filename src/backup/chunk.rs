@@ -46,6 +46,7 @@ impl ChunkWriter {
         ChunkWriter { has_elements, ..ChunkWriter::default() }
     }
 
+    /// Appends a row to the chunk.
     pub fn add_row(&mut self, key: &Key, record: &Record) {
         for bytes in [key.as_bytes(), &record_codec::encode(key, record)[..]] {
             write_length_prefix(bytes.len(), &mut self.rows);

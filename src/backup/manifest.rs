@@ -59,6 +59,7 @@ pub const MANIFEST_FILE: &str = "manifest.json";
 /// The decrypted contents of a JSON file in a backup, apart from its format version.
 #[derive(Deserialize)]
 pub struct DocumentFile<T> {
+    /// The contents.
     pub document: T,
 }
 
@@ -102,13 +103,16 @@ pub struct Manifest {
     /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
     #[serde(rename = "asked")]
     pub requested_keyspaces: BTreeSet<String>,
+    /// The keyspaces that the backup contains.
     pub keyspaces: Vec<BackupKeyspace>,
+    /// The parts of all keyspaces.
     pub parts: Vec<BackupPart>,
 }
 
 /// The definition of a backed-up keyspace, from which a restore recreates it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupKeyspace {
+    /// The keyspace's name and settings.
     pub keyspace: Keyspace,
     /// If a restore into this keyspace was still unfinished when this backup was taken, the name of
     /// the backup that was being restored.
@@ -119,7 +123,9 @@ pub struct BackupKeyspace {
 /// The backup of one partition of one keyspace, written by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPart {
+    /// The name of the keyspace.
     pub keyspace: String,
+    /// The number of the partition or shard.
     pub partition: u16,
     /// For an incremental part, the starting point: the part contains only the rows that changed
     /// after this point. `None` if the part is a full copy of the partition.
@@ -145,7 +151,9 @@ pub struct BackupPart {
     /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
     /// the part, which can then be restored but not be built on.
     pub history: Option<HistoryId>,
+    /// The number of rows in the part.
     pub rows: u64,
+    /// The files that hold the rows.
     #[serde(rename = "pieces")]
     pub chunks: Vec<BackupChunk>,
 }
@@ -159,6 +167,7 @@ pub struct BackupChunk {
     pub bytes: u64,
     /// The hash of the file as stored, after compression and encryption.
     pub sha256: Sha256,
+    /// The number of rows in the file.
     pub rows: u64,
     /// Whether the rows are elements of collections, and not keys.
     #[serde(rename = "elements", default, skip_serializing_if = "std::ops::Not::not")]
