@@ -55,11 +55,11 @@ pub(super) struct Datasets {
     pub(super) violations: RefCell<Vec<Violation>>,
 }
 
-fn key_name(number: usize) -> Key {
+pub(super) fn key_name(number: usize) -> Key {
     Key::from(format!("k{number}"))
 }
 
-/// Returns the put that wrote `bytes`. Bytes that nobody wrote yield a value that no key may have.
+/// Returns the put that wrote `bytes`. Bytes that no put wrote yield a value that no key may have.
 fn parse_value(bytes: Option<&Bytes>) -> Value {
     bytes.map(|bytes| String::from_utf8_lossy(bytes).trim_end().parse().unwrap_or(Tick::MAX))
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::KeyspaceId;
 use coterie_core::types::level::Level;
 
 use super::Operator;
-use super::datasets::{Dataset, KEYS, KeyRequest};
+use super::datasets::{Dataset, KEYS, KeyRequest, key_name};
 use crate::cluster::DiskImage;
 use crate::invariants::keys_survive_operations::Tick;
 use crate::run::{HEAL_TIMEOUT, wait_until};
@@ -92,7 +93,13 @@ impl Operator {
         let states = self.system_states();
         for keyspace in states[0].keyspaces().filter(|it| it.replication.factor == 1) {
             if self.datasets.ids().contains(&keyspace.id) {
-                self.allow_values_since(keyspace.id, images.started);
+                let is_on_machine = |key: &usize| {
+                    keyspace.mode == Mode::Strong
+                        || self.cluster.primary_machines_in(&keyspace.name, &key_name(*key))
+                            == [machine]
+                };
+                let keys = (0..KEYS).filter(is_on_machine);
+                self.allow_values_since(keyspace.id, keys, images.started);
             }
         }
         self.restore_image(machine, &images);
@@ -118,7 +125,7 @@ impl Operator {
         members.iter().for_each(|machine| self.restore_image(*machine, &images));
         self.datasets.live.replace(images.datasets);
         for id in self.datasets.ids() {
-            self.allow_values_since(id, images.started);
+            self.allow_values_since(id, 0..KEYS, images.started);
         }
         let starts_undeclared = self.chance(400);
         if starts_undeclared {
@@ -140,9 +147,9 @@ impl Operator {
         self.scenario.min_factor >= 3
     }
 
-    fn allow_values_since(&self, id: KeyspaceId, since: Tick) {
+    fn allow_values_since(&self, id: KeyspaceId, keys: impl Iterator<Item = usize>, since: Tick) {
         let now = self.datasets.tick();
-        (0..KEYS).for_each(|key| self.datasets.with_key(id, key, |it| it.roll_back(since..now)));
+        keys.for_each(|key| self.datasets.with_key(id, key, |it| it.roll_back(since..now)));
     }
 
     /// Stops a node, and replaces its disks.
