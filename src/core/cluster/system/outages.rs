@@ -8,7 +8,7 @@
 //!    Such a move needs only the departing owners ([`RegionOutages::preserves_overlap`]).
 //! 2. Any other move waits for the region, unless an operator *bypasses* it. Moves then neither copy
 //!    from its nodes nor wait for them, and each such move records a pending *handover*. A move
-//!    that needs a copy in the region does not start ([`RegionOutages::blocks_move`]).
+//!    that needs a copy in the region does not start.
 //! 3. Once no region is unreachable, the layout is balanced again, and each handover runs as a move
 //!    from the partition's layout to itself. All owners copy from each other and from the *former
 //!    owners* that were bypassed.
