@@ -75,10 +75,14 @@ impl RingService {
         }
     }
 
-    /// Returns the replicas that are known to have their data.
-    async fn survey_intact_replicas(&self) -> IntactReplicas {
-        let Some(survey) = self.surveyor.get() else { return IntactReplicas::default() };
-        survey().await.unwrap_or_default()
+    /// Returns the replicas that are known to have their data, if `change` removes a node. Only a
+    /// removal gives up data. Any other change waits until the data has been copied.
+    async fn survey_intact_replicas(&self, change: &RingChange) -> Option<IntactReplicas> {
+        if change.remove.is_empty() {
+            return None;
+        }
+        let Some(survey) = self.surveyor.get() else { return Some(IntactReplicas::default()) };
+        Some(survey().await.unwrap_or_default())
     }
 
     /// Computes which partitions a ring change would move, without applying it. `reported` has the
@@ -93,9 +97,10 @@ impl RingService {
         reported: &[KeyspaceReport],
     ) -> Result<RingPlan, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        let intact = self.survey_intact_replicas().await;
+        let intact = self.survey_intact_replicas(change).await;
+        let intact = intact.as_ref();
         let state = system_state(attached)?;
-        let (commands, planned) = plan_commands_and_moves(attached, &state, change, Some(&intact))?;
+        let (commands, planned) = plan_commands_and_moves(attached, &state, change, intact)?;
         let local_sizes = match planned.copies.is_empty() {
             true => BTreeMap::new(),
             false => self.sizes.measure_now(&attached.ownership).await,
@@ -112,7 +117,7 @@ impl RingService {
                 report.map(|it| bytes_per_partition(it.data_bytes, it.keys, it.partitions));
             bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
-        let uncounted = describe_uncounted_nodes(attached, &planned, Some(&intact));
+        let uncounted = describe_uncounted_nodes(attached, &planned, intact);
         let mut plan = to_ring_plan(attached, &state, planned, bytes);
         plan.at_risk.extend(uncounted);
         plan.at_risk.extend(plan_bypass(attached, &state, &commands)?.map(|it| it.to_string()));
@@ -127,11 +132,7 @@ impl RingService {
     /// `allow_fewer_replicas` is not set.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        // Only a removal gives up data. Any other change waits until the data has been copied.
-        let intact = match change.force || change.remove.is_empty() {
-            true => None,
-            false => Some(self.survey_intact_replicas().await),
-        };
+        let intact = if change.force { None } else { self.survey_intact_replicas(change).await };
         let intact = intact.as_ref();
         let state = system_state(attached)?;
         let forced = RingChange { force: true, ..change.clone() };
