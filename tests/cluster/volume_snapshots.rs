@@ -62,6 +62,10 @@ fn node_whose_snapshot_predates_all_other_members_reports_that_it_cannot_rejoin(
             let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &leave);
             assert_eq!(code, 0, "{stderr}");
             cluster.nodes.pop().expect("n2 is last").kill();
+            wait_until("n3 knows that n2 has left", WAIT_TIMEOUT, || {
+                let states = cluster.nodes[1].member_states()?;
+                if states.len() == 2 { Ok(()) } else { Err(format!("{states:?}")) }
+            });
             cluster.nodes[0].spec.seeds = vec![cluster.nodes[1].spec.peer_address];
         }
         restore_snapshot(&mut cluster, 0);
