@@ -101,7 +101,10 @@ pub(crate) async fn check_after_stop(
 
 fn ready_nodes(cluster: &Cluster, excluded: &[usize]) -> Vec<Arc<Node>> {
     let machines = cluster.running_machines().into_iter().filter(|it| !excluded.contains(it));
-    let nodes = machines.filter_map(|machine| Some(cluster.session(machine)?.node));
+    // A node that missed its own removal finds out through the removal check, which runs only in
+    // real processes.
+    let members = machines.filter(|machine| !cluster.is_removed(*machine));
+    let nodes = members.filter_map(|machine| Some(cluster.session(machine)?.node));
     nodes.filter(|node| node.cluster().readiness().ready).collect()
 }
 
