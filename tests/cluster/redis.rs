@@ -7,6 +7,7 @@
 mod blocking;
 mod databases;
 mod differential;
+mod failures;
 mod order;
 mod pubsub;
 

@@ -27,7 +27,7 @@ fn block(node: &NodeProcess, command: &str) -> RespConnection {
 }
 
 /// Waits until the first node reports a leader for database 0, and returns the leader's index.
-fn leader_of_database(cluster: &Cluster) -> usize {
+pub(super) fn leader_of_database(cluster: &Cluster) -> usize {
     wait_for("the database has a leader", WAIT_TIMEOUT, || {
         let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "jobs", "-k", "redis-0"]);
         let line = owners.lines().find(|line| line.split_whitespace().any(|word| word == "leader"));

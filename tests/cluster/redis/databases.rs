@@ -8,8 +8,9 @@ use coterie_test_support::harness::{
 };
 
 use super::{RespConnection, RespReply};
+use crate::expiry::unix_time_ms;
 
-fn connect(node: &NodeProcess, database: &str) -> RespConnection {
+pub(super) fn connect(node: &NodeProcess, database: &str) -> RespConnection {
     let mut connection = RespConnection::open(node.spec.client_address);
     assert_eq!(connection.call(format!("SELECT {database}")), "+OK");
     connection
@@ -107,6 +108,36 @@ fn check_commands_on_all_keys(cluster: &Cluster, database: &str) {
     }
     assert_eq!(found, Vec::from_iter(BTreeSet::from_iter(numbers)));
     assert_eq!(clients[1].pipeline("FLUSHDB; DBSIZE; RANDOMKEY"), "OK; 0; nil");
+}
+
+#[test]
+fn arguments_have_the_same_meaning_in_every_kind_of_keyspace() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
+    let create = ["keyspace", "create", "sharded", "--mode", "strong", "--shards", "4"];
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    let in_one_hour = format!("SET k v PXAT {}", unix_time_ms() + 3_600_000);
+    let not_an_integer = "-ERR value is not an integer or out of range";
+    let cases = [
+        ("SET k v EX 5 EX 1000", "+OK"),
+        ("SET k v NX XX", "-ERR syntax error"),
+        ("SET k v GET nonsense", "-ERR syntax error"),
+        ("SET k v NX EX x", not_an_integer),
+        ("SET k v PX 9223372036854775807", "-ERR invalid expire time in \\'set\\' command"),
+        ("INCRBY k x", not_an_integer),
+        ("MSET a 1 b 2 c 3 d", "-ERR wrong number of arguments for \\'mset\\' command"),
+        ("SCAN 0 COUNT 0", "-ERR syntax error"),
+        ("FLUSHDB now", "-ERR syntax error"),
+        (in_one_hour.as_str(), "+OK"),
+        ("EXISTS k", ":1"),
+        ("SET k v EXAT 1", "+OK"),
+        ("EXISTS k", ":0"),
+    ];
+    for database in ["0", "sharded", "default"] {
+        let mut client = connect(&cluster.nodes[0], database);
+        for (command, reply) in cases {
+            assert_eq!(client.call(command), reply, "{command} in database {database}");
+        }
+    }
 }
 
 #[test]
