@@ -8,6 +8,9 @@ use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionE
 use coterie_core::types::Key;
 
 use crate::reply::RespValue;
+use crate::route::{
+    CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, SessionCommand,
+};
 
 /// A command name or an argument. Names, options and most keys are short enough to be stored
 /// inline.
@@ -71,6 +74,11 @@ impl KeySpec {
     /// Keys and values alternate.
     pub const PAIRS: KeySpec = KeySpec::Range { first: 1, last: -1, step: 2 };
 
+    /// Returns whether the first argument is the only key.
+    pub fn is_single(self) -> bool {
+        matches!(self, KeySpec::Range { first: 1, last: 1, .. })
+    }
+
     /// Returns the positions of the keys in `arguments`. Malformed arguments yield fewer positions.
     pub fn positions(self, arguments: &[Argument]) -> Vec<usize> {
         let existing = |range: Range<usize>| range.start..range.end.min(arguments.len());
@@ -94,7 +102,7 @@ impl KeySpec {
     }
 }
 
-/// A command that runs at the leader of a shard.
+/// A row of the command table.
 #[derive(Debug)]
 pub struct Command {
     /// The name in lower case.
@@ -105,10 +113,21 @@ pub struct Command {
     pub effect: Effect,
     /// Which arguments are keys.
     pub keys: KeySpec,
-    pub(crate) handler: Handler,
+    /// How the command is executed outside of a transaction or script.
+    pub route: Route,
+    /// What the command does if its keys are in several shards, or `None` if it then fails.
+    pub cross_shard: Option<CrossShardOperation>,
+    /// What the command does in a quorum keyspace, or `None` if it fails there. Only commands that
+    /// are routed by their keys have this.
+    pub quorum: Option<QuorumOperation>,
+    /// Whether the command only adds elements, and so takes nothing away from a blocked client.
+    pub(crate) only_adds_elements: bool,
+    /// Executes the command at the leader of a shard, unless only the client's node can execute it.
+    handler: Option<Handler>,
 }
 
 impl Command {
+    /// Creates a command that runs at the leader of the shard of its keys.
     pub(crate) const fn new(
         name: &'static str,
         arity: i32,
@@ -116,7 +135,68 @@ impl Command {
         keys: KeySpec,
         handler: Handler,
     ) -> Command {
-        Command { name, arity, effect, keys, handler }
+        Command { effect, keys, handler: Some(handler), ..Command::local(name, arity, Route::Keys) }
+    }
+
+    /// Creates a command that only the client's node executes. It has no keys and does not write.
+    pub(crate) const fn local(name: &'static str, arity: i32, route: Route) -> Command {
+        Command {
+            name,
+            arity,
+            effect: Effect::Read,
+            keys: KeySpec::None,
+            route,
+            cross_shard: None,
+            quorum: None,
+            only_adds_elements: false,
+            handler: None,
+        }
+    }
+
+    pub(crate) const fn with_access(self, effect: Effect, keys: KeySpec) -> Command {
+        Command { effect, keys, ..self }
+    }
+
+    pub(crate) const fn with_route(self, route: Route) -> Command {
+        Command { route, ..self }
+    }
+
+    pub(crate) const fn across_shards(self, operation: CrossShardOperation) -> Command {
+        Command { cross_shard: Some(operation), ..self }
+    }
+
+    pub(crate) const fn quorum_read(self, read: KeyRead) -> Command {
+        Command { quorum: Some(QuorumOperation::Read(read)), ..self }
+    }
+
+    pub(crate) const fn quorum_write(self, write: KeyWrite) -> Command {
+        Command { quorum: Some(QuorumOperation::Write(write)), ..self }
+    }
+
+    pub(crate) const fn only_adding_elements(self) -> Command {
+        Command { only_adds_elements: true, ..self }
+    }
+
+    /// Returns whether a script can call the command.
+    pub fn is_allowed_in_scripts(&self) -> bool {
+        self.handler.is_some() && self.route != Route::Script
+    }
+
+    /// Returns whether the command is allowed before authentication.
+    pub fn allows_unauthenticated(&self) -> bool {
+        use SessionCommand::{Auth, Hello, Quit, Reset};
+        matches!(self.route, Route::Session(Auth | Hello | Quit | Reset))
+    }
+
+    /// Returns the arguments that are keys.
+    pub fn key_arguments<'a>(
+        &self,
+        arguments: &'a [Argument],
+    ) -> impl Iterator<Item = &'a Argument> + use<'a> {
+        // Most commands have a single key, which needs no allocation.
+        let is_single = self.keys.is_single();
+        let positions = if is_single { Vec::new() } else { self.keys.positions(arguments) };
+        is_single.then_some(1).into_iter().chain(positions).filter_map(|at| arguments.get(at))
     }
 
     /// Returns whether the command accepts `count` arguments, including its name.
@@ -297,9 +377,11 @@ impl Context<'_, '_> {
     /// Fails if the command is unknown or fails.
     pub fn run(&mut self, arguments: &[Argument]) -> CommandResult {
         let command = (self.resolve)(arguments)?;
+        let unknown = || CommandError::UnknownCommand(command.name.to_owned());
+        let handler = command.handler.ok_or_else(unknown)?;
         let savepoint = self.transaction.savepoint();
         let publication_count = self.publications.len();
-        let result = (command.handler)(self, arguments).and_then(|reply| {
+        let result = handler(self, arguments).and_then(|reply| {
             self.check_reply_size(reply.size_bytes())?;
             Ok(reply)
         });
@@ -308,6 +390,11 @@ impl Context<'_, '_> {
             self.publications.truncate(publication_count);
         }
         result
+    }
+
+    /// Returns the Unix time in milliseconds from which a new TTL counts.
+    pub(crate) fn ttl_start_ms(&self) -> u64 {
+        self.transaction.environment().ttl_start_ms()
     }
 
     /// Returns the size of the publications after the first `count`. They are part of the reply.

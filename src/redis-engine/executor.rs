@@ -25,9 +25,6 @@ const MAX_BATCH_TIME_MS: u64 = 50;
 /// scripts if that is longer. All other commands for the shard wait in the meantime.
 const MAX_UNIT_TIME_MS: u64 = 30_000;
 
-/// The writes that only add elements, and therefore take nothing away from a blocked client.
-const ADDS_ELEMENTS: [&str; 6] = ["lpush", "lpushx", "rpush", "rpushx", "zadd", "zincrby"];
-
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
 #[derive(Debug, Default)]
@@ -114,11 +111,9 @@ fn may_block(unit: &Unit) -> bool {
 fn may_remove_elements(unit: &Unit, keys: &BTreeSet<Key>) -> bool {
     unit.commands().iter().any(|arguments| {
         let Ok(command) = table::resolve(arguments) else { return false };
-        let positions = command.keys.positions(arguments);
-        let mut named = positions.iter().filter_map(|at| arguments.get(*at));
         command.effect != Effect::Read
-            && !ADDS_ELEMENTS.contains(&command.name)
-            && named.any(|key| keys.contains(&to_key(key)))
+            && !command.only_adds_elements
+            && command.key_arguments(arguments).any(|key| keys.contains(&to_key(key)))
     })
 }
 

@@ -7,8 +7,12 @@ use crate::command::{Argument, CommandError};
 use crate::glob::{check_pattern, match_before_deadline};
 use crate::reply::RespValue;
 
-/// The page size of a scan without a `COUNT` option.
-const DEFAULT_COUNT: usize = 10;
+/// The number of elements that a scan of a collection examines without a `COUNT` option.
+const DEFAULT_ELEMENT_COUNT: usize = 10;
+
+/// The number of keys that `SCAN` examines without a `COUNT` option. Redis uses 10, but each call
+/// here costs a round trip to every shard.
+const DEFAULT_KEY_COUNT: usize = 100;
 
 /// What a command scans, which determines the options that it accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +44,11 @@ impl ScanOptions {
     /// # Errors
     /// Fails if an option is unknown or invalid.
     pub fn parse(options: &[Argument], target: ScanTarget) -> Result<ScanOptions, CommandError> {
-        let mut parsed =
-            ScanOptions { pattern: None, count: DEFAULT_COUNT, type_name: None, has_values: true };
+        let count = match target {
+            ScanTarget::Keys => DEFAULT_KEY_COUNT,
+            ScanTarget::Hash | ScanTarget::Members => DEFAULT_ELEMENT_COUNT,
+        };
+        let mut parsed = ScanOptions { pattern: None, count, type_name: None, has_values: true };
         let mut options = options.iter();
         while let Some(name) = options.next() {
             let mut value = || options.next().ok_or(CommandError::Syntax);

@@ -1,4 +1,8 @@
-//! The table of the commands that run at the leader of a shard.
+//! The table of all commands.
+//!
+//! The client's node, the leader, scripts, `COMMAND` and the documentation all use this table. A
+//! command such as `KEYS` has both a route and a handler: the client's node executes it, except in a
+//! transaction or script.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -27,7 +31,10 @@ pub static FAMILIES: &[Family] = &[
     Family { title: "Sorted sets", commands: sorted_sets::COMMANDS },
     Family { title: "Sorting", commands: sort::COMMANDS },
     Family { title: "Scripting", commands: script::COMMANDS },
-    Family { title: "Server", commands: server::COMMANDS },
+    Family { title: "Server", commands: server::SERVER_COMMANDS },
+    Family { title: "Transactions", commands: server::TRANSACTION_COMMANDS },
+    Family { title: "Pub/sub", commands: server::PUBSUB_COMMANDS },
+    Family { title: "Connection", commands: server::CONNECTION_COMMANDS },
 ];
 
 /// No command has a longer name.
@@ -62,4 +69,55 @@ pub fn resolve(arguments: &[Argument]) -> Result<&'static Command, CommandError>
         return Err(CommandError::WrongArity(command.name));
     }
     Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Effect, KeySpec};
+    use crate::route::{QuorumOperation, Route};
+    use crate::testing::parse_command;
+
+    #[test]
+    fn command_lookup_checks_name_and_arity() {
+        let cases = [
+            ("GeT a", true),
+            ("get", false),
+            ("get a b", false),
+            ("set a b nx ex 5", true),
+            ("ping", true),
+            ("xadd a * b c", false),
+        ];
+        for (text, is_known) in cases {
+            assert_eq!(resolve(&parse_command(text)).is_ok(), is_known, "{text}");
+        }
+        let unknown = resolve(&[Argument::new(&[b'\n'; 1000])]).expect_err("unknown");
+        assert!(unknown.to_string().len() < 200);
+    }
+
+    #[test]
+    fn names_are_unique_and_sorted_within_each_family() {
+        assert_eq!(BY_NAME.len(), all().count());
+        for Family { title, commands } in FAMILIES {
+            assert!(commands.is_sorted_by_key(|command| command.name), "{title}");
+        }
+    }
+
+    #[test]
+    fn columns_of_each_command_agree() {
+        for command in all() {
+            if command.route == Route::Keys {
+                assert!(!matches!(command.keys, KeySpec::None | KeySpec::Database), "{command:?}");
+            }
+            if let Some(operation) = command.quorum {
+                let is_read = matches!(operation, QuorumOperation::Read(_));
+                assert_eq!(is_read, command.effect == Effect::Read, "{command:?}");
+            }
+            // `key_groups` requires this form.
+            let has_only_keys = matches!(command.keys, KeySpec::Range { first: 1, last: -1, .. });
+            assert!(command.cross_shard.is_none() || has_only_keys, "{command:?}");
+            let is_groupable = has_only_keys || command.keys.is_single();
+            assert!(command.quorum.is_none() || is_groupable, "{command:?}");
+        }
+    }
 }

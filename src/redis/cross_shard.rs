@@ -13,14 +13,15 @@ use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId};
 use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
-use coterie_redis_engine::command::{Argument, CommandError, Effect};
+use coterie_redis_engine::command::{Argument, Command, Effect};
+use coterie_redis_engine::options::key_groups;
 use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::route::CrossShardOperation;
 use futures_util::future::join_all;
 
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
-use crate::table::CommandSpec;
 
 /// Returns the error for `subject`, such as "the command", whose keys are in several shards.
 pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str) -> RespValue {
@@ -34,67 +35,76 @@ pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str) -> RespVa
 /// Executes a command whose keys are in several shards.
 pub(crate) async fn execute(
     database: &Database<'_>,
-    command: &CommandSpec,
+    command: &Command,
+    operation: CrossShardOperation,
     arguments: &[Argument],
 ) -> RespValue {
-    let item_len = if command.name.starts_with("mset") { 2 } else { 1 };
-    if !(arguments.len() - 1).is_multiple_of(item_len) {
-        return CommandError::WrongArity(command.name).into();
-    }
-    let items: Vec<&[Argument]> = arguments[1..].chunks(item_len).collect();
+    let items: Vec<&[Argument]> = match key_groups(command, arguments) {
+        Ok(groups) => groups.collect(),
+        Err(error) => return error.into(),
+    };
+    let is_read_only = command.effect == Effect::Read;
     if items.len() <= MAX_CROSS_SHARD_KEYS {
-        let reply = execute_as_transaction(database, command, &items).await;
-        database.client.replies.admit(reply, command.effect == Effect::Read)
-    } else if command.name == "msetnx" {
+        let transaction = build_transaction(operation, &items);
+        let reply = match database.request(to_key(&items[0][0]), transaction).await {
+            Ok(reply) => transaction_reply(operation, reply.results, items.len()),
+            Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
+            Err(error) if is_read_only => read_error_reply(error),
+            Err(error) => error_reply(error),
+        };
+        database.client.replies.admit(reply, is_read_only)
+    } else if operation == CrossShardOperation::SetIfAllAbsent {
         cross_slot_error(database, &format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys"))
     } else {
         execute_in_each_shard(database, command, &items).await
     }
 }
 
-async fn execute_as_transaction(
-    database: &Database<'_>,
-    command: &CommandSpec,
-    items: &[&[Argument]],
-) -> RespValue {
-    let mut operations: Vec<(Key, Action)> = Vec::new();
-    if command.name == "msetnx" {
+fn build_transaction(operation: CrossShardOperation, items: &[&[Argument]]) -> Operation {
+    let mut actions: Vec<(Key, Action)> = Vec::new();
+    if operation == CrossShardOperation::SetIfAllAbsent {
         let keys: BTreeSet<Key> = items.iter().map(|item| to_key(&item[0])).collect();
-        operations.extend(keys.into_iter().map(|key| (key, Action::Check(Precondition::Absent))));
+        actions.extend(keys.into_iter().map(|key| (key, Action::Check(Precondition::Absent))));
     }
-    operations.extend(items.iter().map(|item| {
-        let action = match (item.get(1), command.effect) {
-            (Some(value), _) => Action::Put(to_value(value)),
-            (None, Effect::Read) => Action::Read,
-            (None, _) => Action::Delete,
+    actions.extend(items.iter().map(|item| {
+        let action = match operation {
+            CrossShardOperation::Get | CrossShardOperation::Exists => Action::Read,
+            CrossShardOperation::Delete => Action::Delete,
+            CrossShardOperation::Set | CrossShardOperation::SetIfAllAbsent => {
+                Action::Put(to_value(&item[1]))
+            }
         };
         (to_key(&item[0]), action)
     }));
-    let results =
-        match database.request(to_key(&items[0][0]), Operation::Transact(operations)).await {
-            Ok(reply) => reply.results,
-            Err(RequestError::ConditionFailed { .. }) => return RespValue::Integer(0),
-            Err(error) if command.effect == Effect::Read => return read_error_reply(error),
-            Err(error) => return error_reply(error),
-        };
+    Operation::Transact(actions)
+}
+
+/// Returns the reply to a command whose transaction has committed.
+fn transaction_reply(
+    operation: CrossShardOperation,
+    results: Vec<TxnOpResult>,
+    key_count: usize,
+) -> RespValue {
     let string = |result: TxnOpResult| {
         RespValue::bulk_or_null(result.previous.filter(|_| result.kind == ValueKind::String))
     };
-    match command.name {
-        "mset" => OK,
-        "msetnx" => RespValue::Integer(1),
-        _ if results.len() != items.len() => error_reply(RequestError::Unfinished {
+    match operation {
+        CrossShardOperation::Set => OK,
+        CrossShardOperation::SetIfAllAbsent => RespValue::Integer(1),
+        _ if results.len() != key_count => error_reply(RequestError::Unfinished {
             reason: "the transaction was retried, and its results are no longer known".to_owned(),
         }),
-        "mget" => RespValue::Array(results.into_iter().map(string).collect()),
-        _ => RespValue::count(results.iter().filter(|result| result.existed).count()),
+        CrossShardOperation::Get => RespValue::Array(results.into_iter().map(string).collect()),
+        CrossShardOperation::Exists | CrossShardOperation::Delete => {
+            RespValue::count(results.iter().filter(|result| result.existed).count())
+        }
     }
 }
 
 /// Splits the command into one for each shard, and executes those concurrently.
 async fn execute_in_each_shard(
     database: &Database<'_>,
-    command: &CommandSpec,
+    command: &Command,
     items: &[&[Argument]],
 ) -> RespValue {
     let mut positions_by_shard: BTreeMap<PartitionId, Vec<usize>> = BTreeMap::new();
@@ -109,7 +119,7 @@ async fn execute_in_each_shard(
         calls.push(shard::execute_one(database, *shard, Unit::Command(part)));
     }
     let replies = join_all(calls).await;
-    if command.name == "mget" {
+    if command.cross_shard == Some(CrossShardOperation::Get) {
         let mut values = vec![RespValue::Null; items.len()];
         for (positions, reply) in positions_by_shard.values().zip(replies) {
             let RespValue::Array(found) = reply else { return reply };

@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 use coterie_redis_engine::batch::{CommandArguments, Unit};
+use coterie_redis_engine::table;
 use coterie_redis_engine::testing::TestDatabase;
 
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
-use crate::table::{self, Handler};
 
 /// The command size limit. It is small, so that short inputs can exceed it.
 const MAX_COMMAND_BYTES: usize = 2048;
@@ -27,7 +27,7 @@ pub fn resp(data: &[u8]) {
         assert!(memory_usage(arguments) <= MAX_COMMAND_BYTES);
         let Ok(command) = table::resolve(arguments) else { continue };
         assert!(command.key_arguments(arguments).count() < arguments.len());
-        if command.is_in_engine && command.handler != Handler::Script {
+        if command.is_allowed_in_scripts() {
             database.execute(vec![Unit::Command(arguments.clone())]);
         }
     }

@@ -10,17 +10,18 @@
 //! A command passes through these modules:
 //!
 //! * `connection` reads commands from the socket with `parser`, and writes replies.
-//! * `session` holds the state of a connection, looks up each command in `table`, and collects
-//!   pipelined commands. `transaction` holds the state of `MULTI` and `WATCH`.
+//! * `session` holds the state of a connection, looks up each command in the engine's table, and
+//!   collects pipelined commands. `transaction` holds the state of `MULTI` and `WATCH`.
 //! * `database` resolves the selected database to a keyspace, and creates it on first use.
 //! * `routing` sends the commands to `shard`, which calls the leader, or to `cross_shard` or
 //!   `quorum`, which make ordinary key-value requests.
 //! * `errors` maps failures to Redis error prefixes, and `reply_budget` bounds the memory of replies.
 //!
-//! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts`, `clients`, `info` and
-//! `server_info`. `state` holds what they share between connections.
+//! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts`, `clients`, `info`,
+//! `command_info` and `server_info`. `state` holds what they share between connections.
 
 mod clients;
+mod command_info;
 mod connection;
 mod cross_shard;
 mod cursors;
@@ -40,8 +41,7 @@ mod server_info;
 mod session;
 mod shard;
 mod state;
-mod table;
 mod transaction;
 
+pub use crate::command_info::{CommandInfo, Support, commands};
 pub use crate::connection::RedisServer;
-pub use crate::table::{CommandInfo, Support, commands};

@@ -3,8 +3,11 @@
 //! A quorum keyspace has no leader that could execute a command. It supports only the commands that
 //! are equivalent to one of its single-key requests, and multi-key commands that repeat one. Commands
 //! for the same partition run in order.
+//!
+//! The command table states which request a command makes, and the engine parses its arguments.
 
 use std::collections::BTreeSet;
+use std::slice::Chunks;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,23 +20,55 @@ use coterie_core::types::{Expiry, MergeStrategy};
 use coterie_node::config::PipelineOrder;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::requests::ResolvedKeyspace;
-use coterie_redis_engine::arguments::{parse_integer, substring, to_key, to_upper, to_value};
+use coterie_redis_engine::arguments::{substring, to_key, to_value};
 use coterie_redis_engine::batch::Unit;
-use coterie_redis_engine::command::{Argument, CommandError, Effect};
+use coterie_redis_engine::command::{Argument, CommandError};
+use coterie_redis_engine::options::{
+    StringWrite, key_groups, parse_decrement, parse_increment, parse_offsets,
+};
 use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::route::{KeyRead, KeyWrite, QuorumOperation};
+use coterie_redis_engine::table;
 
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
-use crate::table::{self, CROSS_SHARD_COMMANDS, CommandSpec, QUORUM_COMMANDS};
 
 /// Maximum number of requests that one connection has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 
-/// The part of a command that concerns one key: the key and the arguments after it.
+/// The part of a command that concerns one key.
 struct KeyCommand<'a> {
-    command: &'static CommandSpec,
+    operation: QuorumOperation,
+    /// The whole command.
+    arguments: &'a [Argument],
     key: &'a Argument,
+    /// The arguments that follow the key and belong to it.
     rest: &'a [Argument],
+}
+
+/// A supported command, divided by key.
+struct ParsedCommand<'a> {
+    operation: QuorumOperation,
+    arguments: &'a [Argument],
+    groups: Chunks<'a, Argument>,
+}
+
+impl<'a> ParsedCommand<'a> {
+    /// Returns whether the reply is an array of the replies for the keys, and not their sum.
+    fn returns_array(&self) -> bool {
+        self.operation == QuorumOperation::Read(KeyRead::StringElement)
+    }
+
+    fn parts(&self) -> impl Iterator<Item = KeyCommand<'a>> + use<'a> {
+        let ParsedCommand { operation, arguments, .. } = *self;
+        let groups = self.groups.clone();
+        groups.map(move |group| KeyCommand {
+            operation,
+            arguments,
+            key: &group[0],
+            rest: &group[1..],
+        })
+    }
 }
 
 /// Executes units, and returns one reply for each.
@@ -42,21 +77,17 @@ pub(crate) async fn execute(database: &Database<'_>, units: &[Unit]) -> Vec<Resp
     let mut pending = Vec::with_capacity(units.len());
     for unit in units {
         let parsed = parse_unit(database, unit);
-        if let Ok((command, [key, rest @ ..])) = parsed
-            && !CROSS_SHARD_COMMANDS.contains(&command.name)
+        if let Ok(command) = &parsed
+            && command.groups.len() == 1
+            && !command.returns_array()
         {
-            pending.push(KeyCommand { command, key, rest });
-            continue;
-        }
-        if let Ok((command @ CommandSpec { name: "del" | "unlink" | "exists", .. }, [key])) = parsed
-        {
-            pending.push(KeyCommand { command, key, rest: &[] });
+            pending.extend(command.parts());
             continue;
         }
         execute_pipeline(database, &pending, &mut replies).await;
         pending.clear();
         replies.push(match parsed {
-            Ok((command, arguments)) => execute_multi_key(database, command, arguments).await,
+            Ok(command) => execute_multi_key(database, &command).await,
             Err(error) => error,
         });
     }
@@ -78,17 +109,12 @@ fn not_available(database: &Database<'_>, feature: KeyspaceFeature) -> RespValue
     ))
 }
 
-/// Returns the command of a unit and the arguments after its name, if it is supported.
-fn parse_unit<'a>(
-    database: &Database<'_>,
-    unit: &'a Unit,
-) -> Result<(&'static CommandSpec, &'a [Argument]), RespValue> {
+/// Returns the command of a unit, if quorum keyspaces support it.
+fn parse_unit<'a>(database: &Database<'_>, unit: &'a Unit) -> Result<ParsedCommand<'a>, RespValue> {
     let Unit::Command(arguments) = unit else { return Err(unsupported(database, "a transaction")) };
     let command = table::resolve(arguments)?;
-    match QUORUM_COMMANDS.contains(&command.name) {
-        true => Ok((command, &arguments[1..])),
-        false => Err(unsupported(database, "this command")),
-    }
+    let operation = command.quorum.ok_or_else(|| unsupported(database, "this command"))?;
+    Ok(ParsedCommand { operation, arguments, groups: key_groups(command, arguments)? })
 }
 
 /// Executes single-key commands in the order that `--redis-pipeline-order` demands.
@@ -146,168 +172,168 @@ async fn execute_group<K>(database: &Database<'_>, group: &mut [Slot<'_, K>]) {
 }
 
 /// Executes a multi-key command as one request for each key.
-async fn execute_multi_key(
-    database: &Database<'_>,
-    command: &'static CommandSpec,
-    arguments: &[Argument],
-) -> RespValue {
-    let item_len = if command.name == "mset" { 2 } else { 1 };
-    if !arguments.len().is_multiple_of(item_len) {
-        return CommandError::WrongArity(command.name).into();
-    }
-    let items = arguments.chunks(item_len);
-    let parts: Vec<_> =
-        items.map(|item| KeyCommand { command, key: &item[0], rest: &item[1..] }).collect();
+async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>) -> RespValue {
+    let parts: Vec<_> = command.parts().collect();
     let mut replies = Vec::new();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
     let succeeded = replies.iter().filter(|reply| reply.error_text().is_none()).count();
-    if command.name == "mget" && succeeded == parts.len() {
+    if command.returns_array() && succeeded == parts.len() {
         return RespValue::Array(replies);
     }
-    let applied_keys = if command.effect == Effect::Read { 0 } else { succeeded };
-    combine_parts(replies, applied_keys, parts.len())
+    let is_write = matches!(command.operation, QuorumOperation::Write(_));
+    combine_parts(replies, if is_write { succeeded } else { 0 }, parts.len())
 }
 
 async fn execute_on_key(database: &Database<'_>, command: &KeyCommand<'_>) -> RespValue {
-    try_execute_on_key(database, command).await.unwrap_or_else(|error| error)
+    let result = match command.operation {
+        QuorumOperation::Read(read) => execute_read(database, command, read).await,
+        QuorumOperation::Write(write) => execute_write(database, command, write).await,
+    };
+    result.unwrap_or_else(|error| error)
 }
 
-async fn try_execute_on_key(
+async fn execute_read(
     database: &Database<'_>,
     command: &KeyCommand<'_>,
+    read: KeyRead,
 ) -> Result<RespValue, RespValue> {
-    let write = build_write(database, command)?;
-    // `DEL`, `SADD` and `SREM` read first, because they reply with the number of their changes.
-    let mut current = Reply::default();
-    if matches!(write, None | Some(Operation::Delete | Operation::UpdateSet(_))) {
-        let read = Operation::Get { one: write != Some(Operation::Delete) };
-        current = database.request(to_key(command.key), read).await.map_err(read_error_reply)?;
-    }
-    let Some(write) = write else {
-        return Ok(database.client.replies.admit(read_reply(database, command, current)?, true));
-    };
-    let reply = match &write {
-        Operation::Delete => Some(RespValue::Integer(current.value.is_some().into())),
-        Operation::UpdateSet(SetUpdate { add, remove }) => {
-            let members = set_members(&current)?;
-            let added = add.difference(&members).count();
-            Some(RespValue::count(added + remove.intersection(&members).count()))
-        }
-        Operation::Increment { .. } => None,
-        _ => Some(OK),
-    };
-    drop(current);
-    let count = database.request(to_key(command.key), write).await.map_err(error_reply)?.count;
-    Ok(reply.unwrap_or(RespValue::Integer(count)))
+    let get = Operation::Get { one: true };
+    let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
+    Ok(database.client.replies.admit(read_reply(database, command, read, current)?, true))
 }
 
-/// Returns the request that a command makes to change its key, or `None` if it only reads.
+async fn execute_write(
+    database: &Database<'_>,
+    command: &KeyCommand<'_>,
+    write: KeyWrite,
+) -> Result<RespValue, RespValue> {
+    let request = build_write(database, command, write)?;
+    // `DEL`, `SADD` and `SREM` read first, because they reply with the number of their changes.
+    let mut change_count = None;
+    if matches!(write, KeyWrite::Delete | KeyWrite::AddMembers | KeyWrite::RemoveMembers) {
+        let get = Operation::Get { one: write != KeyWrite::Delete };
+        let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
+        change_count = Some(match &request {
+            Operation::UpdateSet(SetUpdate { add, remove }) => {
+                let members = set_members(&current)?;
+                add.difference(&members).count() + remove.intersection(&members).count()
+            }
+            _ => usize::from(current.value.is_some()),
+        });
+    }
+    let count = database.request(to_key(command.key), request).await.map_err(error_reply)?.count;
+    Ok(match write {
+        KeyWrite::Increment | KeyWrite::Decrement => RespValue::Integer(count),
+        _ => change_count.map_or(OK, RespValue::count),
+    })
+}
+
+/// Returns the request that a command makes to change its key.
 fn build_write(
     database: &Database<'_>,
-    &KeyCommand { command, rest, .. }: &KeyCommand<'_>,
-) -> Result<Option<Operation>, RespValue> {
+    &KeyCommand { operation, arguments, rest, .. }: &KeyCommand<'_>,
+    write: KeyWrite,
+) -> Result<Operation, RespValue> {
     let merge = database.layout.id.merge_strategy();
-    let put = |value, ttl| Operation::Put { value: to_value(value), ttl };
-    let parse_ttl = |unit: &str, time: &Argument| {
-        let now_ms = database.client.node.local.clock.expiry_check_ms();
-        let invalid =
-            || CommandError::invalid(format!("invalid expire time in '{}' command", command.name));
-        let time = u64::try_from(parse_integer(time)?).ok().filter(|time| *time > 0);
-        let ms =
-            time.and_then(|time| time.checked_mul(if unit.starts_with('P') { 1 } else { 1000 }));
-        let start_ms = if unit.ends_with("AT") { now_ms } else { 0 };
-        let ttl_ms = ms.ok_or_else(invalid)?.saturating_sub(start_ms).max(1);
-        Ok::<_, CommandError>(Some(Duration::from_millis(ttl_ms)))
+    let require_merge = |feature| match operation.required_merge() {
+        Some(required) if required != merge => Err(not_available(database, feature)),
+        _ => Ok(()),
     };
-    Ok(Some(match (command.name, rest) {
-        ("del" | "unlink", _) => Operation::Delete,
-        ("set" | "mset", [value]) => put(value, None),
-        ("set", [value, options @ ..]) => match (options, &*to_upper(&options[0])) {
-            ([_, time], unit @ ("EX" | "PX" | "EXAT" | "PXAT")) => {
-                put(value, parse_ttl(unit, time)?)
-            }
-            _ if options.iter().any(|option| is_conditional_option(option)) => {
-                return Err(unsupported(database, "SET with NX, XX, GET or KEEPTTL"));
-            }
-            _ => return Err(CommandError::Syntax.into()),
-        },
-        ("setex", [time, value]) => put(value, parse_ttl("EX", time)?),
-        ("psetex", [time, value]) => put(value, parse_ttl("PX", time)?),
-        ("incr" | "incrby" | "decr" | "decrby", _) if merge == MergeStrategy::Counter => {
-            let by = rest.first().map_or(Ok(1), |by| parse_integer(by))?;
-            let by = if command.name.starts_with("decr") { by.checked_neg() } else { Some(by) };
-            let by = by.ok_or_else(|| CommandError::invalid("decrement would overflow"))?;
-            Operation::Increment { by, bounds: IntegerBounds::NONE }
-        }
-        ("incr" | "incrby" | "decr" | "decrby", _) => {
-            return Err(not_available(database, KeyspaceFeature::Increment));
-        }
-        ("sadd" | "srem", _) if merge != MergeStrategy::Set => {
-            return Err(not_available(database, KeyspaceFeature::UpdateSet));
-        }
-        ("sadd" | "srem", members)
-            if members.iter().any(|bytes| str::from_utf8(bytes).is_err()) =>
-        {
+    let increment = |by| {
+        let request = Operation::Increment { by, bounds: IntegerBounds::NONE };
+        require_merge(KeyspaceFeature::Increment).map(|()| request)
+    };
+    let members = || -> Result<BTreeSet<Bytes>, RespValue> {
+        require_merge(KeyspaceFeature::UpdateSet)?;
+        if rest.iter().any(|member| str::from_utf8(member).is_err()) {
             return Err(RespValue::error("ERR set members must be valid UTF-8 in a set keyspace"));
         }
-        ("sadd", members) => Operation::UpdateSet(SetUpdate {
-            add: members.iter().map(to_value).collect(),
-            ..SetUpdate::default()
-        }),
-        ("srem", members) => Operation::UpdateSet(SetUpdate {
-            remove: members.iter().map(to_value).collect(),
-            ..SetUpdate::default()
-        }),
-        _ => return Ok(None),
-    }))
+        Ok(rest.iter().map(to_value).collect())
+    };
+    match write {
+        // Most writes have no options, and need not read the clock.
+        KeyWrite::Set if rest.len() > 1 => {
+            let now_ms = now_ms(database);
+            build_put(database, StringWrite::parse_set(arguments, now_ms)?, now_ms)
+        }
+        KeyWrite::SetWithTtl(unit) => {
+            let now_ms = now_ms(database);
+            build_put(database, StringWrite::parse_setex(arguments, unit, now_ms)?, now_ms)
+        }
+        KeyWrite::Set | KeyWrite::SetPair => {
+            Ok(Operation::Put { value: to_value(&rest[0]), ttl: None })
+        }
+        KeyWrite::Delete => Ok(Operation::Delete),
+        KeyWrite::Increment => increment(parse_increment(arguments)?),
+        KeyWrite::Decrement => increment(parse_decrement(arguments)?),
+        KeyWrite::AddMembers => {
+            Ok(Operation::UpdateSet(SetUpdate { add: members()?, ..SetUpdate::default() }))
+        }
+        KeyWrite::RemoveMembers => {
+            Ok(Operation::UpdateSet(SetUpdate { remove: members()?, ..SetUpdate::default() }))
+        }
+    }
 }
 
-fn is_conditional_option(option: &[u8]) -> bool {
-    matches!(&*to_upper(option), "NX" | "XX" | "GET" | "KEEPTTL")
+/// Returns the request that writes a string. `now_ms` is the time at which `write` was parsed.
+fn build_put(
+    database: &Database<'_>,
+    write: StringWrite<'_>,
+    now_ms: u64,
+) -> Result<Operation, RespValue> {
+    if write.reads_key() {
+        return Err(unsupported(database, "SET with NX, XX, GET or KEEPTTL"));
+    }
+    let ttl = write.expires_at.map(|Expiry(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
+    // An expiry time in the past deletes the key. The other kinds of keyspace reject any TTL.
+    if ttl == Some(Duration::ZERO) && database.layout.id.merge_strategy() == MergeStrategy::Lww {
+        return Ok(Operation::Delete);
+    }
+    Ok(Operation::Put { value: to_value(write.value), ttl })
+}
+
+fn now_ms(database: &Database<'_>) -> u64 {
+    database.client.node.local.clock.expiry_check_ms()
 }
 
 /// Returns the reply of a read-only command, given the current state of its key.
 fn read_reply(
     database: &Database<'_>,
-    &KeyCommand { command, rest, .. }: &KeyCommand<'_>,
+    &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
+    read: KeyRead,
     current: Reply,
 ) -> Result<RespValue, CommandError> {
     let exists = current.value.is_some();
     let is_set = exists && current.kind == ValueKind::InlineSet;
-    Ok(match (command.name, rest) {
-        ("exists" | "touch", _) => RespValue::Integer(exists.into()),
-        ("type", _) if !exists => RespValue::simple("none"),
-        ("type", _) => RespValue::simple(if is_set { "set" } else { "string" }),
-        ("ttl" | "pttl" | "expiretime" | "pexpiretime", _) => match current.receipt.expires_at {
-            _ if !exists => RespValue::Integer(-2),
-            None => RespValue::Integer(-1),
-            Some(Expiry(mut ms)) => {
-                if command.name.ends_with("ttl") {
-                    ms = ms.saturating_sub(database.client.node.local.clock.expiry_check_ms());
-                }
-                let in_ms = command.name.starts_with('p');
-                RespValue::count(if in_ms { ms } else { ms.saturating_add(500) / 1000 })
-            }
-        },
-        ("smembers", _) => {
+    let string =
+        |value: Option<Bytes>| if is_set { Err(CommandError::WrongType) } else { Ok(value) };
+    Ok(match read {
+        KeyRead::Exists => RespValue::Integer(exists.into()),
+        KeyRead::Type if !exists => RespValue::simple("none"),
+        KeyRead::Type => RespValue::simple(if is_set { "set" } else { "string" }),
+        KeyRead::Expiry(_) if !exists => RespValue::Integer(-2),
+        KeyRead::Expiry(unit) => {
+            RespValue::Integer(unit.report(current.receipt.expires_at, now_ms(database)))
+        }
+        KeyRead::String => RespValue::bulk_or_null(string(current.value)?),
+        KeyRead::StringElement => {
+            RespValue::bulk_or_null(string(current.value).unwrap_or_default())
+        }
+        KeyRead::Length => RespValue::count(string(current.value)?.map_or(0, |value| value.len())),
+        KeyRead::Substring => {
+            let [first, last] = parse_offsets(arguments)?;
+            RespValue::Bulk(substring(&string(current.value)?.unwrap_or_default(), first, last))
+        }
+        KeyRead::Members => {
             RespValue::Set(set_members(&current)?.into_iter().map(RespValue::Bulk).collect())
         }
-        ("scard", _) => RespValue::count(set_members(&current)?.len()),
-        ("sismember", [member]) => RespValue::count(set_members(&current)?.contains(&**member)),
-        ("smismember", requested) => {
+        KeyRead::MemberCount => RespValue::count(set_members(&current)?.len()),
+        KeyRead::IsMember => RespValue::count(set_members(&current)?.contains(&*rest[0])),
+        KeyRead::AreMembers => {
             let members = set_members(&current)?;
-            let replies =
-                requested.iter().map(|member| RespValue::count(members.contains(&**member)));
+            let replies = rest.iter().map(|member| RespValue::count(members.contains(&**member)));
             RespValue::Array(replies.collect())
         }
-        ("mget", _) if is_set => RespValue::Null,
-        _ if is_set => return Err(CommandError::WrongType),
-        ("strlen", _) => RespValue::count(current.value.map_or(0, |value| value.len())),
-        ("getrange" | "substr", [first, last]) => {
-            let value = current.value.unwrap_or_default();
-            RespValue::Bulk(substring(&value, parse_integer(first)?, parse_integer(last)?))
-        }
-        _ => RespValue::bulk_or_null(current.value),
     })
 }
 

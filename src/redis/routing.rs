@@ -12,11 +12,11 @@ use coterie_node::config::PipelineOrder;
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::KeySpec;
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::table;
 use futures_util::future::join_all;
 
 use crate::database::Database;
 use crate::shard::{self, Attempt, PopOutcomeUnknown};
-use crate::table::{self, CROSS_SHARD_COMMANDS};
 use crate::{cross_shard, quorum};
 
 /// The units of a pipeline that go to one shard, with their positions in the pipeline.
@@ -99,11 +99,12 @@ async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValu
     let Unit::Command(arguments) = unit else {
         return cross_shard::cross_slot_error(database, "the transaction");
     };
-    match table::find(&arguments[0]).filter(|command| CROSS_SHARD_COMMANDS.contains(&command.name))
+    if let Some(command) = table::find(&arguments[0])
+        && let Some(operation) = command.cross_shard
     {
-        Some(command) => Box::pin(cross_shard::execute(database, command, arguments)).await,
-        None => cross_shard::cross_slot_error(database, "the command"),
+        return Box::pin(cross_shard::execute(database, command, operation, arguments)).await;
     }
+    cross_shard::cross_slot_error(database, "the command")
 }
 
 /// Returns the shard that holds all keys of a unit, or `None` if they are in several. A unit without

@@ -13,21 +13,18 @@ use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use coterie_node::service::range_delete::DeleteRangeRequest;
-use coterie_redis_engine::arguments::{parse_integer, to_upper};
 use coterie_redis_engine::batch::Unit;
-use coterie_redis_engine::command::{Argument, CommandError};
+use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
+use coterie_redis_engine::options::check_flush_mode;
 use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 use futures_util::future::join_all;
 
 use crate::cursors::{CursorCache, cursor_after};
 use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
-
-/// The number of keys that `SCAN` examines without `COUNT`. Redis uses 10, but each call here costs a
-/// round trip to every shard.
-const DEFAULT_SCAN_COUNT: u32 = 100;
 
 /// A glob pattern. The listing filters by its literal prefix, and the rest is matched here.
 struct KeyPattern<'a> {
@@ -104,25 +101,12 @@ pub(crate) async fn scan(
     cursors: &CursorCache,
     arguments: &[Argument],
 ) -> Result<RespValue, RespValue> {
-    let cursor = str::from_utf8(&arguments[1]).ok().and_then(|digits| digits.parse::<u64>().ok());
-    let cursor = cursor.ok_or_else(|| RespValue::error("ERR invalid cursor"))?;
-    let mut count = DEFAULT_SCAN_COUNT;
-    let mut pattern = KeyPattern::ALL;
-    let mut wanted_type = None;
-    for option in arguments[2..].chunks(2) {
-        match (&*to_upper(&option[0]), option.get(1)) {
-            ("MATCH", Some(value)) => pattern = KeyPattern::parse(value)?,
-            ("TYPE", Some(value)) => wanted_type = Some(value),
-            ("COUNT", Some(value)) if parse_integer(value)? > 0 => {
-                count = parse_integer(value)?.min(MAX_LIST_ROWS.into()) as u32;
-            }
-            _ => return Err(CommandError::Syntax.into()),
-        }
-    }
-    let reply = |cursor: u64, keys| {
-        RespValue::Array(vec![RespValue::bulk(cursor.to_string()), RespValue::Array(keys)])
-    };
-    let Some(database) = database else { return Ok(reply(0, Vec::new())) };
+    let cursor = parse_cursor(&arguments[1])?;
+    let options = ScanOptions::parse(&arguments[2..], ScanTarget::Keys)?;
+    let count = options.count.min(MAX_LIST_ROWS as usize) as u32;
+    let pattern = options.pattern.as_deref().map_or(Ok(KeyPattern::ALL), KeyPattern::parse)?;
+    let wanted_type = options.type_name.as_deref();
+    let Some(database) = database else { return Ok(scan_reply(0, Vec::new())) };
     let after = match cursors.get(cursor) {
         None if cursor > 0 => find_cursor_key(database, &pattern, cursor).await?,
         cached => cached,
@@ -139,9 +123,9 @@ pub(crate) async fn scan(
         };
         let rows = page.rows.iter().filter(|row| has_type(row) && pattern.matches(&row.key));
         let keys = rows.map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
-        return Ok(database.client.replies.admit(reply(next, keys), true));
+        return Ok(database.client.replies.admit(scan_reply(next, keys), true));
     }
-    Ok(reply(0, Vec::new()))
+    Ok(scan_reply(0, Vec::new()))
 }
 
 /// Searches for the key of a cursor that is not cached. If that key has been deleted, the result is
@@ -241,11 +225,7 @@ pub(crate) async fn flush(
     names: &[DatabaseName],
     arguments: &[Argument],
 ) -> Result<RespValue, RespValue> {
-    match &arguments[1..] {
-        [] => {}
-        [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => {}
-        _ => return Err(CommandError::Syntax.into()),
-    }
+    check_flush_mode(arguments)?;
     let mut databases = Vec::new();
     for name in names {
         if let Some(database) = Database::open(client, name).await? {

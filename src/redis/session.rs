@@ -17,8 +17,10 @@ use coterie_node::frontend::callers::{
 };
 use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
-use coterie_redis_engine::command::{Argument, CommandError, Effect, Publication};
+use coterie_redis_engine::command::{Argument, Command, CommandError, Effect, Publication};
 use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, SessionCommand};
+use coterie_redis_engine::table;
 
 use crate::clients::{Client, ClientActivity, ClientLabels, has_subscriptions};
 use crate::database::{Database, DatabaseClient, DatabaseName};
@@ -29,9 +31,8 @@ use crate::pubsub::{Subscriber, SubscriptionCounts};
 use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
-use crate::table::{self, CommandSpec, DatabaseCommand, Handler, ServerCommand, SessionCommand};
 use crate::transaction::Transaction;
-use crate::{routing, scan, server_info};
+use crate::{command_info, routing, scan, server_info};
 
 /// Maximum memory of the arguments of a command such as `AUTH` or `CLIENT`. The limit is small
 /// because such arguments are short names, which the session may store or repeat in a reply.
@@ -274,37 +275,37 @@ impl<'a> Session<'a> {
             self.transaction.reject(arguments[0].eq_ignore_ascii_case(b"exec"), rejection)
         })?;
         self.last_command = command.name;
-        if self.transaction.queue.is_some() && !matches!(command.handler, Handler::Session(_)) {
+        if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
             queued.map_err(|rejection| self.transaction.reject(false, rejection))?;
             return Ok(Step::Reply(RespValue::simple("QUEUED")));
         }
-        let reply = match command.handler {
-            Handler::Keys if command.effect == Effect::Blocking => {
+        let reply = match command.route {
+            Route::Keys if command.effect == Effect::Blocking => {
                 self.flush(pipeline).await;
                 return Box::pin(self.try_blocking(arguments)).await;
             }
-            Handler::Keys | Handler::Script => {
-                if command.handler == Handler::Script {
+            Route::Keys | Route::Script => {
+                if command.route == Route::Script {
                     Box::pin(self.server.scripts.prepare(&self.caller, &mut arguments)).await?;
                 }
                 pipeline.push_unit(Unit::Command(arguments));
                 return Ok(Step::Done);
             }
-            Handler::Database(command) => {
+            Route::Database(command) => {
                 self.flush(pipeline).await;
                 Box::pin(self.run_database_command(command, &arguments)).await?
             }
-            Handler::Server(ServerCommand::Publish) => {
+            Route::Server(ServerCommand::Publish) => {
                 return Ok(Step::Publish(to_publication(&arguments[1], &arguments[2])));
             }
-            Handler::Server(command) => {
+            Route::Server(command) => {
                 if !matches!(command, ServerCommand::Ping | ServerCommand::Echo) {
                     self.flush(pipeline).await;
                 }
                 Box::pin(self.run_server_command(command, &arguments)).await?
             }
-            Handler::Session(command) => {
+            Route::Session(command) => {
                 return Box::pin(self.run_session_command(command, &arguments, pipeline)).await;
             }
         };
@@ -312,15 +313,15 @@ impl<'a> Session<'a> {
     }
 
     /// Looks up a command, and checks that the client may send it in its current state.
-    fn validate(&self, arguments: &[Argument]) -> Result<&'static CommandSpec, RespValue> {
+    fn validate(&self, arguments: &[Argument]) -> Result<&'static Command, RespValue> {
         let node = &self.server.node;
         let command = table::resolve(arguments)?;
         if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
             log_denied_request(node, "redis", &self.caller, denial);
             return Err(error_reply(denial.clone()));
         }
-        let handler = command.handler;
-        if is_limited_to_small_arguments(handler)
+        let route = command.route;
+        if is_limited_to_small_arguments(route)
             && memory_usage(arguments) > MAX_SESSION_COMMAND_BYTES
         {
             return Err(RespValue::error(format!(
@@ -328,12 +329,11 @@ impl<'a> Session<'a> {
                  and server commands; use shorter arguments"
             )));
         }
-        let is_scripting =
-            matches!(handler, Handler::Script | Handler::Server(ServerCommand::Script));
+        let is_scripting = matches!(route, Route::Script | Route::Server(ServerCommand::Script));
         if is_scripting && !node.config.redis.scripts {
             return Err(RespValue::error("ERR scripting is disabled by --redis-scripts false"));
         }
-        if !self.is_resp3 && self.is_subscribed() && !is_allowed_while_subscribed(handler) {
+        if !self.is_resp3 && self.is_subscribed() && !is_allowed_while_subscribed(route) {
             return Err(RespValue::error(format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
                  RESET are allowed in this context",
@@ -348,22 +348,22 @@ impl<'a> Session<'a> {
 
     fn validate_in_transaction(
         &self,
-        command: &CommandSpec,
+        command: &Command,
         arguments: &[Argument],
     ) -> Result<(), RespValue> {
         use SessionCommand::{Auth, Hello, Select, Subscription};
-        match command.handler {
-            Handler::Session(Auth | Hello | Select | Subscription)
-            | Handler::Database(DatabaseCommand::Flushall) => {
+        match command.route {
+            Route::Session(Auth | Hello | Select | Subscription)
+            | Route::Database(DatabaseCommand::Flushall) => {
                 return Err(RespValue::error("ERR Command not allowed inside a transaction"));
             }
-            Handler::Session(_) => return Ok(()),
-            Handler::Server(ServerCommand::Publish | ServerCommand::Spublish) => {
+            Route::Session(_) => return Ok(()),
+            Route::Server(ServerCommand::Publish | ServerCommand::Spublish) => {
                 let message =
                     TopicMessage { topic: to_key(&arguments[1]), payload: to_value(&arguments[2]) };
                 self.server.pubsub.check_publish(&self.caller, &message)?;
             }
-            Handler::Server(ServerCommand::Script) => {
+            Route::Server(ServerCommand::Script) => {
                 self.server.scripts.authorize(&self.caller, &arguments[1])?;
             }
             _ => {}
@@ -470,7 +470,7 @@ impl<'a> Session<'a> {
                 server.clients.run_command(node, &self.client, arguments)?
             }
             (ServerCommand::Cluster, _) => server_info::cluster_command_reply(node, arguments),
-            (ServerCommand::Command, _) => table::run_command_command(arguments)?,
+            (ServerCommand::Command, _) => command_info::run_command_command(arguments)?,
             (ServerCommand::Config, _) => server_info::config_reply(node, arguments),
             (ServerCommand::Info, _) => {
                 info::run_info_command(server, self.database_client(), arguments).await
@@ -678,17 +678,17 @@ impl<'a> Session<'a> {
         let queue = queue.unwrap_or_default();
         // This node executes `PUBLISH`, so that the reply has the number of receivers. If a script
         // may publish too, the leader executes it instead, which keeps the messages in order.
-        let has_script = queue.iter().any(|(command, _)| command.handler == Handler::Script);
+        let has_script = queue.iter().any(|(command, _)| command.route == Route::Script);
         let mut commands = Vec::with_capacity(queue.len());
         let mut sources = Vec::with_capacity(queue.len());
         for (command, mut arguments) in queue {
-            let source = match command.handler {
-                Handler::Server(ServerCommand::Publish) if has_script => ReplySource::Leader,
-                Handler::Server(command) => {
+            let source = match command.route {
+                Route::Server(ServerCommand::Publish) if has_script => ReplySource::Leader,
+                Route::Server(command) => {
                     sources.push(ReplySource::Server(command, arguments));
                     continue;
                 }
-                Handler::Script => {
+                Route::Script => {
                     match self.server.scripts.prepare(&self.caller, &mut arguments).await {
                         Ok(()) => ReplySource::Leader,
                         Err(error) => {
@@ -746,19 +746,19 @@ fn to_publication(channel: &Argument, message: &Argument) -> Publication {
     Publication { channel: to_value(channel), message: to_value(message) }
 }
 
-fn is_limited_to_small_arguments(handler: Handler) -> bool {
+fn is_limited_to_small_arguments(route: Route) -> bool {
     use ServerCommand::{Client, Cluster, Config, Info};
     use SessionCommand::{Auth, Hello, Select};
     matches!(
-        handler,
-        Handler::Server(Client | Cluster | Config | Info) | Handler::Session(Auth | Hello | Select)
+        route,
+        Route::Server(Client | Cluster | Config | Info) | Route::Session(Auth | Hello | Select)
     )
 }
 
-fn is_allowed_while_subscribed(handler: Handler) -> bool {
+fn is_allowed_while_subscribed(route: Route) -> bool {
     use SessionCommand::{Quit, Reset, Subscription};
     matches!(
-        handler,
-        Handler::Server(ServerCommand::Ping) | Handler::Session(Subscription | Quit | Reset)
+        route,
+        Route::Server(ServerCommand::Ping) | Route::Session(Subscription | Quit | Reset)
     )
 }

@@ -10,10 +10,12 @@ use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
 use coterie_redis_engine::command::{Effect, ScriptLimits};
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::route::Route;
+use coterie_redis_engine::table;
 
+use crate::command_info::call_mode;
 use crate::database::Database;
 use crate::errors::{error_reply, is_transient, read_error_reply};
-use crate::table::{self, Handler};
 
 /// The size at which a batch takes no further units. The first unit may be larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -204,11 +206,11 @@ fn build_call(
     let mut script_time = Duration::ZERO;
     for arguments in units.iter().flat_map(Unit::commands) {
         let Some(command) = table::find(&arguments[0]) else { continue };
-        call.mode = call.mode.max(command.mode);
+        call.mode = call.mode.max(call_mode(command));
         call.operations += 1;
         call.keys.extend(command.key_arguments(arguments).map(|key| Key(key.clone())));
         argument_count += arguments.len() as u32;
-        if command.handler == Handler::Script {
+        if command.route == Route::Script {
             script_time = settings.script_timeout;
         }
     }

@@ -11,7 +11,7 @@ use coterie_core::kv::Operation;
 use coterie_core::types::{Key, KeyspaceId};
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::batch::{CommandArguments, WatchedKey};
-use coterie_redis_engine::command::Argument;
+use coterie_redis_engine::command::{Argument, Command};
 use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
@@ -19,7 +19,6 @@ use crate::database::Database;
 use crate::errors::read_error_reply;
 use crate::parser::memory_usage;
 use crate::quorum;
-use crate::table::CommandSpec;
 
 /// Maximum memory of the watched keys and the commands queued between `MULTI` and `EXEC`.
 const MAX_TRANSACTION_BYTES: usize = 64 << 20;
@@ -34,7 +33,7 @@ const MAX_CONCURRENT_READS: usize = 16;
 #[derive(Default)]
 pub(crate) struct Transaction {
     /// The commands since `MULTI`, or `None` outside of a transaction.
-    pub(crate) queue: Option<Vec<(&'static CommandSpec, CommandArguments)>>,
+    pub(crate) queue: Option<Vec<(&'static Command, CommandArguments)>>,
     /// Whether a command was rejected after `MULTI`. If so, `EXEC` fails.
     pub(crate) is_aborted: bool,
     pub(crate) watched: BTreeMap<Key, WatchedKey>,
@@ -48,7 +47,7 @@ impl Transaction {
     /// Adds a command to the open transaction.
     pub(crate) fn enqueue(
         &mut self,
-        command: &'static CommandSpec,
+        command: &'static Command,
         arguments: CommandArguments,
     ) -> Result<(), RespValue> {
         if !self.is_aborted {

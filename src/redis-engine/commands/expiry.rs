@@ -6,7 +6,10 @@ use coterie_core::types::Expiry;
 use crate::arguments::{parse_integer, to_key, to_upper};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
+use crate::options::invalid_time_error;
 use crate::reply::RespValue;
+use crate::route::KeyRead;
+use crate::time_unit::TimeUnit;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("expire", -3, Write, KeySpec::FIRST, |context, arguments| {
@@ -17,7 +20,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     }),
     Command::new("expiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::UnixSeconds)
-    }),
+    })
+    .quorum_read(KeyRead::Expiry(TimeUnit::UnixSeconds)),
     Command::new("persist", 2, Write, KeySpec::FIRST, persist),
     Command::new("pexpire", -3, Write, KeySpec::FIRST, |context, arguments| {
         expire(context, arguments, TimeUnit::Milliseconds)
@@ -27,75 +31,17 @@ pub(crate) const COMMANDS: &[Command] = &[
     }),
     Command::new("pexpiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::UnixMilliseconds)
-    }),
+    })
+    .quorum_read(KeyRead::Expiry(TimeUnit::UnixMilliseconds)),
     Command::new("pttl", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::Milliseconds)
-    }),
+    })
+    .quorum_read(KeyRead::Expiry(TimeUnit::Milliseconds)),
     Command::new("ttl", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::Seconds)
-    }),
+    })
+    .quorum_read(KeyRead::Expiry(TimeUnit::Seconds)),
 ];
-
-/// How a command expresses an expiry: as a TTL or as a Unix time, in seconds or milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TimeUnit {
-    Seconds,
-    Milliseconds,
-    UnixSeconds,
-    UnixMilliseconds,
-}
-
-impl TimeUnit {
-    /// Returns the unit of an option of `SET` or `GETEX`.
-    pub(super) fn from_option(option: &str) -> Option<TimeUnit> {
-        match option {
-            "EX" => Some(TimeUnit::Seconds),
-            "PX" => Some(TimeUnit::Milliseconds),
-            "EXAT" => Some(TimeUnit::UnixSeconds),
-            "PXAT" => Some(TimeUnit::UnixMilliseconds),
-            _ => None,
-        }
-    }
-
-    fn is_relative(self) -> bool {
-        matches!(self, TimeUnit::Seconds | TimeUnit::Milliseconds)
-    }
-
-    fn milliseconds(self) -> i64 {
-        match self {
-            TimeUnit::Seconds | TimeUnit::UnixSeconds => 1000,
-            TimeUnit::Milliseconds | TimeUnit::UnixMilliseconds => 1,
-        }
-    }
-
-    /// Converts a time in this unit to an expiry time. Returns `None` on overflow.
-    fn to_expiry(self, time: i64, context: &Context<'_, '_>) -> Option<Expiry> {
-        let mut time_ms = time.checked_mul(self.milliseconds())?;
-        if self.is_relative() && time_ms > 0 {
-            let start_ms = context.transaction.environment().ttl_start_ms();
-            time_ms = time_ms.checked_add_unsigned(start_ms)?;
-        }
-        // A TTL that is not positive, like a negative Unix time, is in the past by any clock.
-        Some(Expiry(u64::try_from(time_ms).unwrap_or(0)))
-    }
-
-    /// Parses the expiry of a command that also writes a value. The time must be positive.
-    pub(super) fn parse_positive(
-        self,
-        time: &[u8],
-        command: &[u8],
-        context: &Context<'_, '_>,
-    ) -> Result<Expiry, CommandError> {
-        let time = parse_integer(time)?;
-        let expiry = self.to_expiry(time, context).filter(|_| time > 0);
-        expiry.ok_or_else(|| invalid_time_error(command))
-    }
-}
-
-fn invalid_time_error(command: &[u8]) -> CommandError {
-    let command = to_upper(command).to_ascii_lowercase();
-    CommandError::invalid(format_args!("invalid expire time in '{command}' command"))
-}
 
 /// The conditions of `EXPIRE` and its variants.
 #[derive(Default)]
@@ -149,7 +95,7 @@ impl ExpireConditions {
 
 fn expire(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) -> CommandResult {
     let conditions = ExpireConditions::parse(&arguments[3..])?;
-    let expiry = unit.to_expiry(parse_integer(&arguments[2])?, context);
+    let expiry = unit.to_expiry(parse_integer(&arguments[2])?, context.ttl_start_ms());
     let expiry = expiry.ok_or_else(|| invalid_time_error(&arguments[0]))?;
     let key = to_key(&arguments[1]);
     let current = context.transaction.get_for_write(&key)?;
@@ -174,14 +120,7 @@ fn ttl(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) ->
     let Some(value) = context.transaction.get(&to_key(&arguments[1]))? else {
         return Ok(RespValue::Integer(-2));
     };
-    let Some(Expiry(mut time_ms)) = value.expires_at else {
-        return Ok(RespValue::Integer(-1));
-    };
-    if unit.is_relative() {
-        time_ms = time_ms.saturating_sub(context.transaction.environment().ttl_start_ms());
-    }
-    let unit_ms = unit.milliseconds().unsigned_abs();
-    Ok(RespValue::count(time_ms.saturating_add(unit_ms / 2) / unit_ms))
+    Ok(RespValue::Integer(unit.report(value.expires_at, context.ttl_start_ms())))
 }
 
 #[cfg(test)]

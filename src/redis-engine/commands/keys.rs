@@ -7,30 +7,49 @@ use coterie_core::shard::procedure::rows::Value;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
 
-use crate::arguments::{parse_integer, to_key, to_upper};
+use crate::arguments::{to_key, to_upper};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::glob::{check_pattern, literal_prefix, match_before_deadline};
+use crate::options::check_flush_mode;
 use crate::reply::{OK, RespValue};
+use crate::route::Route::Database;
+use crate::route::{CrossShardOperation, DatabaseCommand, KeyRead, KeyWrite};
+use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("copy", -3, Write, KeySpec::FIRST_TWO, copy),
-    Command::new("dbsize", 1, Read, KeySpec::Database, dbsize),
-    Command::new("del", -2, Write, KeySpec::ALL, del),
-    Command::new("exists", -2, Read, KeySpec::ALL, exists),
-    Command::new("flushdb", -1, Write, KeySpec::Database, flushdb),
-    Command::new("keys", 2, Read, KeySpec::Database, keys),
-    Command::new("randomkey", 1, Read, KeySpec::Database, randomkey),
+    Command::new("dbsize", 1, Read, KeySpec::Database, dbsize)
+        .with_route(Database(DatabaseCommand::Dbsize)),
+    Command::new("del", -2, Write, KeySpec::ALL, del)
+        .across_shards(CrossShardOperation::Delete)
+        .quorum_write(KeyWrite::Delete),
+    Command::new("exists", -2, Read, KeySpec::ALL, exists)
+        .across_shards(CrossShardOperation::Exists)
+        .quorum_read(KeyRead::Exists),
+    Command::local("flushall", -1, Database(DatabaseCommand::Flushall))
+        .with_access(Write, KeySpec::Database),
+    Command::new("flushdb", -1, Write, KeySpec::Database, flushdb)
+        .with_route(Database(DatabaseCommand::Flushdb)),
+    Command::new("keys", 2, Read, KeySpec::Database, keys)
+        .with_route(Database(DatabaseCommand::Keys)),
+    Command::new("randomkey", 1, Read, KeySpec::Database, randomkey)
+        .with_route(Database(DatabaseCommand::Randomkey)),
     Command::new("rename", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
         rename(context, arguments, true).map(|_| OK)
     }),
     Command::new("renamenx", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
         rename(context, arguments, false).map(RespValue::count)
     }),
-    Command::new("scan", -2, Read, KeySpec::Database, scan),
-    Command::new("touch", -2, Read, KeySpec::ALL, exists),
-    Command::new("type", 2, Read, KeySpec::FIRST, type_of),
-    Command::new("unlink", -2, Write, KeySpec::ALL, del),
+    Command::new("scan", -2, Read, KeySpec::Database, scan)
+        .with_route(Database(DatabaseCommand::Scan)),
+    Command::new("touch", -2, Read, KeySpec::ALL, exists)
+        .across_shards(CrossShardOperation::Exists)
+        .quorum_read(KeyRead::Exists),
+    Command::new("type", 2, Read, KeySpec::FIRST, type_of).quorum_read(KeyRead::Type),
+    Command::new("unlink", -2, Write, KeySpec::ALL, del)
+        .across_shards(CrossShardOperation::Delete)
+        .quorum_write(KeyWrite::Delete),
 ];
 
 /// The number of keys that are read at once. Their values are read too, so it bounds memory use.
@@ -147,7 +166,7 @@ fn matching_keys(
     context: &mut Context<'_, '_>,
     pattern: &[u8],
     required_type: Option<&[u8]>,
-) -> CommandResult {
+) -> Result<Vec<RespValue>, CommandError> {
     let mut keys = Vec::new();
     let mut reply_bytes = 0;
     for_each_key(context, pattern, |context, key, value| {
@@ -159,31 +178,20 @@ fn matching_keys(
         }
         context.check_reply_size(reply_bytes)
     })?;
-    Ok(RespValue::Array(keys))
+    Ok(keys)
 }
 
 fn keys(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    matching_keys(context, &arguments[1], None)
+    matching_keys(context, &arguments[1], None).map(RespValue::Array)
 }
 
 /// Executes `SCAN` in a transaction or script. `COUNT` is only a hint, so it returns all matching
 /// keys at once, with the cursor 0.
 fn scan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let cursor = str::from_utf8(&arguments[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
-    cursor.ok_or_else(|| CommandError::invalid("invalid cursor"))?;
-    let mut pattern = &b"*"[..];
-    let mut required_type = None;
-    for option in arguments[2..].chunks(2) {
-        let [name, value] = option else { return Err(CommandError::Syntax) };
-        match &*to_upper(name) {
-            "MATCH" => pattern = value,
-            "TYPE" => required_type = Some(&value[..]),
-            "COUNT" if parse_integer(value)? > 0 => {}
-            _ => return Err(CommandError::Syntax),
-        }
-    }
-    let keys = matching_keys(context, pattern, required_type)?;
-    Ok(RespValue::Array(vec![RespValue::bulk("0"), keys]))
+    parse_cursor(&arguments[1])?;
+    let options = ScanOptions::parse(&arguments[2..], ScanTarget::Keys)?;
+    let pattern = options.pattern.as_deref().unwrap_or(b"*");
+    Ok(scan_reply(0, matching_keys(context, pattern, options.type_name.as_deref())?))
 }
 
 /// Returns one of the first keys. Keys are stored in order, so a uniform choice would read them all.
@@ -194,11 +202,7 @@ fn randomkey(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandR
 }
 
 fn flushdb(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    match &arguments[1..] {
-        [] => {}
-        [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => {}
-        _ => return Err(CommandError::Syntax),
-    }
+    check_flush_mode(arguments)?;
     context.transaction.check_keyspace_access(Permission::Write)?;
     context.transaction.check_keyspace_access(Permission::Read)?;
     for_each_key(context, b"*", |context, key, _| {

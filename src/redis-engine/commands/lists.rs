@@ -30,16 +30,16 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("lmpop", -4, Write, LMPOP_KEYS, lmpop),
     Command::new("lpop", -2, Write, KeySpec::FIRST, lpop),
     Command::new("lpos", -3, Read, KeySpec::FIRST, lpos),
-    Command::new("lpush", -3, Write, KeySpec::FIRST, lpush),
-    Command::new("lpushx", -3, Write, KeySpec::FIRST, lpushx),
+    Command::new("lpush", -3, Write, KeySpec::FIRST, lpush).only_adding_elements(),
+    Command::new("lpushx", -3, Write, KeySpec::FIRST, lpushx).only_adding_elements(),
     Command::new("lrange", 4, Read, KeySpec::FIRST, lrange),
     Command::new("lrem", 4, Write, KeySpec::FIRST, lrem),
     Command::new("lset", 4, Write, KeySpec::FIRST, lset),
     Command::new("ltrim", 4, Write, KeySpec::FIRST, ltrim),
     Command::new("rpop", -2, Write, KeySpec::FIRST, rpop),
     Command::new("rpoplpush", 3, Write, KeySpec::FIRST_TWO, rpoplpush),
-    Command::new("rpush", -3, Write, KeySpec::FIRST, rpush),
-    Command::new("rpushx", -3, Write, KeySpec::FIRST, rpushx),
+    Command::new("rpush", -3, Write, KeySpec::FIRST, rpush).only_adding_elements(),
+    Command::new("rpushx", -3, Write, KeySpec::FIRST, rpushx).only_adding_elements(),
 ];
 
 fn parse_end(argument: &[u8]) -> Result<End, CommandError> {

@@ -16,25 +16,27 @@ use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{RandomCount, parse_at_least, parse_pop_count};
 use crate::reply::RespValue;
+use crate::route::{KeyRead, KeyWrite};
 use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 
 const SINTERCARD_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: false };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("sadd", -3, Write, KeySpec::FIRST, sadd),
-    Command::new("scard", 2, Read, KeySpec::FIRST, scard),
+    Command::new("sadd", -3, Write, KeySpec::FIRST, sadd).quorum_write(KeyWrite::AddMembers),
+    Command::new("scard", 2, Read, KeySpec::FIRST, scard).quorum_read(KeyRead::MemberCount),
     Command::new("sdiff", -2, Read, KeySpec::ALL, sdiff),
     Command::new("sdiffstore", -3, Write, KeySpec::ALL, sdiffstore),
     Command::new("sinter", -2, Read, KeySpec::ALL, sinter),
     Command::new("sintercard", -3, Read, SINTERCARD_KEYS, sintercard),
     Command::new("sinterstore", -3, Write, KeySpec::ALL, sinterstore),
-    Command::new("sismember", 3, Read, KeySpec::FIRST, sismember),
-    Command::new("smembers", 2, Read, KeySpec::FIRST, smembers),
-    Command::new("smismember", -3, Read, KeySpec::FIRST, smismember),
+    Command::new("sismember", 3, Read, KeySpec::FIRST, sismember).quorum_read(KeyRead::IsMember),
+    Command::new("smembers", 2, Read, KeySpec::FIRST, smembers).quorum_read(KeyRead::Members),
+    Command::new("smismember", -3, Read, KeySpec::FIRST, smismember)
+        .quorum_read(KeyRead::AreMembers),
     Command::new("smove", 4, Write, KeySpec::FIRST_TWO, smove),
     Command::new("spop", -2, Write, KeySpec::FIRST, spop),
     Command::new("srandmember", -2, Read, KeySpec::FIRST, srandmember),
-    Command::new("srem", -3, Write, KeySpec::FIRST, srem),
+    Command::new("srem", -3, Write, KeySpec::FIRST, srem).quorum_write(KeyWrite::RemoveMembers),
     Command::new("sscan", -3, Read, KeySpec::FIRST, sscan),
     Command::new("sunion", -2, Read, KeySpec::ALL, sunion),
     Command::new("sunionstore", -3, Write, KeySpec::ALL, sunionstore),

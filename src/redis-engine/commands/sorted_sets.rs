@@ -36,7 +36,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("bzmpop", -5, Blocking, TIMEOUT_AND_KEYS, bzmpop),
     Command::new("bzpopmax", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse)),
     Command::new("bzpopmin", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward)),
-    Command::new("zadd", -4, Write, KEY, |c, a| zadd(c, a, AddOptions::default())),
+    Command::new("zadd", -4, Write, KEY, |c, a| zadd(c, a, AddOptions::default()))
+        .only_adding_elements(),
     Command::new("zcard", 2, Read, KEY, zcard),
     Command::new("zcount", 4, Read, KEY, |c, a| zcount(c, a, RangeBy::Score)),
     Command::new("zdiff", -3, Read, COUNTED_KEYS, |c, a| combine(c, a, Operator::Difference)),
@@ -45,7 +46,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     }),
     Command::new("zincrby", 4, Write, KEY, |c, a| {
         zadd(c, a, AddOptions { is_increment: true, ..AddOptions::default() })
-    }),
+    })
+    .only_adding_elements(),
     Command::new("zinter", -3, Read, COUNTED_KEYS, |c, a| combine(c, a, Operator::Intersection)),
     Command::new("zintercard", -3, Read, COUNTED_KEYS, zintercard),
     Command::new("zinterstore", -4, Write, DESTINATION_AND_KEYS, |c, a| {

@@ -3,46 +3,51 @@
 use bytes::Bytes;
 use coterie_core::shard::procedure::rows::Value;
 use coterie_core::shard::stored::ValueKind;
-use coterie_core::types::{Expiry, Key};
+use coterie_core::types::Key;
 
-use crate::arguments::{add_decimals, parse_integer, substring, to_key, to_upper, to_value};
+use crate::arguments::{add_decimals, parse_integer, substring, to_key, to_value};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
-use crate::commands::expiry::TimeUnit;
+use crate::options::{
+    SetOptions, StringWrite, parse_decrement, parse_increment, parse_offsets, parse_pairs,
+};
 use crate::reply::{OK, RespValue};
+use crate::route::{CrossShardOperation, KeyRead, KeyWrite};
+use crate::time_unit::TimeUnit;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("append", 3, Write, KeySpec::FIRST, append),
-    Command::new("decr", 2, Write, KeySpec::FIRST, |context, arguments| {
-        increment(context, &arguments[1], -1)
-    }),
-    Command::new("decrby", 3, Write, KeySpec::FIRST, decrby),
-    Command::new("get", 2, Read, KeySpec::FIRST, get),
+    Command::new("decr", 2, Write, KeySpec::FIRST, decr).quorum_write(KeyWrite::Decrement),
+    Command::new("decrby", 3, Write, KeySpec::FIRST, decr).quorum_write(KeyWrite::Decrement),
+    Command::new("get", 2, Read, KeySpec::FIRST, get).quorum_read(KeyRead::String),
     Command::new("getdel", 2, Write, KeySpec::FIRST, getdel),
     Command::new("getex", -2, Write, KeySpec::FIRST, getex),
-    Command::new("getrange", 4, Read, KeySpec::FIRST, getrange),
+    Command::new("getrange", 4, Read, KeySpec::FIRST, getrange).quorum_read(KeyRead::Substring),
     Command::new("getset", 3, Write, KeySpec::FIRST, getset),
-    Command::new("incr", 2, Write, KeySpec::FIRST, |context, arguments| {
-        increment(context, &arguments[1], 1)
-    }),
-    Command::new("incrby", 3, Write, KeySpec::FIRST, |context, arguments| {
-        increment(context, &arguments[1], parse_integer(&arguments[2])?)
-    }),
+    Command::new("incr", 2, Write, KeySpec::FIRST, incr).quorum_write(KeyWrite::Increment),
+    Command::new("incrby", 3, Write, KeySpec::FIRST, incr).quorum_write(KeyWrite::Increment),
     Command::new("incrbyfloat", 3, Write, KeySpec::FIRST, incrbyfloat),
-    Command::new("mget", -2, Read, KeySpec::ALL, mget),
-    Command::new("mset", -3, Write, KeySpec::PAIRS, mset),
-    Command::new("msetnx", -3, Write, KeySpec::PAIRS, msetnx),
+    Command::new("mget", -2, Read, KeySpec::ALL, mget)
+        .across_shards(CrossShardOperation::Get)
+        .quorum_read(KeyRead::StringElement),
+    Command::new("mset", -3, Write, KeySpec::PAIRS, mset)
+        .across_shards(CrossShardOperation::Set)
+        .quorum_write(KeyWrite::SetPair),
+    Command::new("msetnx", -3, Write, KeySpec::PAIRS, msetnx)
+        .across_shards(CrossShardOperation::SetIfAllAbsent),
     Command::new("psetex", 4, Write, KeySpec::FIRST, |context, arguments| {
         setex(context, arguments, TimeUnit::Milliseconds)
-    }),
-    Command::new("set", -3, Write, KeySpec::FIRST, set),
+    })
+    .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Milliseconds)),
+    Command::new("set", -3, Write, KeySpec::FIRST, set).quorum_write(KeyWrite::Set),
     Command::new("setex", 4, Write, KeySpec::FIRST, |context, arguments| {
         setex(context, arguments, TimeUnit::Seconds)
-    }),
+    })
+    .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Seconds)),
     Command::new("setnx", 3, Write, KeySpec::FIRST, msetnx),
     Command::new("setrange", 4, Write, KeySpec::FIRST, setrange),
-    Command::new("strlen", 2, Read, KeySpec::FIRST, strlen),
-    Command::new("substr", 4, Read, KeySpec::FIRST, getrange),
+    Command::new("strlen", 2, Read, KeySpec::FIRST, strlen).quorum_read(KeyRead::Length),
+    Command::new("substr", 4, Read, KeySpec::FIRST, getrange).quorum_read(KeyRead::Substring),
 ];
 
 /// Reads a key that must be absent or hold a string.
@@ -91,106 +96,43 @@ fn strlen(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 }
 
 fn getrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let first = parse_integer(&arguments[2])?;
-    let last = parse_integer(&arguments[3])?;
+    let [first, last] = parse_offsets(arguments)?;
     let value = read_string(context, &to_key(&arguments[1]))?.unwrap_or_default();
     Ok(RespValue::Bulk(substring(&value.bytes, first, last)))
 }
 
-/// What `SET` or `GETEX` does with the TTL of the key.
-#[derive(Clone, Copy)]
-enum TtlOption<'a> {
-    Keep,
-    Remove,
-    Set(TimeUnit, &'a Argument),
-}
-
-/// The options of `SET` and `GETEX`.
-#[derive(Default)]
-struct SetOptions<'a> {
-    /// Whether the key must exist (`XX`) or must not exist (`NX`).
-    must_exist: Option<bool>,
-    returns_previous: bool,
-    ttl: Option<TtlOption<'a>>,
-}
-
-impl<'a> SetOptions<'a> {
-    /// Parses the options of `SET`, or those of `GETEX` if `is_set` is false. An option may be
-    /// repeated, and its last value is used.
-    fn parse(arguments: &'a [Argument], is_set: bool) -> Result<SetOptions<'a>, CommandError> {
-        let mut options = SetOptions::default();
-        let mut arguments = arguments.iter();
-        while let Some(option) = arguments.next() {
-            match (&*to_upper(option), options.ttl) {
-                ("NX", _) if is_set && options.must_exist != Some(true) => {
-                    options.must_exist = Some(false);
-                }
-                ("XX", _) if is_set && options.must_exist != Some(false) => {
-                    options.must_exist = Some(true);
-                }
-                ("GET", _) if is_set => options.returns_previous = true,
-                ("KEEPTTL", None | Some(TtlOption::Keep)) if is_set => {
-                    options.ttl = Some(TtlOption::Keep);
-                }
-                ("PERSIST", None | Some(TtlOption::Remove)) if !is_set => {
-                    options.ttl = Some(TtlOption::Remove);
-                }
-                (option, previous) => {
-                    let unit = TimeUnit::from_option(option).ok_or(CommandError::Syntax)?;
-                    let is_compatible = previous.is_none_or(
-                        |previous| matches!(previous, TtlOption::Set(other, _) if other == unit),
-                    );
-                    let time = arguments.next().filter(|_| is_compatible);
-                    options.ttl = Some(TtlOption::Set(unit, time.ok_or(CommandError::Syntax)?));
-                }
-            }
-        }
-        Ok(options)
-    }
-
-    /// Returns the expiry time that the options specify, if any.
-    fn expiry(
-        &self,
-        command: &[u8],
-        context: &Context<'_, '_>,
-    ) -> Result<Option<Expiry>, CommandError> {
-        let Some(TtlOption::Set(unit, time)) = self.ttl else { return Ok(None) };
-        unit.parse_positive(time, command, context).map(Some)
-    }
-}
-
 fn set(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let key = to_key(&arguments[1]);
-    let options = SetOptions::parse(&arguments[3..], true)?;
-    let mut expires_at = options.expiry(&arguments[0], context)?;
-    let keeps_ttl = matches!(options.ttl, Some(TtlOption::Keep));
-    let previous = if options.returns_previous {
-        read_string(context, &key)?
-    } else if keeps_ttl || options.must_exist.is_some() {
-        context.transaction.get_for_write(&key)?
+    let write = StringWrite::parse_set(arguments, context.ttl_start_ms())?;
+    write_string(context, &to_key(&arguments[1]), write)
+}
+
+fn setex(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) -> CommandResult {
+    let write = StringWrite::parse_setex(arguments, unit, context.ttl_start_ms())?;
+    write_string(context, &to_key(&arguments[1]), write)
+}
+
+fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>) -> CommandResult {
+    let previous = if write.returns_previous {
+        read_string(context, key)?
+    } else if write.reads_key() {
+        context.transaction.get_for_write(key)?
     } else {
         None
     };
-    if keeps_ttl {
-        expires_at = previous.as_ref().and_then(|value| value.expires_at);
-    }
-    let is_allowed = options.must_exist.is_none_or(|must_exist| must_exist == previous.is_some());
+    let expires_at = match write.keeps_ttl {
+        true => previous.as_ref().and_then(|value| value.expires_at),
+        false => write.expires_at,
+    };
+    let is_allowed = write.must_exist.is_none_or(|must_exist| must_exist == previous.is_some());
     if is_allowed {
-        let value = Value { expires_at, ..Value::string(to_value(&arguments[2])) };
-        context.transaction.put(&key, value)?;
+        let value = Value { expires_at, ..Value::string(to_value(write.value)) };
+        context.transaction.put(key, value)?;
     }
-    Ok(match (options.returns_previous, is_allowed) {
+    Ok(match (write.returns_previous, is_allowed) {
         (true, _) => string_reply(previous),
         (false, true) => OK,
         (false, false) => RespValue::Null,
     })
-}
-
-fn setex(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) -> CommandResult {
-    let expires_at = Some(unit.parse_positive(&arguments[2], &arguments[0], context)?);
-    let value = Value { expires_at, ..Value::string(to_value(&arguments[3])) };
-    context.transaction.put(&to_key(&arguments[1]), value)?;
-    Ok(OK)
 }
 
 fn getset(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -211,22 +153,11 @@ fn getex(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     let key = to_key(&arguments[1]);
     let options = SetOptions::parse(&arguments[2..], false)?;
     let Some(value) = read_string(context, &key)? else { return Ok(RespValue::Null) };
-    let expires_at = options.expiry(&arguments[0], context)?;
+    let expires_at = options.expiry(&arguments[0], context.ttl_start_ms())?;
     if options.ttl.is_some() && expires_at != value.expires_at {
         context.transaction.put(&key, Value { expires_at, ..value.clone() })?;
     }
     Ok(RespValue::Bulk(value.bytes))
-}
-
-/// Splits the arguments after the name into keys and values.
-fn parse_pairs<'a>(
-    arguments: &'a [Argument],
-    command: &'static str,
-) -> Result<&'a [[Argument; 2]], CommandError> {
-    match arguments[1..].as_chunks() {
-        (pairs, []) => Ok(pairs),
-        _ => Err(CommandError::WrongArity(command)),
-    }
 }
 
 fn put_pairs(context: &mut Context<'_, '_>, pairs: &[[Argument; 2]]) -> Result<(), CommandError> {
@@ -292,10 +223,12 @@ fn increment(context: &mut Context<'_, '_>, key: &Argument, by: i64) -> CommandR
     Ok(RespValue::Integer(sum))
 }
 
-fn decrby(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let by = parse_integer(&arguments[2])?.checked_neg();
-    let by = by.ok_or_else(|| CommandError::invalid("decrement would overflow"))?;
-    increment(context, &arguments[1], by)
+fn incr(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    increment(context, &arguments[1], parse_increment(arguments)?)
+}
+
+fn decr(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    increment(context, &arguments[1], parse_decrement(arguments)?)
 }
 
 fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {

@@ -17,11 +17,6 @@ use crate::script::source::sha1_hex;
 /// The maximum size of a message in the server log.
 const MAX_LOG_BYTES: usize = 1024;
 
-/// Commands that run scripts or concern the client's connection or node.
-const FORBIDDEN_COMMANDS: &str = "auth client cluster command config discard eval eval_ro evalsha \
-    evalsha_ro exec flushall hello info multi psubscribe pubsub punsubscribe quit reset script \
-    select spublish ssubscribe subscribe sunsubscribe unsubscribe unwatch wait watch";
-
 const CONSTANTS: [(&str, i32); 10] = [
     ("LOG_DEBUG", 0),
     ("LOG_VERBOSE", 1),
@@ -213,10 +208,10 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
 
     /// Checks that the script may run a command, and otherwise returns the message of Redis.
     fn check_command(&self, arguments: &[Argument]) -> std::result::Result<(), &'static str> {
-        const FORBIDDEN: &str = "This Redis command is not allowed from script";
-        let is_name = |name: &str| name.as_bytes().eq_ignore_ascii_case(&arguments[0]);
         match (self.context.resolve)(arguments) {
-            Ok(command) if command.name.starts_with("eval") => Err(FORBIDDEN),
+            Ok(command) if !command.is_allowed_in_scripts() => {
+                Err("This Redis command is not allowed from script")
+            }
             Ok(command) if self.is_read_only && command.effect != Effect::Read => {
                 Err("Write commands are not allowed from read-only scripts.")
             }
@@ -224,7 +219,6 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
             Err(CommandError::WrongArity(_)) => {
                 Err("Wrong number of args calling Redis command from script")
             }
-            Err(_) if FORBIDDEN_COMMANDS.split(' ').any(is_name) => Err(FORBIDDEN),
             Err(_) => Err("Unknown Redis command called from script"),
         }
     }

@@ -38,6 +38,7 @@ use crate::arguments::parse_integer;
 use crate::command::{
     Argument, Command, CommandError, CommandResult, Context, Effect, KeySpec, ScriptLimits,
 };
+use crate::route::{Route, ServerCommand};
 use crate::script::api::Database;
 use crate::script::sandbox::{Allowance, Invocation};
 use crate::script::source::{DeclaredAccess, Source};
@@ -52,10 +53,15 @@ const KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("eval", -3, Effect::Write, KEYS, |context, arguments| {
         evaluate(context, arguments, Effect::Write)
-    }),
+    })
+    .with_route(Route::Script),
     Command::new("eval_ro", -3, Effect::Read, KEYS, |context, arguments| {
         evaluate(context, arguments, Effect::Read)
-    }),
+    })
+    .with_route(Route::Script),
+    Command::local("evalsha", -3, Route::Script).with_access(Effect::Write, KEYS),
+    Command::local("evalsha_ro", -3, Route::Script).with_access(Effect::Read, KEYS),
+    Command::local("script", -2, Route::Server(ServerCommand::Script)),
 ];
 
 /// Compiles a script without running it, within the default [`ScriptLimits`].

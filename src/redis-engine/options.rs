@@ -1,0 +1,216 @@
+//! Parses the commands that do not always run at the leader of a shard.
+//!
+//! The client's node executes these commands in a quorum keyspace, across shards, or on a whole
+//! database. It uses the same functions as the leader, so a command has the same options and the same
+//! errors in every kind of keyspace. Unless noted, `arguments` includes the name of the command, and
+//! matches its arity.
+
+use std::slice::Chunks;
+
+use coterie_core::types::Expiry;
+
+use crate::arguments::{parse_integer, to_upper};
+use crate::command::{Argument, Command, CommandError, KeySpec};
+use crate::time_unit::TimeUnit;
+
+/// A write of a string by `SET`, `SETEX` or `PSETEX`.
+#[derive(Clone, Copy, Debug)]
+pub struct StringWrite<'a> {
+    /// The string.
+    pub value: &'a Argument,
+    /// The expiry time, which may be in the past.
+    pub expires_at: Option<Expiry>,
+    /// Whether the key must exist (`XX`) or must not exist (`NX`).
+    pub(crate) must_exist: Option<bool>,
+    pub(crate) returns_previous: bool,
+    pub(crate) keeps_ttl: bool,
+}
+
+impl<'a> StringWrite<'a> {
+    /// Parses `SET key value [option ...]`. A TTL counts from `now_ms`.
+    ///
+    /// # Errors
+    /// Fails if an option is unknown or invalid, or conflicts with another.
+    pub fn parse_set(arguments: &'a [Argument], now_ms: u64) -> Result<Self, CommandError> {
+        let options = SetOptions::parse(&arguments[3..], true)?;
+        Ok(StringWrite {
+            value: &arguments[2],
+            expires_at: options.expiry(&arguments[0], now_ms)?,
+            must_exist: options.must_exist,
+            returns_previous: options.returns_previous,
+            keeps_ttl: matches!(options.ttl, Some(TtlOption::Keep)),
+        })
+    }
+
+    /// Parses `SETEX key ttl value` or `PSETEX key ttl value`. The TTL counts from `now_ms`.
+    ///
+    /// # Errors
+    /// Fails if the TTL is not a positive integer, or is too large.
+    pub fn parse_setex(
+        arguments: &'a [Argument],
+        unit: TimeUnit,
+        now_ms: u64,
+    ) -> Result<Self, CommandError> {
+        Ok(StringWrite {
+            value: &arguments[3],
+            expires_at: Some(parse_expiry(&arguments[2], unit, &arguments[0], now_ms)?),
+            must_exist: None,
+            returns_previous: false,
+            keeps_ttl: false,
+        })
+    }
+
+    /// Returns whether the write or its reply depends on the current state of the key.
+    pub fn reads_key(&self) -> bool {
+        self.must_exist.is_some() || self.returns_previous || self.keeps_ttl
+    }
+}
+
+/// What `SET` or `GETEX` does with the TTL of the key.
+#[derive(Clone, Copy)]
+pub(crate) enum TtlOption<'a> {
+    Keep,
+    Remove,
+    Set(TimeUnit, &'a Argument),
+}
+
+/// The options of `SET` and `GETEX`.
+#[derive(Default)]
+pub(crate) struct SetOptions<'a> {
+    /// Whether the key must exist (`XX`) or must not exist (`NX`).
+    must_exist: Option<bool>,
+    returns_previous: bool,
+    pub(crate) ttl: Option<TtlOption<'a>>,
+}
+
+impl<'a> SetOptions<'a> {
+    /// Parses the options of `SET`, or those of `GETEX` if `is_set` is false. `arguments` has only
+    /// the options. An option may be repeated, and its last value is used.
+    pub(crate) fn parse(
+        arguments: &'a [Argument],
+        is_set: bool,
+    ) -> Result<SetOptions<'a>, CommandError> {
+        let mut options = SetOptions::default();
+        let mut arguments = arguments.iter();
+        while let Some(option) = arguments.next() {
+            match (&*to_upper(option), options.ttl) {
+                ("NX", _) if is_set && options.must_exist != Some(true) => {
+                    options.must_exist = Some(false);
+                }
+                ("XX", _) if is_set && options.must_exist != Some(false) => {
+                    options.must_exist = Some(true);
+                }
+                ("GET", _) if is_set => options.returns_previous = true,
+                ("KEEPTTL", None | Some(TtlOption::Keep)) if is_set => {
+                    options.ttl = Some(TtlOption::Keep);
+                }
+                ("PERSIST", None | Some(TtlOption::Remove)) if !is_set => {
+                    options.ttl = Some(TtlOption::Remove);
+                }
+                (option, previous) => {
+                    let unit = TimeUnit::from_option(option).ok_or(CommandError::Syntax)?;
+                    let is_compatible = previous.is_none_or(
+                        |previous| matches!(previous, TtlOption::Set(other, _) if other == unit),
+                    );
+                    let time = arguments.next().filter(|_| is_compatible);
+                    options.ttl = Some(TtlOption::Set(unit, time.ok_or(CommandError::Syntax)?));
+                }
+            }
+        }
+        Ok(options)
+    }
+
+    /// Returns the expiry time that the options specify, if any.
+    pub(crate) fn expiry(
+        &self,
+        command: &[u8],
+        now_ms: u64,
+    ) -> Result<Option<Expiry>, CommandError> {
+        let Some(TtlOption::Set(unit, time)) = self.ttl else { return Ok(None) };
+        parse_expiry(time, unit, command, now_ms).map(Some)
+    }
+}
+
+/// Parses the expiry of a command that also reads or writes a value. The time must be positive.
+fn parse_expiry(
+    time: &[u8],
+    unit: TimeUnit,
+    command: &[u8],
+    now_ms: u64,
+) -> Result<Expiry, CommandError> {
+    let time = parse_integer(time)?;
+    let expiry = unit.to_expiry(time, now_ms).filter(|_| time > 0);
+    expiry.ok_or_else(|| invalid_time_error(command))
+}
+
+pub(crate) fn invalid_time_error(command: &[u8]) -> CommandError {
+    let command = to_upper(command).to_ascii_lowercase();
+    CommandError::invalid(format_args!("invalid expire time in '{command}' command"))
+}
+
+/// Returns the number that `INCR` or `INCRBY` adds.
+///
+/// # Errors
+/// Fails if the amount is not an integer.
+pub fn parse_increment(arguments: &[Argument]) -> Result<i64, CommandError> {
+    arguments.get(2).map_or(Ok(1), |amount| parse_integer(amount))
+}
+
+/// Returns the number that `DECR` or `DECRBY` adds, which is the negated amount.
+///
+/// # Errors
+/// Fails if the amount is not an integer, or cannot be negated.
+pub fn parse_decrement(arguments: &[Argument]) -> Result<i64, CommandError> {
+    let by = parse_increment(arguments)?.checked_neg();
+    by.ok_or_else(|| CommandError::invalid("decrement would overflow"))
+}
+
+/// Returns the first and the last offset of `GETRANGE`.
+///
+/// # Errors
+/// Fails if an offset is not an integer.
+pub fn parse_offsets(arguments: &[Argument]) -> Result<[i64; 2], CommandError> {
+    Ok([parse_integer(&arguments[2])?, parse_integer(&arguments[3])?])
+}
+
+/// Checks the option of `FLUSHDB` or `FLUSHALL`, which has no effect.
+///
+/// # Errors
+/// Fails if there is anything but `SYNC` or `ASYNC`.
+pub fn check_flush_mode(arguments: &[Argument]) -> Result<(), CommandError> {
+    match &arguments[1..] {
+        [] => Ok(()),
+        [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => Ok(()),
+        _ => Err(CommandError::Syntax),
+    }
+}
+
+/// Splits the arguments after the name into keys and values.
+pub(crate) fn parse_pairs<'a>(
+    arguments: &'a [Argument],
+    command: &'static str,
+) -> Result<&'a [[Argument; 2]], CommandError> {
+    match arguments[1..].as_chunks() {
+        (pairs, []) => Ok(pairs),
+        _ => Err(CommandError::WrongArity(command)),
+    }
+}
+
+/// Splits the arguments after the name into one group for each key. A group starts with its key.
+///
+/// The command must work in a quorum keyspace or across shards.
+///
+/// # Errors
+/// Fails if a key has no value.
+pub fn key_groups<'a>(
+    command: &Command,
+    arguments: &'a [Argument],
+) -> Result<Chunks<'a, Argument>, CommandError> {
+    Ok(match command.keys {
+        keys if keys.is_single() => arguments[1..].chunks(arguments.len()),
+        KeySpec::Range { step: 2, .. } => {
+            parse_pairs(arguments, command.name)?.as_flattened().chunks(2)
+        }
+        _ => arguments[1..].chunks(1),
+    })
+}
