@@ -4,8 +4,9 @@
 //! within each shard, except for `MSETNX`, which is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use coterie_core::kv::{Operation, RequestError};
+use coterie_core::kv::{Operation, Request, RequestError};
 use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::cross_shard::MAX_CROSS_SHARD_KEYS;
 use coterie_core::shard::reply::TxnOpResult;
@@ -22,6 +23,13 @@ use futures_util::future::join_all;
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
+
+/// How often a transaction is started at most. The other nodes may relay an attempt to a lost leader
+/// until they notice the loss too.
+const MAX_ATTEMPTS: u32 = 4;
+
+/// A transaction is not started again if less than this remains of its timeout.
+const MIN_RETRY_TIME: Duration = Duration::from_secs(2);
 
 /// Returns the error for `subject`, such as "the command", whose keys are in several shards.
 pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str) -> RespValue {
@@ -45,9 +53,8 @@ pub(crate) async fn execute(
     };
     let is_read_only = command.effect == Effect::Read;
     if items.len() <= MAX_CROSS_SHARD_KEYS {
-        let transaction = build_transaction(operation, &items);
-        let reply = match database.request(to_key(&items[0][0]), transaction).await {
-            Ok(reply) => transaction_reply(operation, reply.results, items.len()),
+        let reply = match run_transaction(database, operation, &items).await {
+            Ok(results) => transaction_reply(operation, results, items.len()),
             Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
             Err(error) if is_read_only => read_error_reply(error),
             Err(error) => error_reply(error),
@@ -57,6 +64,42 @@ pub(crate) async fn execute(
         cross_slot_error(database, &format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys"))
     } else {
         execute_in_each_shard(database, command, &items).await
+    }
+}
+
+/// Runs a command as one transaction, and returns the results of its operations.
+///
+/// A transaction fails as soon as it loses the leader of one of its shards. It is then started again,
+/// unless it may have written keys.
+async fn run_transaction(
+    database: &Database<'_>,
+    operation: CrossShardOperation,
+    items: &[&[Argument]],
+) -> Result<Vec<TxnOpResult>, RequestError> {
+    let node = database.client.node;
+    let deadline = node.local.env.now() + database.timeout();
+    let mut options = database.options.clone();
+    let mut attempts = 0;
+    loop {
+        let operation = build_transaction(operation, items);
+        let is_read_only = operation.is_read_only();
+        let request = Request { key: to_key(&items[0][0]), operation, options: options.clone() };
+        let error = match node.kv().call(request).await {
+            Ok(reply) => return Ok(reply.results),
+            Err(error) => error,
+        };
+        attempts += 1;
+        let may_retry = match error {
+            RequestError::NoLeader { .. } => true,
+            RequestError::OutcomeUnknown { .. } => is_read_only,
+            _ => false,
+        };
+        // An attempt with too little time would turn a definite failure into an unknown outcome.
+        let time_left = deadline.since(node.local.env.now());
+        if !may_retry || attempts == MAX_ATTEMPTS || time_left < MIN_RETRY_TIME {
+            return Err(error);
+        }
+        options.timeout = Some(time_left);
     }
 }
 

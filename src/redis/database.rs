@@ -22,6 +22,14 @@ use crate::reply_budget::ReplyBudget;
 /// How long the creation of a database waits for the system group, and then for the first leader.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The time that is added to the timeout of every request to a strong keyspace, so that it outlasts
+/// the loss of a leader.
+///
+/// A Redis client cannot safely retry a write, so its node must get the outcome from the next leader.
+/// The node retries once its connection to the previous leader closes. If that leader has lost power
+/// or is cut off, this takes four seconds.
+const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
+
 /// The database that a client has selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DatabaseName {
@@ -42,6 +50,7 @@ pub(crate) struct Databases {
 /// A keyspace as one caller accesses it. It is resolved once for each batch of commands.
 pub(crate) struct Database<'a> {
     pub(crate) client: DatabaseClient<'a>,
+    /// The keyspace, the caller and the timeout. Every request to the keyspace starts from these.
     pub(crate) options: RequestOptions,
     pub(crate) layout: KeyspaceLayout,
 }
@@ -184,13 +193,19 @@ impl<'a> Database<'a> {
         client: DatabaseClient<'a>,
         name: &DatabaseName,
     ) -> Result<Option<Database<'a>>, RespValue> {
-        let options = RequestOptions {
+        let mut options = RequestOptions {
             keyspace: Some(Arc::clone(&name.keyspace)),
             caller: Some(Arc::clone(client.caller)),
             ..RequestOptions::default()
         };
         match client.node.procedures().layout(&options).await {
-            Ok(layout) => Ok(Some(Database { client, options, layout })),
+            Ok(layout) => {
+                if layout.mode == Mode::Strong {
+                    let timeout = client.node.requests().request_timeout() + FAILOVER_ALLOWANCE;
+                    options.timeout = Some(timeout);
+                }
+                Ok(Some(Database { client, options, layout }))
+            }
             Err(RequestError::UnknownKeyspace { .. }) if name.is_automatic => Ok(None),
             Err(error @ RequestError::UnknownKeyspace { .. }) if name.number.is_some() => {
                 Err(RespValue::error(format!(
@@ -199,6 +214,11 @@ impl<'a> Database<'a> {
             }
             Err(error) => Err(error_reply(error)),
         }
+    }
+
+    /// Returns how long a request to the keyspace may take.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.options.timeout.unwrap_or_else(|| self.client.node.requests().request_timeout())
     }
 
     /// Executes an ordinary key-value request.

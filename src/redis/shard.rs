@@ -28,13 +28,6 @@ const MAX_UNIT_BYTES: usize = 64 << 20;
 /// a drain between two calls, because cancelling a call could lose the element that it pops.
 const MAX_WAIT_PER_CALL: Duration = Duration::from_secs(2);
 
-/// The time that is added to the timeout of every call, so that it outlasts the loss of a leader.
-///
-/// A Redis client cannot safely retry a write, so its node must get the outcome from the next leader.
-/// The node retries once its connection to the previous leader closes. If that leader has lost power
-/// or is cut off, this takes four seconds.
-const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
-
 /// The time that each argument of a batch adds to its timeout.
 const TIMEOUT_PER_ARGUMENT: Duration = Duration::from_micros(200);
 
@@ -201,7 +194,6 @@ fn build_call(
         max_wait,
         options: database.options.clone(),
     };
-    let timeout = node.requests().request_timeout() + FAILOVER_ALLOWANCE;
     let mut argument_count = 0;
     let mut script_time = Duration::ZERO;
     for arguments in units.iter().flat_map(Unit::commands) {
@@ -215,9 +207,8 @@ fn build_call(
         }
     }
     // A Redis client cannot choose a timeout, so a batch that is known to be slow gets more time.
-    call.options
-        .timeout
-        .get_or_insert(timeout + script_time + TIMEOUT_PER_ARGUMENT * argument_count);
+    let extra_time = script_time + TIMEOUT_PER_ARGUMENT * argument_count;
+    call.options.timeout = Some(database.timeout() + extra_time);
     call
 }
 
