@@ -21,6 +21,7 @@ use coterie_net::connections::port::RedisClient;
 use coterie_net::connections::{ConnectionState, RequestGuard};
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
+use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::reply::RespValue;
 use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -58,8 +59,9 @@ type CloseReason = Option<RespValue>;
 enum Input {
     /// A batch of complete commands.
     Commands(Vec<CommandArguments>),
-    /// One command that was discarded, because it did not fit in the memory budget.
-    Discarded,
+    /// The name of a command that was discarded, because it did not fit in the memory budget. It is
+    /// empty if the name itself did not fit.
+    Discarded(Argument),
 }
 
 /// A client socket with its read buffer and parser state.
@@ -142,8 +144,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             match input {
                 _ if self.is_rejected => return Err(Some(RespValue::error(TLS_REQUIRED_ERROR))),
                 Input::Commands(commands) => self.execute(commands).await?,
-                Input::Discarded => {
-                    let reply = self.session.reject_discarded_command();
+                Input::Discarded(name) => {
+                    let reply = self.session.reject_discarded_command(&name);
                     self.send(self.session.encode(&[reply])).await?;
                 }
             }
@@ -304,7 +306,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                         share.force_grow(added);
                     } else if !share.try_grow(added) {
                         share.release(reserved);
-                        return self.discard_command().await.map(|()| Input::Discarded);
+                        return self.discard_command().await.map(Input::Discarded);
                     }
                     reserved += added;
                 }
@@ -322,8 +324,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         tokio::time::timeout(max_time, read_commands).await.unwrap_or_else(|_| timed_out())
     }
 
-    /// Drops the partial command and reads to its end.
-    async fn discard_command(&mut self) -> Result<(), CloseReason> {
+    /// Drops the partial command and reads to its end. Returns its name.
+    async fn discard_command(&mut self) -> Result<Argument, CloseReason> {
+        let name = self.parser.partial_command_name().filter(|name| name.len() <= MAX_SMALL_BYTES);
+        let name = name.cloned().unwrap_or_default();
         let mut is_done =
             self.parser.discard_command(&mut self.buffer).map_err(protocol_error_reply)?;
         // Release the buffer, which may have grown large.
@@ -333,7 +337,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
             is_done =
                 self.parser.discard_command(&mut self.buffer).map_err(protocol_error_reply)?;
         }
-        Ok(())
+        Ok(name)
     }
 
     /// Parses the complete commands in the read buffer.

@@ -71,6 +71,11 @@ impl CommandParser {
         self.bytes
     }
 
+    /// Returns the name of the partial command, if it has been received.
+    pub(crate) fn partial_command_name(&self) -> Option<&Argument> {
+        self.arguments.first()
+    }
+
     /// Drops the partial command, and consumes the rest of it from `buffer` without storing it.
     /// Returns whether the end of the command was reached. If not, call this again with more input.
     ///

@@ -144,10 +144,10 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the reply to a command that was discarded because it did not fit in the memory
-    /// budget. If a transaction is open, it is aborted.
-    pub(crate) fn reject_discarded_command(&mut self) -> RespValue {
+    /// budget. If a transaction is open, or if the command is `WATCH`, the next `EXEC` fails.
+    pub(crate) fn reject_discarded_command(&mut self, name: &[u8]) -> RespValue {
         let rejection = memory_budget_exhausted_error(self.server.node.clients.pending.max_bytes);
-        self.transaction.reject(false, error_reply(rejection))
+        self.transaction.reject(name, error_reply(rejection))
     }
 
     /// Returns the memory used by the queued transaction and the watched keys.
@@ -271,13 +271,14 @@ impl<'a> Session<'a> {
         mut arguments: CommandArguments,
         pipeline: &mut Pipeline,
     ) -> Result<Step, RespValue> {
-        let command = self.validate(&arguments).map_err(|rejection| {
-            self.transaction.reject(arguments[0].eq_ignore_ascii_case(b"exec"), rejection)
-        })?;
+        let command = self
+            .validate(&arguments)
+            .map_err(|rejection| self.transaction.reject(&arguments[0], rejection))?;
         self.last_command = command.name;
         if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
-            queued.map_err(|rejection| self.transaction.reject(false, rejection))?;
+            queued
+                .map_err(|rejection| self.transaction.reject(command.name.as_bytes(), rejection))?;
             return Ok(Step::Reply(RespValue::simple("QUEUED")));
         }
         let reply = match command.route {
@@ -567,6 +568,7 @@ impl<'a> Session<'a> {
                     Ok(database) => transaction.watch(&database, &arguments[1..]).await,
                     Err(error) => Err(error),
                 };
+                transaction.has_failed_watch |= result.is_err();
                 self.transaction = transaction;
                 result?;
             }
@@ -665,12 +667,15 @@ impl<'a> Session<'a> {
 
     /// Executes the Redis `EXEC` command.
     async fn run_exec(&mut self, pipeline: &mut Pipeline) -> Result<Step, RespValue> {
-        let Transaction { queue, is_aborted, watched, watched_keyspace, .. } =
+        let Transaction { queue, is_aborted, has_failed_watch, watched, watched_keyspace, .. } =
             std::mem::take(&mut self.transaction);
         if is_aborted {
             return Err(RespValue::error(
                 "EXECABORT Transaction discarded because of previous errors.",
             ));
+        }
+        if has_failed_watch {
+            return Err(RespValue::error("EXECABORT Transaction discarded because WATCH failed."));
         }
         if !watched.is_empty() && watched_keyspace != Some(self.open_database().await?.layout.id) {
             return Ok(Step::Reply(RespValue::NullArray));

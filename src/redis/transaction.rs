@@ -11,7 +11,7 @@ use coterie_core::kv::Operation;
 use coterie_core::types::{Key, KeyspaceId};
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::batch::{CommandArguments, WatchedKey};
-use coterie_redis_engine::command::{Argument, Command};
+use coterie_redis_engine::command::{Argument, Command, CommandError};
 use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
@@ -36,6 +36,8 @@ pub(crate) struct Transaction {
     pub(crate) queue: Option<Vec<(&'static Command, CommandArguments)>>,
     /// Whether a command was rejected after `MULTI`. If so, `EXEC` fails.
     pub(crate) is_aborted: bool,
+    /// Whether a `WATCH` has failed, so that some keys are not watched. If so, `EXEC` fails.
+    pub(crate) has_failed_watch: bool,
     pub(crate) watched: BTreeMap<Key, WatchedKey>,
     /// The keyspace of the watched keys. Its ID changes if it is dropped and created again.
     pub(crate) watched_keyspace: Option<KeyspaceId>,
@@ -68,11 +70,13 @@ impl Transaction {
         Ok(())
     }
 
-    /// Handles a command that failed validation, and returns its reply.
+    /// Handles a command that was rejected before it was executed or queued, and returns its reply.
+    /// `name` is the command's name, or is empty if that is not known.
     ///
     /// An open transaction is marked as aborted, so that `EXEC` fails. If the command is `EXEC`
     /// itself, the transaction is discarded immediately.
-    pub(crate) fn reject(&mut self, is_exec: bool, rejection: RespValue) -> RespValue {
+    pub(crate) fn reject(&mut self, name: &[u8], rejection: RespValue) -> RespValue {
+        let is_exec = name.eq_ignore_ascii_case(b"exec");
         if let Some(reason) = rejection.error_text().filter(|_| is_exec) {
             *self = Transaction::default();
             let reason = reason.strip_prefix("ERR ").unwrap_or(reason);
@@ -82,6 +86,10 @@ impl Transaction {
         }
         if self.queue.is_some() {
             *self = Transaction { queue: Some(Vec::new()), is_aborted: true, ..Default::default() };
+        } else if name.eq_ignore_ascii_case(b"watch") {
+            // A `WATCH` without keys guards nothing, and Redis ignores it.
+            self.has_failed_watch |=
+                rejection != RespValue::from(CommandError::WrongArity("watch"));
         }
         rejection
     }
@@ -126,13 +134,22 @@ mod tests {
     fn rejected_command_aborts_transaction_and_rejected_exec_ends_it() {
         let rejection = || RespValue::error("ERR invalid");
         let mut transaction = Transaction::default();
-        assert_eq!(transaction.reject(false, rejection()), rejection());
+        assert_eq!(transaction.reject(b"SET", rejection()), rejection());
         assert!(!transaction.is_aborted);
         transaction.queue = Some(Vec::new());
-        assert_eq!(transaction.reject(false, rejection()), rejection());
+        assert_eq!(transaction.reject(b"SET", rejection()), rejection());
         assert!(transaction.is_aborted && transaction.queue.is_some());
         let aborted = RespValue::error("EXECABORT Transaction discarded because of: invalid");
-        assert_eq!(transaction.reject(true, rejection()), aborted);
+        assert_eq!(transaction.reject(b"EXEC", rejection()), aborted);
         assert!(!transaction.is_aborted && transaction.queue.is_none());
+    }
+
+    #[test]
+    fn rejected_watch_is_remembered_unless_it_has_no_keys() {
+        let mut transaction = Transaction::default();
+        transaction.reject(b"WATCH", CommandError::WrongArity("watch").into());
+        assert!(!transaction.has_failed_watch);
+        transaction.reject(b"Watch", RespValue::error("LOADING the node is drained"));
+        assert!(transaction.has_failed_watch);
     }
 }

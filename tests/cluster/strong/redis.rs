@@ -98,7 +98,7 @@ const QUORUM_CASES: [(&str, &str); 5] = [
     ("SELECT default; SET q 1 EX 100; GET q; TTL r; DEL q r; GET q", "OK; OK; 1; -2; 1; nil"),
     ("MSET q 1 r 2; MGET q r none; EXISTS q r none; TYPE q", "OK; [1 2 nil]; 2; string"),
     ("INCR q; SADD q a; SETNX q 2; EXPIRE q 5; WATCH q; GET q", "ERR; ERR; ERR; ERR; ERR; 1"),
-    ("MULTI; SET q 5; EXEC; GET q; SET q 5", "OK; QUEUED; ERR; 1; OK"),
+    ("UNWATCH; MULTI; SET q 5; EXEC; GET q; SET q 5", "OK; OK; QUEUED; ERR; 1; OK"),
     ("SELECT nowhere; GET q; SELECT 0; GET q", "ERR; 5; OK; nil"),
 ];
 
@@ -259,6 +259,7 @@ fn redis_clients_authenticate_over_tls() {
                          FLUSHDB; FLUSHALL; INCR w:a; BLPOP w:b 0; WATCH w:a";
         assert_eq!(client.run_pipeline(forbidden).await, ["NOPERM"; 12].join("; "));
         let transaction = "MULTI; SET w:b 1; SET b 1; EXEC";
+        assert_eq!(client.run_pipeline(transaction).await, "OK; QUEUED; QUEUED; EXECABORT");
         assert_eq!(client.run_pipeline(transaction).await, "OK; QUEUED; QUEUED; NOPERM");
         assert!(!client.run_pipeline("INFO keyspace").await.contains("db0"));
         // Only an administrator may create a database, or see and close others' connections.
