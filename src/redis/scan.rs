@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::kv::RequestError;
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::ring::partition_ids;
 use coterie_core::shard::stored::ValueKind;
@@ -182,7 +183,7 @@ pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, Res
         let first = random % shards.len();
         shards.rotate_left(first);
         for shard in shards {
-            let reply = execute_on_shard(database, shard, "randomkey").await;
+            let reply = shard::execute_one(database, shard, bare_command("randomkey")).await;
             if reply != RespValue::Null {
                 return Ok(reply);
             }
@@ -205,7 +206,7 @@ pub(crate) async fn count_keys(database: &Database<'_>) -> Result<RespValue, Res
         authorize_all_keys(database, false)?;
         let mut calls = Vec::new();
         for shard in partition_ids(database.layout.shard_count()) {
-            calls.push(execute_on_shard(database, shard, "dbsize"));
+            calls.push(shard::execute_one(database, shard, bare_command("dbsize")));
         }
         return Ok(combine_parts(join_all(calls).await, 0, 0));
     }
@@ -233,35 +234,41 @@ pub(crate) async fn flush(
             databases.push(database);
         }
     }
+    let mut has_deleted = false;
     for database in &databases {
-        delete_all_keys(database).await?;
+        let Err(error) = delete_all_keys(database, &mut has_deleted).await else { continue };
+        let reply = error_reply(error);
+        // The error may state that the request had no effect, which holds only for the last one.
+        return Err(match reply.error_text().filter(|_| has_deleted) {
+            Some(cause) => RespValue::error(format!(
+                "ERR the flush is incomplete, and must be repeated; its last step failed with: {cause}"
+            )),
+            None => reply,
+        });
     }
     Ok(OK)
 }
 
 /// Deletes all keys: atomically if they fit into one log entry of one shard, and otherwise in
-/// batches.
-async fn delete_all_keys(database: &Database<'_>) -> Result<(), RespValue> {
+/// batches. Sets `has_deleted` once a request may have deleted keys and has succeeded.
+async fn delete_all_keys(
+    database: &Database<'_>,
+    has_deleted: &mut bool,
+) -> Result<(), RequestError> {
+    // Fall back to batches only after an error reply of the leader. A call that failed may still take
+    // effect, and could then delete keys that were written after a successful fallback.
     if database.layout.shard_count() == 1
-        && execute_on_shard(database, PartitionId(0), "flushdb").await == OK
+        && shard::try_execute_one(database, PartitionId(0), bare_command("flushdb")).await? == OK
     {
+        *has_deleted = true;
         return Ok(());
     }
     let mut cursor = None;
-    let mut deleted = 0;
     loop {
         let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
         let deletes = database.client.node.range_deletes();
-        let batch = match deletes.delete_range(request, database.options.clone()).await {
-            Ok(batch) => batch,
-            Err(error) if deleted == 0 => return Err(error_reply(error)),
-            Err(error) => {
-                return Err(RespValue::error(format!(
-                    "ERR the flush stopped after {deleted} keys: {error}; repeat the command"
-                )));
-            }
-        };
-        deleted += batch.deleted;
+        let batch = deletes.delete_range(request, database.options.clone()).await?;
+        *has_deleted |= batch.deleted > 0;
         cursor = batch.cursor;
         if cursor.is_none() {
             return Ok(());
@@ -276,8 +283,7 @@ fn authorize_all_keys(database: &Database<'_>, writes: bool) -> Result<(), RespV
     })
 }
 
-/// Executes a command without arguments on one shard.
-async fn execute_on_shard(database: &Database<'_>, shard: PartitionId, name: &str) -> RespValue {
-    let unit = Unit::Command(std::iter::once(Argument::new(name.as_bytes())).collect());
-    shard::execute_one(database, shard, unit).await
+/// Returns a command that has no arguments.
+fn bare_command(name: &str) -> Unit {
+    Unit::Command(std::iter::once(Argument::new(name.as_bytes())).collect())
 }

@@ -92,6 +92,16 @@ pub(crate) async fn execute_one(
     replies.pop().unwrap_or_default()
 }
 
+/// Like [`execute_one`], but distinguishes a failed call from an error reply of the leader. Only the
+/// latter proves that the unit has finished.
+pub(crate) async fn try_execute_one(
+    database: &Database<'_>,
+    shard: PartitionId,
+    unit: Unit,
+) -> Result<RespValue, RequestError> {
+    Ok(call(database, shard, &[unit], Duration::ZERO).await?.replies.swap_remove(0))
+}
+
 /// Executes a blocking command without waiting.
 pub(crate) async fn try_blocking(
     database: &Database<'_>,

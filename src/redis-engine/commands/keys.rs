@@ -4,6 +4,7 @@ use coterie_core::cluster::access::Permission;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::shard::collection::header::CollectionHeader;
 use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::procedure::transaction::TransactionError;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
 
@@ -54,6 +55,10 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 /// The number of keys that are read at once. Their values are read too, so it bounds memory use.
 const PAGE_KEYS: usize = 64;
+
+/// `FLUSHDB` fails without effect after this time, because it reads every value that it deletes. The
+/// client's node then receives the error before its call times out, and deletes the keys in batches.
+const MAX_FLUSH_TIME_MS: u64 = 5000;
 
 fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let mut count = 0;
@@ -205,7 +210,12 @@ fn flushdb(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResu
     check_flush_mode(arguments)?;
     context.transaction.check_keyspace_access(Permission::Write)?;
     context.transaction.check_keyspace_access(Permission::Read)?;
+    let environment = context.transaction.environment();
+    let deadline_ms = environment.elapsed_ms() + MAX_FLUSH_TIME_MS;
     for_each_key(context, b"*", |context, key, _| {
+        if environment.elapsed_ms() > deadline_ms {
+            return Err(TransactionError::DeadlineExceeded.into());
+        }
         Ok(context.transaction.delete(key).map(drop)?)
     })?;
     Ok(OK)
@@ -259,6 +269,17 @@ mod tests {
         database.check("FLUSHDB", "OK");
         database.check("DBSIZE", "0");
         database.check("RANDOMKEY", "nil");
+    }
+
+    #[test]
+    fn slow_flushdb_fails_without_effect() {
+        // The clock of the test shard advances by a millisecond whenever it is read.
+        let count = super::MAX_FLUSH_TIME_MS + 1;
+        let pairs: String = (0..count).map(|number| format!(" key:{number} v")).collect();
+        let mut database = TestDatabase::default();
+        database.check(&format!("MSET{pairs}"), "OK");
+        database.check("FLUSHDB", "!ERR the request ran for too long");
+        database.check("DBSIZE", &count.to_string());
     }
 
     #[test]
