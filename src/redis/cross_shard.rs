@@ -1,7 +1,7 @@
 //! `MGET`, `MSET`, `MSETNX`, `DEL` and `EXISTS` on keys in several shards.
 //!
-//! A command is one transaction across shards if it has few enough keys. A larger one is atomic
-//! within each shard, except for `MSETNX`, which is rejected.
+//! A command is one transaction across shards if it fits within the limits of one, on keys and on
+//! bytes. A larger command is atomic within each shard, except for `MSETNX`, which is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::cross_shard::MAX_CROSS_SHARD_KEYS;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::ValueKind;
-use coterie_core::types::{Key, PartitionId};
+use coterie_core::types::{Key, PartitionId, Revision};
 use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, Effect};
@@ -23,6 +23,10 @@ use futures_util::future::join_all;
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
+
+/// A condition that holds for every key. The result of checking it states whether the key exists,
+/// but does not contain the value, which would count against the size limit of the transaction.
+const ALWAYS_TRUE: Precondition = Precondition::UnmodifiedSince(Revision(u64::MAX));
 
 /// How often a transaction is started at most. The other nodes may relay an attempt to a lost leader
 /// until they notice the loss too.
@@ -52,19 +56,34 @@ pub(crate) async fn execute(
         Err(error) => return error.into(),
     };
     let is_read_only = command.effect == Effect::Read;
-    if items.len() <= MAX_CROSS_SHARD_KEYS {
-        let reply = match run_transaction(database, operation, &items).await {
-            Ok(results) => transaction_reply(operation, results, items.len()),
-            Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
-            Err(error) if is_read_only => read_error_reply(error),
-            Err(error) => error_reply(error),
-        };
-        database.client.replies.admit(reply, is_read_only)
-    } else if operation == CrossShardOperation::SetIfAllAbsent {
-        cross_slot_error(database, &format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys"))
-    } else {
-        execute_in_each_shard(database, command, &items).await
+    let may_split = operation != CrossShardOperation::SetIfAllAbsent;
+    if items.len() > MAX_CROSS_SHARD_KEYS {
+        if may_split {
+            return execute_in_each_shard(database, command, &items).await;
+        }
+        let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
+        return cross_slot_error(database, &subject);
     }
+    let reply = match run_transaction(database, operation, &items).await {
+        Ok(results) => transaction_reply(operation, results, items.len()),
+        Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
+        // The transaction had no effect, and only its total size is the problem.
+        Err(RequestError::TooLarge { .. }) if may_split && each_item_fits(database, &items) => {
+            return execute_in_each_shard(database, command, &items).await;
+        }
+        Err(error) if is_read_only => read_error_reply(error),
+        Err(error) => error_reply(error),
+    };
+    database.client.replies.admit(reply, is_read_only)
+}
+
+/// Returns whether every key, and every value that follows a key, is within its own size limit.
+fn each_item_fits(database: &Database<'_>, items: &[&[Argument]]) -> bool {
+    let limits = database.client.node.limits();
+    items.iter().all(|item| {
+        item[0].len() <= limits.max_key_bytes
+            && item.get(1).is_none_or(|value| value.len() <= limits.max_value_bytes)
+    })
 }
 
 /// Runs a command as one transaction, and returns the results of its operations.
@@ -111,7 +130,8 @@ fn build_transaction(operation: CrossShardOperation, items: &[&[Argument]]) -> O
     }
     actions.extend(items.iter().map(|item| {
         let action = match operation {
-            CrossShardOperation::Get | CrossShardOperation::Exists => Action::Read,
+            CrossShardOperation::Get => Action::Read,
+            CrossShardOperation::Exists => Action::Check(ALWAYS_TRUE),
             CrossShardOperation::Delete => Action::Delete,
             CrossShardOperation::Set | CrossShardOperation::SetIfAllAbsent => {
                 Action::Put(to_value(&item[1]))
