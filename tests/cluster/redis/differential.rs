@@ -2,13 +2,14 @@
 //! real Redis server, and compares the replies and the final contents.
 //!
 //! A seed determines the commands, the protocol version and the keyspace. Most seeds use database 0,
-//! with pipelines, transactions and scripts. The others use a sharded keyspace, with the commands
-//! that work across shards. Each connection goes to a different node.
+//! with pipelines, transactions and scripts. The others use a sharded or a quorum keyspace, with the
+//! commands that the command table lists for it.
 //!
 //! `COTERIE_REDIS_SEED` sets the first seed, and `COTERIE_REDIS_SEEDS` the number of seeds.
 
 mod compare;
 mod generate;
+mod keyspace;
 mod replay;
 mod templates;
 
@@ -16,25 +17,32 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
-use coterie_redis::Support;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ports::free_address;
 
 use self::generate::{Generator, Step, generated_names};
+use self::keyspace::KeyspaceKind;
 use self::replay::{Difference, Servers, replay};
 use self::templates::EXCLUDED;
 use super::{RespConnection, RespReply};
 use crate::expiry::unix_time_ms;
 use crate::strong::start_strong_cluster_with_arguments;
 
-/// Unless the number of seeds is given, no further seed is started after this time.
+/// Unless the number of seeds is given, no further seed is started after this time, provided that
+/// every kind of keyspace has been checked.
 const RUN_TIME_MS: u64 = 15_000;
+
+/// The keyspaces of consecutive seeds. The length is odd, so that each meets both protocol versions.
+const KEYSPACE_ROTATION: [KeyspaceKind; 5] = [
+    KeyspaceKind::Sharded,
+    KeyspaceKind::OneShard,
+    KeyspaceKind::OneShard,
+    KeyspaceKind::Quorum,
+    KeyspaceKind::OneShard,
+];
 
 /// The time after which a failing sequence is reported without shrinking it further.
 const MAX_SHRINK_TIME_MS: u64 = 30_000;
-
-/// The sharded keyspace that [`start_strong_cluster_with_arguments`] creates.
-const SHARDED_KEYSPACE: &str = "lists";
 
 /// A Redis server without persistence, which is killed on drop.
 struct RedisServer(Child);
@@ -61,15 +69,6 @@ impl Drop for RedisServer {
     }
 }
 
-/// Returns whether a command accepts keys from several shards. The patterns of `SORT` do not.
-/// `DBSIZE` is left out too, because it may briefly miss a completed command across shards.
-fn works_across_shards(name: &str) -> bool {
-    let mut commands = coterie_redis::commands();
-    !name.starts_with("sort")
-        && name != "dbsize"
-        && !commands.any(|command| command.name == name && command.across_shards == Support::No)
-}
-
 /// Removes as many steps as possible while the same command still gets different replies.
 fn shrink(servers: &Servers, steps: &mut Vec<Step>, difference: &mut Box<Difference>) {
     let deadline_ms = unix_time_ms() + MAX_SHRINK_TIME_MS;
@@ -92,22 +91,25 @@ fn shrink(servers: &Servers, steps: &mut Vec<Step>, difference: &mut Box<Differe
 }
 
 fn check_seed(nodes: [SocketAddr; 3], redis: SocketAddr, seed: u64) {
-    let is_sharded = seed.is_multiple_of(5);
+    let keyspace = KEYSPACE_ROTATION[seed as usize % KEYSPACE_ROTATION.len()];
     let servers = Servers {
-        nodes,
+        // Writes through different nodes within the same millisecond may be ordered either way in a
+        // last-write-wins keyspace.
+        nodes: if keyspace == KeyspaceKind::Quorum { [nodes[0]; 3] } else { nodes },
         redis,
-        database: if is_sharded { SHARDED_KEYSPACE } else { "0" },
+        keyspace,
         protocol: if seed.is_multiple_of(2) { "2" } else { "3" },
     };
-    let mut steps = if is_sharded {
-        Generator::new(seed, works_across_shards).plain_sequence()
-    } else {
-        Generator::new(seed, |_| true).mixed_sequence()
+    let mut generator = Generator::new(seed, |name| keyspace.supports_name(name));
+    let mut steps = match keyspace {
+        KeyspaceKind::OneShard => generator.mixed_sequence(),
+        KeyspaceKind::Sharded | KeyspaceKind::Quorum => generator.plain_sequence(),
     };
+    steps.iter_mut().for_each(|step| step.commands.retain(|command| keyspace.supports(command)));
     let Err(mut difference) = replay(&servers, &steps) else { return };
     println!("seed {seed}: the replies differ for {difference}\nshrinking");
     shrink(&servers, &mut steps, &mut difference);
-    println!("SELECT {}, HELLO {}", servers.database, servers.protocol);
+    println!("SELECT {}, HELLO {}", keyspace.database(), servers.protocol);
     for Step { connection, commands } in &steps {
         commands.iter().for_each(|command| println!("connection {connection}: {command}"));
     }
@@ -135,7 +137,8 @@ fn replies_and_contents_match_redis() {
     println!("the first seed is {first_seed}");
     let deadline_ms = unix_time_ms() + RUN_TIME_MS;
     let mut checked = 0;
-    while seed_count.map_or_else(|| unix_time_ms() < deadline_ms, |count| checked < count) {
+    let min_count = seed_count.unwrap_or(KEYSPACE_ROTATION.len() as u64);
+    while checked < min_count || (seed_count.is_none() && unix_time_ms() < deadline_ms) {
         check_seed(nodes, redis, first_seed + checked);
         checked += 1;
     }

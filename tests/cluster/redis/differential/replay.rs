@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use super::compare::are_equivalent;
 use super::generate::{CONNECTIONS, Command, Step, unescape};
+use super::keyspace::KeyspaceKind;
 use super::{RespConnection, RespReply};
 
 /// The servers that are compared, and how connections to them are set up.
@@ -13,8 +14,8 @@ pub(super) struct Servers {
     /// The node for each connection.
     pub(super) nodes: [SocketAddr; CONNECTIONS],
     pub(super) redis: SocketAddr,
-    /// The argument of `SELECT` on the nodes.
-    pub(super) database: &'static str,
+    /// The keyspace that is selected on the nodes.
+    pub(super) keyspace: KeyspaceKind,
     /// The argument of `HELLO`.
     pub(super) protocol: &'static str,
 }
@@ -60,7 +61,7 @@ impl Client {
     fn connect(servers: &Servers, node: SocketAddr) -> Client {
         let mut node = RespConnection::open(node);
         let mut redis = RespConnection::open(servers.redis);
-        assert_eq!(node.call(format!("SELECT {}", servers.database)), "+OK");
+        assert_eq!(node.call(format!("SELECT {}", servers.keyspace.database())), "+OK");
         for connection in [&mut node, &mut redis] {
             let reply = connection.call(format!("HELLO {}", servers.protocol));
             assert!(matches!(reply, RespReply::Aggregate(..)), "{reply:?}");
@@ -97,7 +98,7 @@ impl Client {
     }
 
     /// Compares the keys, and the type, expiry time and content of each.
-    fn compare_contents(&mut self) -> Result<(), Box<Difference>> {
+    fn compare_contents(&mut self, keyspace: KeyspaceKind) -> Result<(), Box<Difference>> {
         let keys = self.run(&[Command::new(&[b"KEYS", b"*"])])?.remove(0);
         // The commands for the other types fail in the same way on both servers.
         let reads = keys_in(&keys).into_iter().flat_map(|key| {
@@ -110,7 +111,8 @@ impl Client {
                 Command::new(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"]),
             ]
         });
-        self.run(&reads.collect::<Vec<_>>()).map(drop)
+        let reads: Vec<_> = reads.filter(|read| keyspace.supports(read)).collect();
+        self.run(&reads).map(drop)
     }
 }
 
@@ -137,5 +139,5 @@ pub(super) fn replay(servers: &Servers, steps: &[Step]) -> Result<(), Box<Differ
         client.node.call("RESET");
         client.redis.call("RESET");
     }
-    result.and_then(|()| inspector.compare_contents())
+    result.and_then(|()| inspector.compare_contents(servers.keyspace))
 }
