@@ -1,7 +1,8 @@
 //! `MGET`, `MSET`, `MSETNX`, `DEL` and `EXISTS` on keys in several shards.
 //!
-//! A command is one transaction across shards if it fits within the limits of one, on keys and on
-//! bytes. A larger command is atomic within each shard, except for `MSETNX`, which is rejected.
+//! A command is one transaction across shards if it has few enough keys, and fails if its values are
+//! too large for one. A command with more keys is atomic within each shard, except for `MSETNX`, which
+//! is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,9 +57,8 @@ pub(crate) async fn execute(
         Err(error) => return error.into(),
     };
     let is_read_only = command.effect == Effect::Read;
-    let may_split = operation != CrossShardOperation::SetIfAllAbsent;
     if items.len() > MAX_CROSS_SHARD_KEYS {
-        if may_split {
+        if operation != CrossShardOperation::SetIfAllAbsent {
             return execute_in_each_shard(database, command, &items).await;
         }
         let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
@@ -67,23 +67,10 @@ pub(crate) async fn execute(
     let reply = match run_transaction(database, operation, &items).await {
         Ok(results) => transaction_reply(operation, results, items.len()),
         Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
-        // The transaction had no effect, and only its total size is the problem.
-        Err(RequestError::TooLarge { .. }) if may_split && each_item_fits(database, &items) => {
-            return execute_in_each_shard(database, command, &items).await;
-        }
         Err(error) if is_read_only => read_error_reply(error),
         Err(error) => error_reply(error),
     };
     database.client.replies.admit(reply, is_read_only)
-}
-
-/// Returns whether every key, and every value that follows a key, is within its own size limit.
-fn each_item_fits(database: &Database<'_>, items: &[&[Argument]]) -> bool {
-    let limits = database.client.node.limits();
-    items.iter().all(|item| {
-        item[0].len() <= limits.max_key_bytes
-            && item.get(1).is_none_or(|value| value.len() <= limits.max_value_bytes)
-    })
 }
 
 /// Runs a command as one transaction, and returns the results of its operations.
