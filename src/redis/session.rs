@@ -341,6 +341,12 @@ impl<'a> Session<'a> {
                 command.name
             )));
         }
+        // Check each command here, because rejecting a batch would fail the commands around it too.
+        let max = node.limits().max_key_bytes;
+        if let Some(key) = command.key_arguments(arguments).find(|key| key.len() > max) {
+            let limit = "--max-key-size";
+            return Err(error_reply(RequestError::TooLarge { limit, max, got: key.len() }));
+        }
         if self.transaction.queue.is_some() {
             self.validate_in_transaction(command, arguments)?;
         }

@@ -117,7 +117,14 @@ fn arguments_have_the_same_meaning_in_every_kind_of_keyspace() {
     assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
     let in_one_hour = format!("SET k v PXAT {}", unix_time_ms() + 3_600_000);
     let not_an_integer = "-ERR value is not an integer or out of range";
+    let long_key = "k".repeat(2049);
+    let get_long_key = format!("GET {long_key}");
+    let set_long_key = format!("MSET k v {long_key} v");
+    let too_large = "-ERR request too large: 2049 bytes exceeds --max-key-size (2048 bytes)";
     let cases = [
+        (get_long_key.as_str(), too_large),
+        (set_long_key.as_str(), too_large),
+        ("EXISTS k", ":0"),
         ("SET k v EX 5 EX 1000", "+OK"),
         ("SET k v NX XX", "-ERR syntax error"),
         ("SET k v GET nonsense", "-ERR syntax error"),
