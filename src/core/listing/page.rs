@@ -1,4 +1,4 @@
-//! A request for a page of a key range, and the page that a source of rows returns.
+//! Paginated reads of a key range: the page request and its result.
 
 use std::collections::BTreeMap;
 

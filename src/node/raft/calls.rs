@@ -42,7 +42,7 @@ type Responses = Vec<(Requester, GroupResult)>;
 /// The sender of a call.
 #[derive(Debug)]
 pub(super) enum CallOrigin {
-    /// A client or a task, which waits for the response.
+    /// A client or a background task that is waiting for the response.
     Request(Requester),
     /// The leader itself, which reclaims garbage.
     Reclaimer,
@@ -84,7 +84,7 @@ impl HeldProposal {
     }
 }
 
-/// The known runs of tombstones in both tables of a shard.
+/// Cached ranges of consecutive tombstones among the keys and the elements of a shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardTombstoneRuns {
     keys: TombstoneRuns,
