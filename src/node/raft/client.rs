@@ -325,9 +325,14 @@ impl GroupClient {
         Some(GroupRoute { node, relay })
     }
 
+    /// Returns whether a response from `node` can arrive. A removed node may stay connected, but its
+    /// messages are dropped.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         let transport = &self.calls.transport;
-        node == self.local_id || transport.is_connected(node) && transport.has_registered_key(node)
+        node == self.local_id
+            || transport.is_connected(node)
+                && transport.has_registered_key(node)
+                && !self.topology.load().state.removed_nodes().contains(&node)
     }
 
     /// Returns the nodes that may have a replica of the group, nearest first: this node, its zone,
