@@ -8,7 +8,7 @@
 //! a cut-off region cannot deadlock. The wait applies only at startup: a node that falls behind
 //! later stays ready, because it can still forward requests to the leaders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,8 +39,9 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
     let Some(attached) = dispatcher.attached.get() else { return };
     let env = &attached.ownership.env;
     let mut deadline = env.now() + CONTACT_TIMEOUT;
+    let mut caught_up = BTreeSet::new();
     loop {
-        let reason = match find_obstacle(attached, &reports).await {
+        let reason = match find_obstacle(attached, &reports, &mut caught_up).await {
             Some(Obstacle::CatchingUp(reason)) => {
                 // A change of leader while the node catches up must not end the wait.
                 deadline = env.now() + CONTACT_TIMEOUT;
@@ -62,7 +63,15 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
     *attached.startup_wait.lock() = None;
 }
 
-async fn find_obstacle(attached: &ClusterComponents, reports: &ReportService) -> Option<Obstacle> {
+/// Returns what the node still waits for, and adds the groups that have caught up to `caught_up`.
+///
+/// A group has to catch up only once. The replicas of a busy group are briefly behind again and
+/// again, which would otherwise extend the wait for unreachable nodes without a limit.
+async fn find_obstacle(
+    attached: &ClusterComponents,
+    reports: &ReportService,
+    caught_up: &mut BTreeSet<GroupId>,
+) -> Option<Obstacle> {
     let gateway = &attached.groups.gateway;
     let local = &attached.ownership.replica;
     let replicas = gateway.replica_reports().await;
@@ -81,7 +90,10 @@ async fn find_obstacle(attached: &ClusterComponents, reports: &ReportService) ->
     let mut leaderless = Vec::new();
     for group in shards.map(|(id, _)| *id).chain([GroupId::SYSTEM]) {
         match replicas.get(&group).filter(|replica| replica.has_leader) {
-            Some(replica) if replica.caught_up => {}
+            _ if caught_up.contains(&group) => {}
+            Some(replica) if replica.caught_up => {
+                caught_up.insert(group);
+            }
             Some(_) => behind.push(state.group_name(group)),
             None => leaderless.push(state.group_name(group)),
         }
