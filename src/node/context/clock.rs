@@ -34,7 +34,8 @@ pub struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
     peers: RwLock<PeerClocks>,
-    /// The members whose clocks confirm the time, or `None` until the node has joined a cluster.
+    /// The members whose clocks confirm the time, or `None` until the node knows its cluster's
+    /// members. An empty set means that this node's clock alone is trusted.
     other_members: RwLock<Option<BTreeSet<NodeId>>>,
     skew: Mutex<ClockSkew>,
 }
@@ -169,17 +170,19 @@ impl Clock {
         Some(*self.skew.lock()).filter(|skew| skew.ahead_ms != 0).map(describe_skew)
     }
 
-    /// Periodically sends the clock reading to live peers and checks for skew. Also refreshes
-    /// the set of members whose clocks confirm the time.
+    /// Sets the members whose clocks confirm the time, besides this node.
+    pub(crate) fn set_other_members(&self, members: BTreeSet<NodeId>) {
+        *self.other_members.write() = Some(members);
+    }
+
+    /// Periodically sends the clock reading to live peers and checks for skew.
     pub(crate) async fn run(
         self: Arc<Self>,
         transport: Arc<dyn Transport>,
         live_peers: impl Fn() -> Vec<NodeId>,
-        other_members: impl Fn() -> BTreeSet<NodeId>,
     ) {
         let mut skewed_checks = 0;
         for round in 0.. {
-            *self.other_members.write() = Some(other_members());
             for peer in members_in_round(&live_peers(), round) {
                 self.send_clock_reading(&*transport, *peer);
             }

@@ -64,12 +64,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let topology = Arc::clone(&attached.topology);
     let live_peers = move || topology.load().up.iter().copied().collect();
     let clock = Arc::clone(&node.local.clock);
-    let topology = Arc::clone(&attached.topology);
-    let local_id = attached.ownership.local_id;
-    let other_members = move || {
-        topology.load().state.members().keys().copied().filter(|id| *id != local_id).collect()
-    };
-    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers, other_members));
+    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
     tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).fetch_newer_system_states());

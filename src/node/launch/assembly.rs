@@ -88,6 +88,7 @@ pub fn attach_to_cluster(
     let known_members = node.local.identity.get().members;
     let dependencies = MembershipDependencies {
         env: Arc::clone(&node.local.env),
+        clock: Arc::clone(&node.local.clock),
         transport: Arc::clone(&transport),
         discovery,
         identity: Arc::clone(&node.local.identity),

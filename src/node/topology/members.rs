@@ -30,6 +30,7 @@ use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMet
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::context::clock::Clock;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::identity::IdentityStore;
@@ -84,6 +85,11 @@ impl MembershipState {
         addresses.filter(|(_, address)| *address != local_address).collect()
     }
 
+    fn other_member_ids(&self) -> BTreeSet<NodeId> {
+        let members = self.view.members.iter().map(|(node, _)| node);
+        members.filter(|node| *node != self.metadata.node_id).collect()
+    }
+
     /// Returns the status message for this node once it is no longer a member.
     fn removal_message(&self) -> &'static str {
         if self.is_leaving { LEFT_CLUSTER_MESSAGE } else { REMOVED_FROM_CLUSTER_MESSAGE }
@@ -107,6 +113,7 @@ impl MembershipState {
 /// The dependencies of [`MembershipTracker`].
 pub(crate) struct MembershipDependencies {
     pub(crate) env: Arc<dyn Env>,
+    pub(crate) clock: Arc<Clock>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) discovery: Arc<dyn Discovery>,
     pub(crate) identity: Arc<IdentityStore>,
@@ -145,6 +152,7 @@ impl MembershipTracker {
             state: Arc::new(SystemState::empty(settings)),
             is_leaving: false,
         };
+        deps.clock.set_other_members(inner.other_member_ids());
         let topology = Arc::new(TopologyCell::new(build_topology(&inner, None)?));
         let shared = Arc::clone(&topology);
         let inner = Mutex::new(inner);
@@ -467,6 +475,7 @@ impl MembershipTracker {
         if inner.view.members.is_removed(inner.metadata.node_id) {
             self.deps.health.disable(inner.removal_message());
         }
+        self.deps.clock.set_other_members(inner.other_member_ids());
         match build_topology(inner, Some(&self.topology.load())) {
             Ok(topology) => {
                 // Store the topology before advancing the ring epoch. A request that pins the new
