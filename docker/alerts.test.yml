@@ -88,6 +88,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="not_serving"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="clock"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="time_ahead"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="fence_ahead"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="memory"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_full"}', values: 1x70 }
@@ -124,6 +125,7 @@ tests:
           - { labels: '{alertname="CoterieNodeNotServing"}', value: 1 }
           - { labels: '{alertname="CoterieClockSkew"}', value: 1 }
           - { labels: '{alertname="CoterieGroupTimeAhead"}', value: 1 }
+          - { labels: '{alertname="CoterieReapFenceAhead"}', value: 1 }
           - { labels: '{alertname="CoterieMemoryAboveLimit"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }

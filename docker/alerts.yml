@@ -194,6 +194,13 @@ groups:
         annotations:
           summary: "The time of a Raft group is in the future, so its TTLs and locks expire late."
           runbook_url: docs/how-to/runbooks.md#the-time-of-a-raft-group-is-in-the-future
+      - alert: CoterieReapFenceAhead
+        expr: coterie_condition{condition="fence_ahead"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} rejects writes to quorum keyspaces after a clock error."
+          runbook_url: docs/how-to/runbooks.md#a-reap-fence-is-in-the-future
       - alert: CoterieReplicaDiverged
         expr: coterie_condition{condition="replica_diverged"} == 1
         for: 1m

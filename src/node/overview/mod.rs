@@ -91,8 +91,13 @@ pub(crate) fn finalize_report(report: &mut NodeReport) {
 
 /// Returns whether a member has frozen Raft replicas because their leaders lack committed entries.
 pub(crate) fn has_diverged_replicas(member: &Member) -> bool {
+    has_warning(member, Condition::ReplicaDiverged)
+}
+
+/// Returns whether the member reports a warning about `condition`.
+pub(crate) fn has_warning(member: &Member, condition: Condition) -> bool {
     let mut warnings = member.report.iter().flat_map(|report| &report.warnings);
-    warnings.any(|warning| warning.kind == Condition::ReplicaDiverged.name())
+    warnings.any(|warning| warning.kind == condition.name())
 }
 
 /// Returns the reports of the members that responded.

@@ -56,6 +56,8 @@ conditions! {
     Clock = "clock",
     /// The time of a Raft group is in the future.
     TimeAhead = "time_ahead",
+    /// A node rejects writes to quorum keyspaces because its reap fence is in the future.
+    FenceAhead = "fence_ahead",
     /// A node uses more memory than its limit.
     Memory = "memory",
 

@@ -14,9 +14,12 @@ use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
 use crate::overview::replicas::{GroupHealth, assess_groups};
-use crate::overview::{decode_report, describe_unavailable_keyspaces, has_diverged_replicas};
+use crate::overview::{
+    decode_report, describe_unavailable_keyspaces, has_diverged_replicas, has_warning,
+};
 use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
 use crate::service::report::{ReportService, members, quorums};
+use crate::telemetry::Condition;
 
 /// How long to wait for a member's report, in addition to two network round trips.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +85,8 @@ impl Survey {
     }
 
     /// Returns the nodes that can be relied on if another node stops. These are the available nodes
-    /// that are ready, have current cluster metadata, and are connected to all nodes but `stopping`.
+    /// that are ready, accept current timestamps, have current cluster metadata, and are connected
+    /// to all nodes but `stopping`.
     ///
     /// A drained node is not ready. It is probably about to be stopped itself.
     pub(super) fn dependable_nodes(&self, stopping: Option<NodeId>) -> AvailableNodes {
@@ -90,6 +94,7 @@ impl Survey {
         plant!(StopCheckIgnoresBrokenLinks, excluded.clear());
         let is_ready = |member: &Member| member.report.as_ref().is_none_or(NodeReport::is_ready);
         excluded.extend(ids_where(&self.members, |member| !is_ready(member)));
+        excluded.extend(ids_where(&self.members, |it| has_warning(it, Condition::FenceAhead)));
         let system = self.groups.get(&GroupId::SYSTEM);
         excluded.extend(system.into_iter().flat_map(|system| system.behind.keys()));
         self.available.excluding(&excluded)

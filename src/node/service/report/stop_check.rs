@@ -4,8 +4,9 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
-use crate::overview::{has_diverged_replicas, join_names};
+use crate::overview::{has_diverged_replicas, has_warning, join_names};
 use crate::service::report::collect::Survey;
+use crate::telemetry::Condition;
 use crate::topology::Topology;
 
 /// The inputs of a stop check, besides the members' reports.
@@ -82,6 +83,7 @@ fn describe_causes(survey: &Survey, stopping: NodeId) -> String {
             Some(report) if report.disk_full => "has a full disk",
             _ if disconnected.contains(id) => "is not connected to all nodes",
             _ if has_diverged_replicas(member) => "has diverged replicas",
+            _ if has_warning(member, Condition::FenceAhead) => "rejects writes after a clock error",
             _ if survey.groups.values().any(|it| it.behind.contains_key(id)) => "is catching up",
             Some(report) if !report.is_ready() => "is not ready",
             Some(_) => return None,

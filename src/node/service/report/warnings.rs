@@ -93,6 +93,7 @@ pub(super) fn general_warnings(
         warnings.extend(groups::leaderless_group_warnings(&stats, state));
         warnings.extend(warn(Condition::ReplicaDiverged, groups::diverged_warning(&stats, state)));
         warnings.extend(warn(Condition::TimeAhead, groups::time_ahead_warning(&stats, state)));
+        warnings.extend(warn(Condition::FenceAhead, fence_ahead_warning(attached)));
         let describe_rejection =
             |(peer, reason)| format!("cannot connect to node {peer}: {reason}");
         let mut rejections = attached.transport.connection_rejections();
@@ -114,6 +115,17 @@ fn warn(
     texts: impl IntoIterator<Item = impl Into<String>>,
 ) -> impl Iterator<Item = Warning> {
     texts.into_iter().map(move |text| condition.warning(text))
+}
+
+/// Returns a warning if the reap fence has followed clocks that were ahead.
+fn fence_ahead_warning(attached: &ClusterComponents) -> Option<String> {
+    let fence_ms = attached.ownership.fence.fence_timestamp().wall_ms();
+    let lead_ms = fence_ms.checked_sub(attached.ownership.replica.clock.corrected_wall_ms())?;
+    Some(format!(
+        "writes to quorum keyspaces are rejected for another {} s, because most clocks were ahead \
+         or are now behind; check time synchronization",
+        lead_ms.div_ceil(1000)
+    ))
 }
 
 /// Returns the warnings about certificates, keys, access control and the audit log.
