@@ -12,11 +12,12 @@ use coterie_core::types::Key;
 use coterie_core::types::level::Level;
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
 use coterie_proto::v1::{CheckStopRequest, Overview, StopCheck};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{Cluster, ClusterSpec, RepairMode};
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -45,6 +46,8 @@ const TWO_REGIONS: ClusterSpec = ClusterSpec {
 };
 
 const ONE_SHARD: KeyspaceSpec = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: None };
+
+const HOUR_MS: i64 = 3_600_000;
 
 /// How long a test waits for each condition that it expects, in virtual time.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -305,5 +308,106 @@ fn node_that_restarts_in_a_cut_off_region_becomes_ready() {
         }
         cluster.shut_down();
         are_ready
+    });
+}
+
+#[test]
+fn node_without_quorums_becomes_ready_while_the_system_state_keeps_changing() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(ClusterSpec { machines: 5, ..SPEC }, &[]).await;
+        [0, 3, 4].into_iter().for_each(|machine| crash(&cluster, machine));
+        cluster.start_node(0);
+        let change_state = async {
+            for level in [Level::One, Level::Quorum].into_iter().cycle() {
+                let regions = RegionOptions { read_level: Some(level), ..RegionOptions::default() };
+                let alter = alter_regions_command("default", regions);
+                // The system group has no leader at first.
+                let _result = node_on(&cluster, 1).cluster().propose(alter).await;
+            }
+        };
+        tokio::select! { biased;
+            () = change_state => unreachable!("the levels repeat"),
+            is_ready = becomes_ready(&cluster, 0, 2 * MAX_UNREADY_TIME) => assert!(is_ready),
+        }
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn requests_avoid_a_former_leader_that_has_left_but_still_runs() {
+    run_in_virtual_time(async {
+        let keyspace = KeyspaceSpec { factor: Some(1), ..ONE_SHARD };
+        let cluster = start_cluster(ClusterSpec { machines: 5, ..SPEC }, &[keyspace]).await;
+        let delete_through = async |machine| {
+            let deleted = node_on(&cluster, machine).delete(Key::from("k"), strong_options()).await;
+            assert!(deleted.is_ok(), "n{machine}: {deleted:?}");
+        };
+        for machine in 0..5 {
+            delete_through(machine).await;
+        }
+        let state = node_on(&cluster, 0).cluster().system_state().expect("the node is ready");
+        let leader = *state
+            .groups()
+            .values()
+            .flat_map(|it| it.replicas.values())
+            .next()
+            .expect("one replica");
+        let mut others = cluster.node_ids();
+        others.retain(|_, node| *node != leader);
+        let leave = RingChange { leave: vec![state.node_name(leader)], ..RingChange::default() };
+        node_on(&cluster, 0).ring().change_ring(&leave).await.expect("four nodes remain");
+        let knows_removal = |machine: &usize| {
+            let state = node_on(&cluster, *machine).cluster().system_state();
+            state.is_some_and(|state| state.removed_nodes().contains(&leader))
+        };
+        assert!(wait_until(&cluster, STEP_TIMEOUT, || others.keys().all(knows_removal)).await);
+        for machine in others.into_keys() {
+            delete_through(machine).await;
+        }
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn node_that_joins_with_a_wrong_clock_accepts_writes() {
+    // The delay determines at which moment the node passes its rollback check.
+    for delay_ms in [20, 60, 100] {
+        run_in_virtual_time(async {
+            let repair_mode = RepairMode::Reaping;
+            let spec = ClusterSpec { machines: 4, late_joiners: 1, repair_mode, ..SPEC };
+            let cluster = start_cluster(spec, &[]).await;
+            for machine in 0..3 {
+                cluster.network.set_link_delay(machine, 3, Duration::from_millis(delay_ms));
+            }
+            cluster.machine(3).set_skew_ms(HOUR_MS);
+            cluster.start_node(3);
+            cluster.scheduler.sleep(Duration::from_secs(5)).await;
+            cluster.machine(3).set_skew_ms(0);
+            assert!(wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await);
+            stop_when_permitted(&cluster, 0).await;
+            cluster.shut_down();
+        });
+    }
+}
+
+#[test]
+fn reap_fences_in_the_future_are_reported_as_an_outage() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let set_all_clocks = |skew_ms| {
+            (0..spec.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(skew_ms));
+        };
+        set_all_clocks(HOUR_MS);
+        start_initial_nodes(&cluster).await;
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        set_all_clocks(0);
+        // Wait until the nodes have discarded their earlier readings of each other's clocks.
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        assert!(!find_unwritable_keyspaces(&cluster, &BTreeSet::new()).await.is_empty());
+        assert!(!probe(&cluster, 0).await.stopped);
+        let findings = status(&cluster).await.findings;
+        assert!(findings.iter().any(|it| it.kind == "fence_ahead"), "{findings:?}");
+        cluster.shut_down();
     });
 }
