@@ -1,18 +1,20 @@
 //! `MGET`, `MSET`, `MSETNX`, `DEL` and `EXISTS` on keys in several shards.
 //!
-//! A command is one transaction across shards if it has few enough keys, and fails if its values are
-//! too large for one. A command with more keys is atomic within each shard, except for `MSETNX`, which
-//! is rejected.
+//! A command is one transaction across shards if it has few enough keys. A write fails if its values
+//! are too large for one. A command with more keys is atomic within each shard, except for `MSETNX`,
+//! which is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::kv::{Operation, Request, RequestError};
 use coterie_core::shard::command::{Action, Precondition};
-use coterie_core::shard::cross_shard::MAX_CROSS_SHARD_KEYS;
+use coterie_core::shard::cross_shard::{MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS};
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId, Revision};
+use coterie_net::budget::ByteReservation;
 use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, Effect};
@@ -21,7 +23,7 @@ use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::CrossShardOperation;
 use futures_util::future::join_all;
 
-use crate::database::Database;
+use crate::database::{Database, MAX_CONCURRENT_READS};
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
 
@@ -35,6 +37,17 @@ const MAX_ATTEMPTS: u32 = 4;
 
 /// A transaction is not started again if less than this remains of its timeout.
 const MIN_RETRY_TIME: Duration = Duration::from_secs(2);
+
+/// Values up to this size fit into the results of one transaction, however many keys it has.
+const MAX_SMALL_VALUE_BYTES: usize = MAX_CROSS_SHARD_BYTES as usize / MAX_CROSS_SHARD_KEYS;
+
+/// A value that `MGET` has read ahead of its transaction.
+struct LargeValue {
+    /// The position of its key in the command.
+    position: usize,
+    revision: Revision,
+    value: Bytes,
+}
 
 /// Returns the error for `subject`, such as "the command", whose keys are in several shards.
 pub(crate) fn cross_slot_error(database: &Database<'_>, subject: &str) -> RespValue {
@@ -64,7 +77,12 @@ pub(crate) async fn execute(
         let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
         return cross_slot_error(database, &subject);
     }
-    let reply = match run_transaction(database, operation, &items).await {
+    let actions = build_transaction(operation, &items);
+    let results = match operation {
+        CrossShardOperation::Get => read_values(database, &actions).await,
+        _ => run_transaction(database, &actions).await,
+    };
+    let reply = match results {
         Ok(results) => transaction_reply(operation, results, items.len()),
         Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),
         Err(error) if is_read_only => read_error_reply(error),
@@ -73,23 +91,89 @@ pub(crate) async fn execute(
     database.client.replies.admit(reply, is_read_only)
 }
 
+/// Runs a transaction that only reads, even if the values are too large for its results.
+///
+/// In that case, the large values are read first, and the transaction only checks their revisions.
+/// All results therefore hold at the moment at which it commits.
+async fn read_values(
+    database: &Database<'_>,
+    reads: &[(Key, Action)],
+) -> Result<Vec<TxnOpResult>, RequestError> {
+    let env = &database.client.node.local.env;
+    let deadline = env.now() + database.timeout();
+    let mut large_values: Vec<LargeValue> = Vec::new();
+    let mut reservation = database.client.replies.new_reservation();
+    loop {
+        let mut actions = reads.to_vec();
+        for large in &large_values {
+            actions[large.position].1 = Action::Check(Precondition::Revision(large.revision));
+        }
+        match run_transaction(database, &actions).await {
+            Ok(mut results) => {
+                for large in large_values {
+                    if let Some(result) = results.get_mut(large.position) {
+                        result.previous = Some(large.value);
+                    }
+                }
+                return Ok(results);
+            }
+            // If a key is too large, reading it fails with the same error.
+            Err(RequestError::TooLarge { .. } | RequestError::ConditionFailed { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        if env.now() >= deadline {
+            let reason = "large values kept changing while they were read".to_owned();
+            return Err(RequestError::Unfinished { reason });
+        }
+        large_values.clear();
+        reservation.release_all();
+        large_values = read_large_values(database, reads, &mut reservation).await?;
+    }
+}
+
+/// Reads the keys of `reads` independently of each other, and returns the large values.
+async fn read_large_values(
+    database: &Database<'_>,
+    reads: &[(Key, Action)],
+    reservation: &mut ByteReservation,
+) -> Result<Vec<LargeValue>, RequestError> {
+    let mut large_values = Vec::new();
+    let mut position = 0;
+    for chunk in reads.chunks(MAX_CONCURRENT_READS) {
+        let mut calls = Vec::new();
+        for (key, _) in chunk {
+            calls.push(database.request(key.clone(), Operation::Get { one: false }));
+        }
+        for reply in join_all(calls).await {
+            let reply = reply?;
+            if let Some(value) = reply.value.filter(|value| value.len() > MAX_SMALL_VALUE_BYTES)
+                && let Some(revision) = reply.receipt.version.and_then(Revision::from_version)
+            {
+                database.client.replies.reserve(reservation, value.len())?;
+                large_values.push(LargeValue { position, revision, value });
+            }
+            position += 1;
+        }
+    }
+    Ok(large_values)
+}
+
 /// Runs a command as one transaction, and returns the results of its operations.
 ///
 /// A transaction fails as soon as it loses the leader of one of its shards. It is then started again,
 /// unless it may have written keys.
 async fn run_transaction(
     database: &Database<'_>,
-    operation: CrossShardOperation,
-    items: &[&[Argument]],
+    actions: &[(Key, Action)],
 ) -> Result<Vec<TxnOpResult>, RequestError> {
     let node = database.client.node;
     let deadline = node.local.env.now() + database.timeout();
     let mut options = database.options.clone();
     let mut attempts = 0;
     loop {
-        let operation = build_transaction(operation, items);
+        let operation = Operation::Transact(actions.to_vec());
         let is_read_only = operation.is_read_only();
-        let request = Request { key: to_key(&items[0][0]), operation, options: options.clone() };
+        let request = Request { key: actions[0].0.clone(), operation, options: options.clone() };
         let error = match node.kv().call(request).await {
             Ok(reply) => return Ok(reply.results),
             Err(error) => error,
@@ -109,7 +193,7 @@ async fn run_transaction(
     }
 }
 
-fn build_transaction(operation: CrossShardOperation, items: &[&[Argument]]) -> Operation {
+fn build_transaction(operation: CrossShardOperation, items: &[&[Argument]]) -> Vec<(Key, Action)> {
     let mut actions: Vec<(Key, Action)> = Vec::new();
     if operation == CrossShardOperation::SetIfAllAbsent {
         let keys: BTreeSet<Key> = items.iter().map(|item| to_key(&item[0])).collect();
@@ -126,7 +210,7 @@ fn build_transaction(operation: CrossShardOperation, items: &[&[Argument]]) -> O
         };
         (to_key(&item[0]), action)
     }));
-    Operation::Transact(actions)
+    actions
 }
 
 /// Returns the reply to a command whose transaction has committed.

@@ -30,6 +30,9 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// or is cut off, this takes four seconds.
 const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
 
+/// Maximum number of keys of a strong keyspace that one command reads concurrently.
+pub(crate) const MAX_CONCURRENT_READS: usize = 16;
+
 /// The database that a client has selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DatabaseName {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coterie_core::kv::RequestError;
 use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
@@ -47,6 +48,25 @@ impl ReplyBudget {
             return error_reply(response_dropped_error(dropped));
         }
         reply
+    }
+
+    /// Returns an empty reservation for values that a read holds until its reply is complete.
+    pub(crate) fn new_reservation(&self) -> ByteReservation {
+        self.budget.new_reservation()
+    }
+
+    /// Adds `bytes` bytes to the reservation of a read, or fails if they do not fit.
+    pub(crate) fn reserve(
+        &self,
+        reservation: &mut ByteReservation,
+        bytes: usize,
+    ) -> Result<(), RequestError> {
+        if reservation.try_grow(bytes) {
+            return Ok(());
+        }
+        let bytes = reservation.bytes() + bytes;
+        let max_bytes = self.budget.max_bytes;
+        Err(response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only: true }))
     }
 
     /// Fails if the budget is exhausted and a transaction of `bytes` bytes is not small.

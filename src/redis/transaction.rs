@@ -15,7 +15,7 @@ use coterie_redis_engine::command::{Argument, Command, CommandError};
 use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
-use crate::database::Database;
+use crate::database::{Database, MAX_CONCURRENT_READS};
 use crate::errors::read_error_reply;
 use crate::parser::memory_usage;
 use crate::quorum;
@@ -25,9 +25,6 @@ const MAX_TRANSACTION_BYTES: usize = 64 << 20;
 
 /// Estimated memory that a queued command or watched key needs in addition to its arguments.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-
-/// Maximum number of keys that `WATCH` reads concurrently.
-const MAX_CONCURRENT_READS: usize = 16;
 
 /// A connection's open transaction and watched keys.
 #[derive(Default)]

@@ -124,8 +124,34 @@ fn flushall_that_fails_after_one_database_does_not_deny_its_effect() {
     assert_eq!(client.pipeline("EXISTS k"), "0");
 }
 
+/// Reads `small` and the `large` keys while one digit at a time is written both to `small` and to the
+/// start of the first large value.
+fn check_mget_is_atomic(node: &NodeProcess, small: &str, large: &str) {
+    let mut reader = connect(node, "sharded");
+    let mut writer = connect(node, "sharded");
+    let mut write = move |digit: u8| {
+        let value = digit.to_string().repeat(1 << 20);
+        assert_eq!(writer.call(format!("MSET {small} {digit} {{large}}0 {value}")), "+OK");
+    };
+    write(0);
+    assert_eq!(reader.pipeline("RPUSH list item"), "1");
+    let mget = format!("MGET {small} {large} list");
+    thread::scope(|scope| {
+        let writes = scope.spawn(move || (1..10).for_each(write));
+        let mut is_last_read = false;
+        while !is_last_read {
+            is_last_read = writes.is_finished();
+            let values = reader.pipeline(&mget);
+            assert!(values.ends_with("x nil]"), "{values:.100}");
+            assert_eq!(values[1..2], values[3..4]);
+        }
+    });
+    let long_key = "k".repeat(3000);
+    assert_eq!(reader.pipeline(&format!("{mget} {long_key}")), "ERR");
+}
+
 #[test]
-fn large_values_across_shards_can_be_counted_but_are_not_split_by_shard() {
+fn large_values_across_shards_are_read_atomically_and_writes_are_not_split() {
     let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
     run_cli(&cluster.nodes[0], "keyspace create sharded --mode strong --shards 16");
     let mut client = connect(&cluster.nodes[0], "sharded");
@@ -140,22 +166,25 @@ fn large_values_across_shards_can_be_counted_but_are_not_split_by_shard() {
             let all = format!("{first} {large} {padding}");
             assert_eq!(client.call(format!("EXISTS {all}")), ":5");
             assert_eq!(client.call(format!("TOUCH {all}")), ":5");
+            let values = client.pipeline(&format!("MGET {all}"));
+            let missing = " nil".repeat(padding.split(' ').count());
+            let expected = format!("[nil {}{missing}]", [value.as_str(); 5].join(" "));
+            assert!(values == expected, "{values:.100}");
         }
     }
-    // `MSET` and `MGET` fail instead of being split by shard.
-    let mut rejected = 0;
+    // `MSET` fails instead of being split by shard.
+    let mut rejected = None;
     for first in ["a", "b", "c"] {
         let reply = reply_line(&mut client, &format!("MSET {first} v{pairs}"));
         if reply == "+OK" {
             continue;
         }
-        rejected += 1;
+        rejected = Some(first);
         assert!(reply.starts_with("-ERR request too large"), "{reply}");
         assert_eq!(client.pipeline(&format!("EXISTS {first}")), "0");
-        let values = client.pipeline(&format!("MGET {first} {large}"));
-        assert!(values == "ERR", "{values:.100}");
     }
-    assert!(rejected > 0);
+    let first = rejected.expect("one key is in another shard than the large values");
+    check_mget_is_atomic(&cluster.nodes[0], first, &large);
     // The same values fit in the home shard.
     assert_eq!(client.call(format!("MSET{pairs} a v b v c v")), "+OK");
     let values = client.pipeline(&format!("MGET {large} a b c"));
