@@ -272,8 +272,10 @@ mod tests {
         let busy =
             RequestError::GroupOverloaded { group, max_uncommitted_bytes, max_queued_requests };
         let several = RequestError::SeveralSiblings { siblings: 2 };
+        let full = RequestError::ShardDiskFull { shard: "orders/1".to_owned() };
         vec![
             (busy, Code::ResourceExhausted, 429, "overloaded"),
+            (full, Code::ResourceExhausted, 507, "disk_full"),
             (several, Code::FailedPrecondition, 409, "several_siblings"),
             (RequestError::TooManySiblings, Code::FailedPrecondition, 409, "too_many_siblings"),
             (RequestError::SetTooLarge, Code::FailedPrecondition, 409, "set_too_large"),

@@ -184,6 +184,10 @@ pub struct NodeMetadata {
     /// Raft groups.
     #[serde(default)]
     pub disk_stalled: bool,
+    /// Whether the node's free disk space is below its reserve. Such a node should not lead Raft
+    /// groups, and leaders do not rely on it to store new data.
+    #[serde(default)]
+    pub disk_full: bool,
 }
 
 /// A node as seen by gossip.

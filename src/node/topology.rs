@@ -283,6 +283,8 @@ pub struct Topology {
     /// Nodes that report a stalled disk, possibly including this one. Leadership is never
     /// transferred to them.
     pub(crate) stalled: BTreeSet<NodeId>,
+    /// Nodes that report a full disk, possibly including this one.
+    pub(crate) full: BTreeSet<NodeId>,
     /// Members that gossip a new incarnation which `state` does not list yet, possibly including
     /// this node. Their Raft replicas are lost or frozen.
     pub(crate) reincarnated: BTreeSet<NodeId>,
@@ -314,9 +316,15 @@ impl Topology {
     }
 
     /// Returns the nodes that should not lead Raft groups or apply CRDT updates if another node
-    /// can: those that are drained or whose disk has stalled.
+    /// can: those that are drained or have a disk fault.
     pub(crate) fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
-        &self.drained | &self.stalled
+        &self.drained | &self.nodes_with_disk_faults()
+    }
+
+    /// Returns the nodes whose disk has stalled or is full. Full disks do not count if all nodes
+    /// have one, because no node is then a better choice than another.
+    pub(crate) fn nodes_with_disk_faults(&self) -> BTreeSet<NodeId> {
+        if self.up.is_subset(&self.full) { self.stalled.clone() } else { &self.stalled | &self.full }
     }
 
     /// Returns whether a node is up, and runs the replicas that `state` has recorded for it.
@@ -383,6 +391,7 @@ impl Topology {
             up,
             drained: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            full: BTreeSet::new(),
             reincarnated: BTreeSet::new(),
             is_registered,
             state: Arc::clone(state),

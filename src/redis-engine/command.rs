@@ -268,6 +268,7 @@ fn error_prefix(error: &TransactionError) -> &'static str {
         TransactionError::PermissionDenied { .. }
         | TransactionError::KeyspacePermissionDenied(_) => "NOPERM",
         TransactionError::OtherShard { .. } | TransactionError::SeveralShards => "CROSSSLOT",
+        TransactionError::DiskFull => "OOM",
         _ => "ERR",
     }
 }

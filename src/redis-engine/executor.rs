@@ -124,7 +124,9 @@ fn exceeds_write_limit(error: &CommandError) -> bool {
 
 /// Executes a unit. If it fails, it has no effect.
 fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
-    match unit {
+    let savepoint = context.transaction.savepoint();
+    let publication_count = context.publications.len();
+    let result = match unit {
         Unit::Command(arguments) => context.run(arguments),
         Unit::Transaction { watched, commands } => {
             for key in watched {
@@ -132,14 +134,19 @@ fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
                     return Ok(RespValue::NullArray);
                 }
             }
-            let savepoint = context.transaction.savepoint();
-            let publication_count = context.publications.len();
-            execute_transaction(context, commands).inspect_err(|_| {
-                context.transaction.rollback(savepoint);
-                context.publications.truncate(publication_count);
-            })
+            execute_transaction(context, commands)
         }
+    };
+    // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
+    let result = result.and_then(|reply| {
+        context.transaction.check_disk_space()?;
+        Ok(reply)
+    });
+    if result.is_err() {
+        context.transaction.rollback(savepoint);
+        context.publications.truncate(publication_count);
     }
+    result
 }
 
 /// Executes the commands of a transaction.

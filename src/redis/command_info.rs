@@ -14,19 +14,10 @@ use crate::errors::unknown_subcommand;
 /// Maximum number of names in `COMMAND INFO` or `COMMAND DOCS`.
 const MAX_DESCRIBED_COMMANDS: usize = 1000;
 
-/// The writes that are allowed on a full disk.
-#[rustfmt::skip]
-const FREES_SPACE: &[&str] = &[
-    "blmpop", "blpop", "brpop", "bzmpop", "bzpopmax", "bzpopmin", "del", "flushdb", "getdel", "hdel",
-    "lmpop", "lpop", "lrem", "ltrim", "rpop", "spop", "srem", "unlink", "zmpop", "zpopmax",
-    "zpopmin", "zrem", "zremrangebylex", "zremrangebyrank", "zremrangebyscore",
-];
-
 /// Returns what a call that contains `command` may do.
 pub(crate) fn call_mode(command: &Command) -> CallMode {
     match command.effect {
         Effect::Read => CallMode::ReadOnly,
-        _ if FREES_SPACE.contains(&command.name) => CallMode::FreesSpace,
         _ => CallMode::Write,
     }
 }
@@ -49,7 +40,6 @@ fn info_entry(command: &Command) -> RespValue {
     let flags = [
         ("readonly", is_data_command && command.effect == Effect::Read),
         ("write", is_data_command && command.effect != Effect::Read),
-        ("denyoom", is_data_command && call_mode(command) == CallMode::Write),
         ("blocking", command.effect == Effect::Blocking),
         ("pubsub", family_of(command) == "Pub/sub"),
         ("noscript", !command.is_allowed_in_scripts()),

@@ -167,6 +167,14 @@ impl Store {
         self.trees.invalidate_keyspace(keyspace);
     }
 
+    /// Returns whether a dropped keyspace still takes up space in the engine, because the memtable
+    /// with its drop has not been flushed.
+    pub fn has_unflushed_keyspace_drop(&self) -> bool {
+        let tables = self.tables.read();
+        let mut memtables = std::iter::once(&tables.active).chain(&tables.frozen);
+        memtables.any(|memtable| !memtable.dropped_keyspaces().is_empty())
+    }
+
     /// Drops all rows that a partition has received so far. Later rows are accepted as usual.
     ///
     /// The partition reads as empty immediately, and the engine deletes the rows when the active

@@ -160,6 +160,16 @@ pub enum RequestError {
         /// The limit on queued requests per node.
         max_queued_requests: usize,
     },
+    /// The leader of a shard rejected a write that would add data, because its own disk or the
+    /// disks of too many other replicas are full.
+    #[error(
+        "disk is full: shard {shard} rejected the write, which had no effect; delete keys, drop a \
+         keyspace or add disk space (see --disk-reserve)"
+    )]
+    ShardDiskFull {
+        /// The name of the shard, such as `orders/3`.
+        shard: String,
+    },
     /// The node has not joined its cluster yet, or is shutting down. Nothing was sent to any
     /// replica.
     #[error("node is not serving requests: {reason}")]
@@ -750,6 +760,7 @@ kinds! {
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
+    E::ShardDiskFull { .. } => DISK_FULL, NOT_ATTEMPTED, ResourceExhausted, 507, None;
     E::Conflict => TRANSACTION_CONFLICT, NOT_ATTEMPTED, Aborted, 409, None;
     E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>

@@ -353,14 +353,25 @@ impl Action {
         matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
     }
 
-    /// Returns whether the action is accepted on a full disk, which is the case for deletes and
-    /// read-only actions.
-    pub fn is_allowed_on_full_disk(&self) -> bool {
-        let deletes = matches!(
-            self,
-            Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. }
-        );
-        deletes || self.is_read_only()
+    /// Returns whether the action can store data, as opposed to reading it, removing it or changing
+    /// its expiry. Such an action is rejected on a full disk.
+    pub(crate) fn adds_data(&self) -> bool {
+        match self {
+            Action::Put(_)
+            | Action::Append(_)
+            | Action::GetAndSet(_)
+            | Action::Replace(_)
+            | Action::Add(_)
+            | Action::BoundedAdd { .. } => true,
+            Action::CompareAndSet { new_value, .. } => new_value.is_some(),
+            Action::UpdateSet(update) => !update.add.is_empty(),
+            Action::Delete
+            | Action::GetAndDelete
+            | Action::Check(_)
+            | Action::Read
+            | Action::SetExpiry(_)
+            | Action::SetTtl(_) => false,
+        }
     }
 }
 

@@ -173,6 +173,18 @@ impl StateMachine {
         command.keys_to_read().collect()
     }
 
+    /// Returns whether `command` must be rejected if the disk is full: it can add data, and is not
+    /// the retry of a command that has been executed.
+    ///
+    /// Commands without operations on keys never need space. They remove data, or finish work that
+    /// was admitted earlier, such as a prepared transaction.
+    pub fn needs_disk_space(&self, command: &Command) -> bool {
+        let is_executed =
+            |tag| matches!(self.sessions.check_command(tag), Ok(SessionDecision::Duplicate(_)));
+        command.operation.ops().iter().any(|op| op.action.adds_data())
+            && !command.session.is_some_and(is_executed)
+    }
+
     /// Returns the keys that the committed transactions among `resolutions` write.
     fn keys_written_by<'a>(
         &'a self,

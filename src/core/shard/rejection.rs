@@ -420,6 +420,9 @@ pub enum ForwardRejection {
     /// The command was applied, but its response did not fit in the leader's memory budget.
     #[error("the response did not fit in the leader's memory budget (--max-pending-bytes)")]
     ResponseDropped,
+    /// The request would add data, and the leader or a majority of the voters has a full disk.
+    #[error("the disk is full")]
+    DiskFull,
 }
 
 impl ForwardRejection {

@@ -109,6 +109,7 @@ wire_enum! { ForwardRejection {
     8 => (ForwardRejection::Lost);
     9 => (ForwardRejection::TimeUnconfirmed);
     10 => (ForwardRejection::ResponseDropped);
+    11 => (ForwardRejection::DiskFull);
 } }
 
 wire_enum! { ValueKind {

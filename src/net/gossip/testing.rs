@@ -31,5 +31,6 @@ pub fn test_node_metadata(node: u64) -> NodeMetadata {
         ca_version: 0,
         drained: false,
         disk_stalled: false,
+        disk_full: false,
     }
 }

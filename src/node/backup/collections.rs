@@ -23,9 +23,8 @@ use coterie_backup::catalog::BackupRepository;
 use coterie_backup::manifest::{BackupChunk, BackupPart};
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
-use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::kv::Outcome;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::ReplicaRejection;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
 use coterie_core::shard::collection::staging::{StagingOutcome, StagingStep};
@@ -281,12 +280,7 @@ impl CollectionRestore<'_> {
         shard: PartitionId,
         step: StagingStep,
     ) -> Result<StagingOutcome, BackupJobError> {
-        let ownership = &self.worker.ownership;
-        ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-        if ownership.replica.health.is_disk_full() {
-            let rejections = vec![(ownership.local_id, ReplicaRejection::DiskFull)];
-            return Err(RequestError::quorum_failed(1, 0, rejections, Outcome::NotAttempted).into());
-        }
+        self.worker.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
         send_step(self.worker, GroupId::new(self.keyspace.id, shard), step).await
     }
 }

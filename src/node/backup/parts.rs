@@ -56,7 +56,7 @@ use crate::quorum::rule::level_for_backups;
 use crate::raft::client::GroupRoute;
 use crate::raft::outgoing::KeyspaceCopyHandle;
 use crate::shard::coordinator::{
-    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space, raise_group_revision,
+    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
 };
 use crate::topology::AccessKind;
 
@@ -766,7 +766,6 @@ impl BackupWorker {
             let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
             let batch: Vec<_> = batch.collect();
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-            check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)?;
             for attempt in 1.. {
                 let request = fenced_transaction(strong.keyspace, &batch, fence, session);
                 let result = self.with_retries(|| strong.serve(request.clone())).await;

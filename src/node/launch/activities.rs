@@ -105,7 +105,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let reports = Arc::clone(node.reports());
     tasks.spawn_until_stop(wait_until_caught_up(Arc::clone(&node.dispatcher), reports));
     tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
-    tasks.spawn_until_stop(monitor_disk_stalls(Arc::clone(&node.dispatcher)));
+    tasks.spawn_until_stop(monitor_disk(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
     if let Some(tracer) = node.local.tracer.clone() {
         tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
@@ -163,16 +163,22 @@ fn location_of(entry: &SystemMember) -> Location<'_> {
     Location { region: &entry.member.region, zone: &entry.member.zone }
 }
 
-/// Watches the progress of WAL commits, and announces when the disk stalls or recovers.
-async fn monitor_disk_stalls(dispatcher: Arc<Dispatcher>) {
+/// Announces when the disk stalls, becomes full or recovers. A stall shows in the progress of WAL
+/// commits.
+async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let replica = &attached.ownership.replica;
     let mut detector = DiskStallDetector::default();
+    let mut was_full = false;
     loop {
         replica.env.sleep_until(replica.env.now() + SAMPLE_INTERVAL).await;
         let is_stalled = detector.sample(replica.committer.commit_in_progress());
         if replica.health.set_disk_stalled(is_stalled) {
             attached.members.set_disk_stalled(is_stalled);
+        }
+        let is_full = replica.health.is_disk_full();
+        if std::mem::replace(&mut was_full, is_full) != is_full {
+            attached.members.set_disk_full(is_full);
         }
     }
 }

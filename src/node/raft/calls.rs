@@ -29,6 +29,7 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, Row, Term};
 
+use crate::raft::disk_reserve::is_shard_full;
 use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
@@ -336,6 +337,7 @@ impl GroupReplica {
                 awaited_keys: calls.scheduler.awaited_keys(),
                 time,
                 limits: deps.turns.limits,
+                is_disk_full: is_shard_full(deps, self.raft.log().membership()),
                 seed: deps.local.env.random(),
             },
             calls: turn_calls,

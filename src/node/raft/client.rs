@@ -120,6 +120,9 @@ impl GroupClient {
                 max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
                 max_queued_requests: MAX_QUEUED_REQUESTS,
             }),
+            Err(ForwardRejection::DiskFull) => {
+                Err(RequestError::ShardDiskFull { shard: self.gateway.group_name(group) })
+            }
             Err(rejection) => Err(RequestError::NoLeader {
                 group: self.gateway.group_name(group),
                 reason: self.no_leader_reason(group, rejection),
@@ -199,7 +202,7 @@ impl GroupClient {
             any_in_doubt |= in_doubt;
             let failure =
                 if any_in_doubt && !in_doubt { ForwardRejection::Unknown } else { last_rejection };
-            if last_rejection == ForwardRejection::Overloaded
+            if matches!(last_rejection, ForwardRejection::Overloaded | ForwardRejection::DiskFull)
                 || in_doubt && !idempotent
                 || self.gateway.is_group_dropped(group)
             {

@@ -35,6 +35,7 @@ use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
 use crate::context::tasks::{NodeTasks, StopSignal};
 use crate::raft::archive::ArchiveReads;
+use crate::raft::disk_reserve::check_disk_space;
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
@@ -290,7 +291,9 @@ impl RaftDriver {
             DriverEvent::Snapshot(from, chunk) => self.on_snapshot_chunk(from, chunk),
             DriverEvent::SnapshotReply(reply) => self.on_chunk_reply(&reply),
             DriverEvent::Request(group, request, requester) => {
-                let response = match self.stamp_request(group, request, time) {
+                let request = check_disk_space(&self.deps, self.host.group(group), &request)
+                    .and_then(|()| self.stamp_request(group, request, time));
+                let response = match request {
                     Ok(request) => self.host.handle_request(group, request, requester),
                     Err(rejection) => Some((requester, Err(rejection))),
                 };

@@ -4,7 +4,7 @@
 //! been up for several seconds. Until then, the next node in the group's preference order leads. That
 //! order starts with the nodes in the keyspace's leader region.
 //!
-//! Leadership also moves away from drained nodes, from nodes whose disk has stalled, and from
+//! Leadership also moves away from drained nodes, from nodes whose disk has stalled or is full, and from
 //! replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from
 //! moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
@@ -75,13 +75,14 @@ impl RaftDriver {
     /// leader.
     pub(super) fn balance_leaders(&mut self, state: &SystemState) {
         let topology = self.deps.topology.load();
-        let healthy = &topology.up - &topology.stalled;
+        let faulty = topology.nodes_with_disk_faults();
+        let healthy = &topology.up - &faulty;
         self.rounds_up.retain(|node, _| healthy.contains(node));
         for node in &healthy {
             let rounds = self.rounds_up.entry(*node).or_insert(0);
             *rounds = rounds.saturating_add(1);
         }
-        if topology.stalled.contains(&self.deps.local_id) {
+        if faulty.contains(&self.deps.local_id) {
             self.rounds_stalled = self.rounds_stalled.saturating_add(1);
             if self.rounds_stalled >= MIN_STALLED_ROUNDS {
                 self.transfer_leadership_from_stalled_node(&healthy);
@@ -118,8 +119,8 @@ impl RaftDriver {
         }
     }
 
-    /// Transfers all leaderships away from this node, whose disk has stalled. `healthy` are the
-    /// nodes that are up and whose disk has not.
+    /// Transfers all leaderships away from this node, whose disk has stalled or is full. `healthy`
+    /// are the nodes that are up and have neither fault.
     ///
     /// A transfer needs no local disk write, because the followers can commit the leader's entries
     /// without it. The election does need durable votes from a quorum. A group without a quorum of

@@ -19,6 +19,7 @@ mod calls;
 mod campaigns;
 pub(crate) mod client;
 mod digests;
+mod disk_reserve;
 pub(crate) mod driver;
 mod feed;
 pub(crate) mod fetch;

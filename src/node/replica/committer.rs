@@ -171,7 +171,7 @@ impl Committer {
         // When the disk is nearly full, the node accepts only deletes. In that case, if any of the
         // new rows is not a delete, remove all of the new rows from the queue.
         if let Err(rejection) = self.health.check_writable()
-            && !queue.waiting[waiting..].iter().all(QueueEntry::is_allowed_when_disk_full)
+            && !queue.waiting[waiting..].iter_mut().all(QueueEntry::admit_on_full_disk)
         {
             queue.waiting.truncate(waiting);
             queue.records = before;

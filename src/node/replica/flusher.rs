@@ -131,7 +131,11 @@ impl LocalNode {
                 let space = classify_disk_space(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
+                // Only a flush frees the space of a dropped keyspace, and it skips that keyspace's
+                // rows. It may therefore use most of the remaining reserve.
+                let for_drops = (reserve / 8).max(engine.min_reserve_bytes / 2);
                 space != DiskSpace::Exhausted
+                    || (free >= for_drops && self.store.has_unflushed_keyspace_drop())
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot determine the free disk space of the data directory; assuming that \

@@ -231,6 +231,7 @@ impl ClusterService {
             ca_version: 0,
             drained: false,
             disk_stalled: false,
+            disk_full: false,
         }
     }
 

@@ -11,7 +11,7 @@ use coterie_core::kv::{
     Guarantee, Operation, Outcome, Receipt, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::{KeyRange, ListRange};
-use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ReplicaRejection};
+use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
@@ -26,33 +26,12 @@ use coterie_core::shard::value::find_bound_violation;
 use coterie_core::time::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
-use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Record, Revision};
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
-use crate::context::health::NodeHealth;
 use crate::raft::client::{GroupCallResult, GroupClient, RequestBuilder};
 use crate::shard::transactions::{ConflictBackoff, TransactionCoordinator};
-
-/// Rejects operations that need disk space if this node's disk is full.
-///
-/// The check must happen before the operations are proposed, because an entry cannot be rejected
-/// once it is committed. Its rows are written to the WAL regardless, and would use up the disk
-/// space that is reserved for deleting keys and dropping keyspaces.
-pub(crate) fn check_disk_space(
-    operations: &[(Key, Action)],
-    health: &NodeHealth,
-    local_id: NodeId,
-) -> Result<(), RequestError> {
-    if !health.is_disk_full()
-        || operations.iter().all(|(_, action)| action.is_allowed_on_full_disk())
-    {
-        return Ok(());
-    }
-    let rejections = vec![(local_id, ReplicaRejection::DiskFull)];
-    let outcome = Outcome::NotAttempted;
-    Err(RequestError::quorum_failed(1, 0, rejections, outcome))
-}
 
 /// Maximum size of the keys and values that one transaction may write. They must fit into a single
 /// message between nodes.

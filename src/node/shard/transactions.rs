@@ -116,9 +116,24 @@ impl<'a> TransactionCoordinator<'a> {
         if !matches!(prepared, Ok(Ok(_))) {
             self.resolve_in_background(id, &[]);
         }
-        match prepared? {
-            Ok(prepared) => self.commit(id, prepared).await,
-            Err(rejection) => self.reject(rejection).await,
+        match prepared {
+            Ok(Ok(prepared)) => self.commit(id, prepared).await,
+            Ok(Err(rejection)) => self.reject(rejection).await,
+            Err(error @ RequestError::ShardDiskFull { .. }) => {
+                self.find_earlier_results().await.map(Ok).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the results of an earlier attempt of the request, if one has committed. Only the home
+    /// shard knows the session, so a participant cannot recognize a retry.
+    async fn find_earlier_results(&self) -> Option<Vec<TxnOpResult>> {
+        self.command.session?;
+        let lookup = self.command_for(CrossShardCommand::Reject(WriteRejection::Conflict));
+        match propose(self.client, self.home, &lookup, self.deadline, true).await {
+            Ok((CommandReply::Written { results, .. }, _)) => Some(results.into_vec()),
+            _ => None,
         }
     }
 

@@ -357,6 +357,12 @@ impl MembershipTracker {
         self.rebuild_topology(&self.inner.lock());
     }
 
+    /// Sets whether this node's disk is full, both in gossip and in the local topology.
+    pub(crate) fn set_disk_full(&self, full: bool) {
+        self.update_metadata(|metadata| metadata.disk_full = full);
+        self.rebuild_topology(&self.inner.lock());
+    }
+
     /// Resolves the node ID or member name given in the request field `field`.
     ///
     /// # Errors
@@ -446,6 +452,7 @@ impl MembershipTracker {
                 live_members(inner),
                 drained,
                 stalled,
+                nodes_reporting(inner, |metadata| metadata.disk_full),
                 reincarnated_members(inner),
                 inner.state.epoch(),
             )
@@ -592,8 +599,8 @@ fn update_in_place(
     is_connected: impl Fn(NodeId) -> bool,
 ) -> bool {
     let routing_state = |metadata: &NodeMetadata| {
-        let NodeMetadata { node_id, incarnation, revision, drained, disk_stalled, .. } = *metadata;
-        (node_id, incarnation, revision, drained, disk_stalled)
+        let NodeMetadata { node_id, incarnation, revision, drained, disk_stalled, disk_full, .. } = *metadata;
+        (node_id, incarnation, revision, drained, disk_stalled, disk_full)
     };
     let is_equivalent = |(known, entry): (&DiscoveredNode, &DiscoveredNode)| {
         routing_state(&known.metadata) == routing_state(&entry.metadata)
@@ -652,6 +659,7 @@ fn build_topology(
     };
     topology.drained = nodes_reporting(inner, |metadata| metadata.drained);
     topology.stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
+    topology.full = nodes_reporting(inner, |metadata| metadata.disk_full);
     topology.reincarnated = reincarnated_members(inner);
     Ok(topology)
 }
@@ -678,6 +686,7 @@ mod tests {
         assert!(!is_applied(false, |nodes| nodes[1].alive = false));
         assert!(!is_applied(true, |nodes| nodes[1].metadata.drained = true));
         assert!(!is_applied(true, |nodes| nodes[1].metadata.disk_stalled = true));
+        assert!(!is_applied(true, |nodes| nodes[1].metadata.disk_full = true));
         assert!(!is_applied(true, |nodes| nodes[1].metadata.revision += 1));
         assert!(!is_applied(true, |nodes| nodes[1].metadata.node_id = NodeId(3)));
         assert!(!is_applied(true, |nodes| nodes.truncate(1)));

@@ -183,3 +183,75 @@ fn scripts_of_a_transaction_share_the_limit_on_published_bytes() {
     assert!(rendered(&reply)[0].starts_with("!ERR the reply exceeds"));
     assert_eq!(reply.publications, []);
 }
+
+/// Returns a database with a key of each type, whose disk is full.
+fn database_with_full_disk() -> TestDatabase {
+    let mut database = TestDatabase::default();
+    for line in [
+        "SET k 1",
+        "RPUSH queue a b c",
+        "RPUSH single a",
+        "HSET hash a 1 b 2",
+        "SADD set a b",
+        "ZADD zset 1 a 2 b",
+    ] {
+        assert_eq!(database.run(line).error_text(), None, "{line}");
+    }
+    database.shard.is_disk_full = true;
+    database
+}
+
+#[test]
+fn full_disk_accepts_commands_that_remove_move_or_expire_data() {
+    for (line, expected) in [
+        ("DEL k", "1"),
+        ("EXPIRE k 10", "1"),
+        ("EXPIRE queue 10", "1"),
+        ("LPOP queue", "a"),
+        ("LTRIM queue 1 1", "OK"),
+        ("LREM queue 1 b", "1"),
+        ("BLMOVE queue new LEFT RIGHT 0", "a"),
+        ("BLMOVE single new LEFT RIGHT 0", "a"),
+        ("RPOPLPUSH queue queue", "c"),
+        ("RENAME queue renamed", "OK"),
+        ("HDEL hash a", "1"),
+        ("SMOVE set new a", "1"),
+        ("ZREM zset a", "1"),
+        ("EVAL return(redis.call('del',KEYS[1])) 1 k", "1"),
+    ] {
+        database_with_full_disk().check(line, expected);
+    }
+}
+
+#[test]
+fn full_disk_rejects_commands_that_add_data() {
+    for line in [
+        "SET new v",
+        "SET k 2",
+        "INCR k",
+        "APPEND k 0",
+        "RPUSH queue d",
+        "RPUSH new a",
+        "HSET hash c 3",
+        "SADD set c",
+        "ZADD zset 3 c",
+        "SUNIONSTORE new set",
+        "EVAL return(redis.call('set',KEYS[1],'v')) 1 new",
+    ] {
+        let mut database = database_with_full_disk();
+        database.check(line, "!OOM");
+        database.check("DBSIZE", "6");
+        database.check("GET k", "1");
+    }
+}
+
+#[test]
+fn full_disk_rejects_each_unit_of_a_batch_separately() {
+    let mut database = database_with_full_disk();
+    let mut units = commands(&["DEL queue", "SET new v", "EXPIRE k 10"]);
+    units.push(transaction(Vec::new(), &["PERSIST k", "SET new v"]));
+    units.extend(commands(&["EXISTS queue new", "TTL k"]));
+    let replies = rendered(&database.execute(units));
+    let first_words: Vec<_> = replies.iter().filter_map(|reply| reply.split(' ').next()).collect();
+    assert_eq!(first_words, ["1", "!OOM", "1", "!OOM", "0", "10"]);
+}

@@ -40,6 +40,8 @@ pub enum CrossShardCommand {
     /// Caches a participant's rejection in the client's session on the home shard, unless the
     /// session has a reply already. The rejection may have been caused by an earlier attempt of
     /// the same request, which has committed.
+    ///
+    /// A conflict is temporary and is never cached, so rejecting with one only looks up the reply.
     Reject(WriteRejection),
     /// Asks the home shard for its decision, and cancels the transaction if there is none. The
     /// reply is [`CrossShardReply::Recovered`].

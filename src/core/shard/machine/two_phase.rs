@@ -45,7 +45,9 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             }
             CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
                 let reply = CommandReply::Rejected(rejection.clone());
-                self.cache_in_session(&reply);
+                if *rejection != WriteRejection::Conflict {
+                    self.cache_in_session(&reply);
+                }
                 reply
             }),
             CrossShardCommand::Recover { id, shard } => {

@@ -19,8 +19,6 @@ pub const MAX_CALL_WAIT: Duration = Duration::from_secs(2);
 pub enum CallMode {
     /// The call only reads. It needs no session, and the leader denies its writes.
     ReadOnly,
-    /// The call writes in order to remove data, so it is accepted on a full disk.
-    FreesSpace,
     /// The call may write anything.
     Write,
 }

@@ -33,6 +33,8 @@ pub struct MemoryShard {
     pub awaited: BTreeSet<Key>,
     /// Whether the keyspace has no other shards.
     pub is_only_shard: bool,
+    /// Whether writes that add data are rejected.
+    pub is_disk_full: bool,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
     /// The running time of the current call. It advances by 1 ms whenever it is read.
@@ -57,6 +59,7 @@ impl Default for MemoryShard {
             locked: BTreeSet::new(),
             awaited: BTreeSet::new(),
             is_only_shard: true,
+            is_disk_full: false,
             rows_read: Cell::new(0),
             elapsed_ms: Cell::new(0),
             calls: 0,
@@ -167,6 +170,10 @@ impl CallEnvironment for MemoryShard {
 
     fn is_awaited(&self, key: &Key) -> bool {
         self.awaited.contains(key)
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.is_disk_full
     }
 
     fn elapsed_ms(&self) -> u64 {

@@ -14,6 +14,7 @@
 //! * `memory` is an in-memory shard for tests.
 
 pub mod call;
+mod growth;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 pub mod rows;

@@ -159,3 +159,18 @@ fn collection_that_is_created_and_deleted_in_one_call_leaves_no_elements() {
         assert_eq!(shard.row_count(Table::Elements), elements);
     }
 }
+
+#[test]
+fn full_disk_aborts_a_call_that_adds_data_without_checking() {
+    let mut shard = MemoryShard::default();
+    let put = |shard: &mut MemoryShard, key: &str, value: &'static str| {
+        shard.transact(|transaction| transaction.put(&Key::new(key.as_bytes()), Value::string(value)))
+    };
+    assert_eq!(put(&mut shard, "k", "long"), Ok(Ok(())));
+    shard.is_disk_full = true;
+    for (key, value) in [("new", ""), ("k", "longer"), ("k", "same")] {
+        assert_eq!(put(&mut shard, key, value), Err(AbortReason::DiskFull), "{key} {value}");
+    }
+    assert_eq!(put(&mut shard, "k", "v"), Ok(Ok(())));
+    assert_eq!(shard.row_count(Table::Keys), 1);
+}

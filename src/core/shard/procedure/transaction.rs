@@ -1,13 +1,14 @@
 //! The interface through which a procedure reads and writes a shard.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
 use crate::rng::SplitMix64;
+use crate::shard::procedure::growth::{RowChange, adds_data};
 use crate::shard::procedure::rows::{
     Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
@@ -65,6 +66,9 @@ pub trait CallEnvironment {
     /// Returns whether a parked call waits for `key` to be written.
     fn is_awaited(&self, key: &Key) -> bool;
 
+    /// Returns whether the shard lacks the disk space for writes that add data.
+    fn is_disk_full(&self) -> bool;
+
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
 }
@@ -115,6 +119,12 @@ pub enum TransactionError {
         /// The limit.
         max_bytes: usize,
     },
+    /// The writes add data, and the disk is full.
+    #[error(
+        "disk is full: the request would add data, and had no effect; delete keys, drop a keyspace \
+         or add disk space (see --disk-reserve)"
+    )]
+    DiskFull,
     /// The writes of the call no longer fit into one log entry.
     #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
     WritesTooLarge {
@@ -139,6 +149,8 @@ pub enum AbortReason {
     ReadFailed,
     /// The key is locked by a prepared transaction. The call can be retried once that is resolved.
     Locked(Key),
+    /// The call adds data, and the disk is full.
+    DiskFull,
 }
 
 /// A position in a transaction's writes, to which it can [roll back](ShardTransaction::rollback).
@@ -193,6 +205,8 @@ pub struct ShardTransaction<'a> {
     writes: WriteSet,
     undo_log: Vec<UndoRecord>,
     undo_bytes: usize,
+    /// The end of the writes that have passed [`Self::check_disk_space`].
+    admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
     denied: std::cell::OnceCell<DeniedAccess>,
@@ -211,6 +225,7 @@ impl<'a> ShardTransaction<'a> {
             writes: WriteSet::default(),
             undo_log: Vec::new(),
             undo_bytes: 0,
+            admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
             denied: std::cell::OnceCell::new(),
@@ -455,6 +470,44 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
+    /// Checks that there is disk space for the writes since the previous check, taken together. On
+    /// a full disk, they may only remove or move data, or change its expiry.
+    ///
+    /// [`finish`](Self::finish) does this too, and aborts the call if the check fails. A procedure
+    /// that executes several requests calls this after each, so that they fail individually.
+    ///
+    /// # Errors
+    /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
+    pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
+        if self.environment.is_disk_full() && self.abort_if_failed(self.new_writes_add_data())? {
+            return Err(TransactionError::DiskFull);
+        }
+        self.admitted = self.savepoint();
+        Ok(())
+    }
+
+    fn new_writes_add_data(&self) -> Result<bool, ReadFailed> {
+        // The first undo record of a row shows what it was before these writes.
+        let mut previous_writes = BTreeMap::new();
+        for undo in &self.undo_log[self.admitted.0..] {
+            previous_writes.entry((undo.table, &undo.key)).or_insert(&undo.previous_write);
+        }
+        let written = |table: Table, key: &Key| self.writes.table(table).get(key)?.clone();
+        // Deletes alone need no reads.
+        if previous_writes.keys().all(|(table, key)| written(*table, key).is_none()) {
+            return Ok(false);
+        }
+        let mut changes = Vec::with_capacity(previous_writes.len());
+        for ((table, key), previous_write) in previous_writes {
+            let before = match previous_write {
+                Some(value) => value.clone(),
+                None => self.rows.get(table, key)?.value,
+            };
+            changes.push(RowChange { key, before, after: written(table, key) });
+        }
+        adds_data(&changes, &self.view())
+    }
+
     /// Returns the current position in the writes.
     pub fn savepoint(&self) -> Savepoint {
         Savepoint(self.undo_log.len())
@@ -469,6 +522,7 @@ impl<'a> ShardTransaction<'a> {
     /// Discards all writes since `savepoint`.
     pub fn rollback(&mut self, savepoint: Savepoint) {
         let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
+        self.admitted = Savepoint(self.admitted.0.min(self.undo_log.len()));
         self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
         for UndoRecord { table, key, previous_write } in undone.into_iter().rev() {
             match previous_write {
@@ -497,8 +551,11 @@ impl<'a> ShardTransaction<'a> {
     /// Ends the transaction and returns its effects.
     ///
     /// # Errors
-    /// Fails if the call was aborted.
+    /// Fails if the call was aborted, or if there is no disk space for its writes.
     pub fn finish(mut self) -> Result<CallEffects, AbortReason> {
+        if self.check_disk_space() == Err(TransactionError::DiskFull) {
+            self.abort(AbortReason::DiskFull);
+        }
         self.discard_unreachable_elements();
         match self.abort_reason.into_inner() {
             Some(reason) => Err(reason),

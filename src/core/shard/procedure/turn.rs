@@ -82,6 +82,8 @@ pub struct TurnContext {
     pub time: TurnTime,
     /// The limits of each call.
     pub limits: CallLimits,
+    /// Whether the shard lacks the disk space for writes that add data.
+    pub is_disk_full: bool,
     /// The seed from which the calls' random numbers are derived.
     pub seed: u64,
 }
@@ -237,6 +239,7 @@ impl Turn<'_> {
         let effects = transaction.finish().map_err(|reason| match reason {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
             AbortReason::Locked(_) => Ok(CallResponse::Locked),
+            AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
         })?;
         let mut values = effects.writes.table(Table::Keys).values().flatten();
         if context.time.confirmed_ms.is_none()
@@ -319,6 +322,10 @@ impl CallEnvironment for Environment<'_> {
 
     fn is_awaited(&self, key: &Key) -> bool {
         self.context.awaited_keys.contains(key)
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.context.is_disk_full
     }
 
     fn elapsed_ms(&self) -> u64 {

@@ -234,6 +234,7 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
         Just(ForwardRejection::Storage),
         Just(ForwardRejection::TimeUnconfirmed),
         Just(ForwardRejection::ResponseDropped),
+        Just(ForwardRejection::DiskFull),
         Just(ForwardRejection::NotServing),
     ]
 }

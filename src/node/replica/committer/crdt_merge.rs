@@ -111,6 +111,15 @@ pub(super) fn merge_batch(
     merger.engine_error
 }
 
+/// Returns whether the record `merged` has a value that `stored` does not.
+fn has_new_values(merged: &Record, stored: Option<&Record>) -> bool {
+    let decode = |record: &Record| Siblings::from_record(record).unwrap_or_default();
+    let merged = decode(merged);
+    let stored = stored.map(decode).unwrap_or_default();
+    let known: BTreeSet<_> = stored.values().collect();
+    merged.values().any(|value| !known.contains(&value))
+}
+
 impl<'s> BatchMerger<'s> {
     /// Tracks partition drops, so that later rows of the commit do not merge with dropped data.
     fn track_partition_drop(&mut self, record: &WalRecord) {
@@ -176,6 +185,9 @@ impl<'s> BatchMerger<'s> {
         row.record = after;
         if stored.as_ref() == Some(&row.record) {
             return Ok(RowStatus::Skipped);
+        }
+        if !queued.may_add_values && has_new_values(&row.record, stored.as_ref()) {
+            return Err(ReplicaRejection::DiskFull);
         }
         if row.record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
             return Err(ReplicaRejection::TooManySiblings);

@@ -96,6 +96,8 @@ pub(super) struct QueuedRow {
     pub(super) partition: PartitionId,
     pub(super) deadline: Moment,
     pub(super) origin: RowOrigin,
+    /// Whether a CRDT row may add values to the stored row. False on a full disk.
+    pub(super) may_add_values: bool,
     pub(super) status: RowStatus,
     pub(super) ack: WriteAck,
     pub(super) reply_to: ReplyTo,
@@ -139,7 +141,7 @@ impl From<RowSubmission> for QueuedRow {
         let update = update.map(Box::new);
         let status = RowStatus::Accepted;
         let ack = WriteAck::default();
-        QueuedRow { row, update, partition, deadline, origin, status, ack, reply_to }
+        QueuedRow { row, update, partition, deadline, origin, may_add_values: true, status, ack, reply_to }
     }
 }
 
@@ -209,13 +211,22 @@ impl QueueEntry {
 
     /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
     /// set and Raft records are accepted.
-    pub(super) fn is_allowed_when_disk_full(&self) -> bool {
+    pub(super) fn admit_on_full_disk(&mut self) -> bool {
         match self {
             QueueEntry::Row(QueuedRow { update: Some(update), .. }) => match &update.change {
                 CrdtChange::Delete => true,
                 CrdtChange::Elements { added, .. } => added.is_empty(),
                 CrdtChange::Put(_) | CrdtChange::Add(_) => false,
             },
+            // A removal from a set is replicated as the remaining row, so only the merge can identify
+            // it. Copies are not left to the merge, because their senders wait for only one row of a
+            // batch and would miss the rejection of another.
+            QueueEntry::Row(QueuedRow { origin: RowOrigin::Crdt, reply_to, may_add_values, .. })
+                if reply_to.is_client_write() =>
+            {
+                *may_add_values = false;
+                true
+            }
             QueueEntry::Row(QueuedRow { row, origin: RowOrigin::Crdt, .. }) => {
                 Siblings::from_record(&row.record).is_ok_and(|row| row.values().next().is_none())
             }

@@ -92,6 +92,7 @@ impl Leader {
             awaited_keys: Default::default(),
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
+            is_disk_full: false,
             seed: 1,
         };
         let last = LogPosition::default();

@@ -1,0 +1,69 @@
+//! Decides whether the writes of a procedure add data, so that a full disk must reject them.
+//!
+//! The decision depends only on the rows, not on the command that wrote them. Writes are accepted
+//! if they leave the shard smaller, if they only move data, or if they only change expiry times.
+//! Overwriting a value with another of the same size counts as adding data, because both storage
+//! engines append the new value and reclaim the old one later.
+
+use std::collections::BTreeSet;
+
+use crate::listing::{Direction, KeyRange};
+use crate::shard::procedure::rows::{ReadFailed, ShardRows, Table, Value};
+use crate::types::{Key, ROW_OVERHEAD_BYTES};
+
+/// The number of elements of a removed collection that are read at a time.
+const PAGE_ROWS: usize = 16;
+
+/// The values of one row before and after some writes.
+pub(super) struct RowChange<'a> {
+    pub(super) key: &'a Key,
+    pub(super) before: Option<Value>,
+    pub(super) after: Option<Value>,
+}
+
+/// Returns whether `changes` add data. `rows` must include them.
+pub(super) fn adds_data(
+    changes: &[RowChange<'_>],
+    rows: &dyn ShardRows,
+) -> Result<bool, ReadFailed> {
+    let mut added = 0;
+    let mut removed = 0;
+    let mut removes_rows = false;
+    for RowChange { key, before, after } in changes {
+        if before.as_ref().map(|value| &value.bytes) != after.as_ref().map(|value| &value.bytes) {
+            added += after.as_ref().map_or(0, |value| data_bytes(key, value));
+            removed += before.as_ref().map_or(0, |value| data_bytes(key, value));
+            removes_rows |= after.is_none();
+        }
+    }
+    if added == 0 {
+        return Ok(false);
+    }
+    // The elements of a collection whose header is gone are deleted in the background. Count only
+    // as many of them as the decision needs.
+    let kept: BTreeSet<_> =
+        changes.iter().filter_map(|change| change.after.as_ref()?.element_prefix()).collect();
+    let replaced = changes.iter().filter_map(|change| change.before.as_ref()?.element_prefix());
+    for prefix in replaced.filter(|prefix| !kept.contains(prefix)) {
+        removes_rows = true;
+        let mut unread = KeyRange::with_prefix(prefix);
+        while removed < added {
+            let page = rows.scan(Table::Elements, &unread, Direction::Forward, PAGE_ROWS)?;
+            let Some((last_key, _)) = page.last() else { break };
+            unread = unread.after(last_key, Direction::Forward);
+            removed += page.iter().map(|(key, value)| data_bytes(key, value)).sum::<usize>();
+        }
+    }
+    Ok(added > removed || (added == removed && !removes_rows))
+}
+
+/// Returns the size of a row.
+///
+/// The header of a collection is not counted, so that an element can move to a new collection. A
+/// collection has at least one element, which bounds the space that headers can take.
+fn data_bytes(key: &Key, value: &Value) -> usize {
+    match value.element_prefix() {
+        Some(_) => 0,
+        None => key.as_bytes().len() + value.bytes.len() + ROW_OVERHEAD_BYTES,
+    }
+}

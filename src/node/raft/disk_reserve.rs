@@ -1,0 +1,83 @@
+//! Keeps writes to strong keyspaces out of the disk space that `--disk-reserve` sets aside.
+//!
+//! The leader of a shard decides before it appends an entry. A replica cannot reject an entry
+//! later, because the entries that free space would be stuck behind it. The leader checks a command
+//! here, and a call to a procedure once the call has produced its writes. See decision 0102.
+
+use std::collections::BTreeSet;
+
+use coterie_core::message::GroupRequest;
+use coterie_core::raft::membership::Membership;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::Command;
+use coterie_core::types::NodeId;
+
+use crate::raft::driver::RaftDriverDependencies;
+use crate::raft::group::GroupReplica;
+use crate::raft::machine::GroupStateMachine;
+
+/// Returns whether a shard that this node leads lacks the disk space for writes that add data.
+pub(super) fn is_shard_full(deps: &RaftDriverDependencies, membership: &Membership) -> bool {
+    let topology = deps.topology.load();
+    deps.local.health.is_disk_full()
+        || depends_on_full_disk(membership, &topology.up, &topology.full)
+}
+
+/// Returns whether the group cannot commit an entry without one of the nodes in `full`.
+fn depends_on_full_disk(
+    membership: &Membership,
+    up: &BTreeSet<NodeId>,
+    full: &BTreeSet<NodeId>,
+) -> bool {
+    let has_quorum = |counts: &dyn Fn(&NodeId) -> bool| {
+        membership.has_quorum(|replica| membership.node_hosting(replica).is_some_and(|n| counts(&n)))
+    };
+    !full.is_empty()
+        && has_quorum(&|node| up.contains(node))
+        && !has_quorum(&|node| up.contains(node) && !full.contains(node))
+}
+
+/// Rejects a command that adds data, if `group` is the leader of a shard that is full.
+pub(super) fn check_disk_space(
+    deps: &RaftDriverDependencies,
+    group: Option<&GroupReplica>,
+    request: &GroupRequest,
+) -> Result<(), ForwardRejection> {
+    let (Some(group), GroupRequest::Propose(command)) = (group, request) else { return Ok(()) };
+    // The system group is exempt, so that keyspaces can be dropped and nodes can be added.
+    let GroupStateMachine::Strong(machine) = &group.machine else { return Ok(()) };
+    if !group.raft.is_leader() || !is_shard_full(deps, group.raft.log().membership()) {
+        return Ok(());
+    }
+    let command = Command::decode_shared(command).ok();
+    let Some(command) = command.filter(|command| machine.needs_disk_space(command)) else {
+        return Ok(());
+    };
+    // A new leader recognizes a retry only once it has applied the entries of earlier terms.
+    if command.session.is_some() && machine.applied_state().position.term != group.raft.term() {
+        return Err(ForwardRejection::NotLeader { leader: None });
+    }
+    Err(ForwardRejection::DiskFull)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::ReplicaId;
+
+    use super::*;
+
+    #[test]
+    fn full_followers_stop_writes_only_if_the_majority_needs_them() {
+        let voters = [(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2)), (ReplicaId(3), NodeId(3))];
+        let membership = Membership::initial(voters.into());
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let depends = |up: &[u64], full: &[u64]| {
+            depends_on_full_disk(&membership, &nodes(up), &nodes(full))
+        };
+        assert!(!depends(&[1, 2, 3], &[3]));
+        assert!(depends(&[1, 2, 3], &[2, 3]));
+        assert!(depends(&[1, 3], &[3]));
+        assert!(!depends(&[1, 2], &[3]));
+        assert!(!depends(&[1], &[4]), "an outage is not reported as a full disk");
+    }
+}
