@@ -100,8 +100,8 @@ pub struct Node {
     inspection: Arc<InspectionService>,
     listing: Arc<ListingService>,
     range_deletes: RangeDeleteService,
-    kv: Arc<KvService>,
-    procedures: Arc<ProcedureService>,
+    kv: KvService,
+    procedures: ProcedureService,
     elements: ElementService,
     draining: Arc<DrainService>,
     watches: Arc<WatchService>,
@@ -162,14 +162,14 @@ impl Node {
         };
         let access = Arc::new(AccessService::new(&shared));
         let audit = Arc::new(AuditService::new(&shared, &access, audit_log));
-        let requests = Arc::new(RequestService::new(&shared, &access));
-        let kv = Arc::new(KvService::new(&shared, &audit, &requests));
-        let procedures = Arc::new(ProcedureService::new(&shared, &audit, &requests));
-        let elements = ElementService::new(&shared, &access, &audit, &requests, &procedures);
-        let listing = Arc::new(ListingService::new(&shared, &access, &audit, &requests));
-        let range_deletes = RangeDeleteService::new(&shared, &audit, &requests, &listing);
-        let watches = Arc::new(WatchService::new(&shared, &access, &audit, &requests));
-        let inspection = Arc::new(InspectionService::new(&shared, &access, &audit, &requests));
+        let requests = Arc::new(RequestService::new(&shared, &access, &audit));
+        let kv = KvService::new(&requests);
+        let procedures = ProcedureService::new(&requests);
+        let elements = ElementService::new(&requests);
+        let listing = Arc::new(ListingService::new(&shared, &requests));
+        let range_deletes = RangeDeleteService::new(&requests, &listing);
+        let watches = Arc::new(WatchService::new(&shared, &access, &requests));
+        let inspection = Arc::new(InspectionService::new(&shared, &requests));
         let broadcasts = BroadcastService::new(&shared, &access, &audit);
         let ring = Arc::new(RingService::new(&shared));
         let raft = Arc::new(RaftAdminService::new(&shared));
@@ -242,7 +242,7 @@ impl Node {
         &self.audit
     }
 
-    /// Returns the service for the steps that all client requests share.
+    /// Returns the service that admits and records all requests for data.
     pub fn requests(&self) -> &RequestService {
         &self.requests
     }

@@ -324,7 +324,11 @@ impl Topology {
     /// Returns the nodes whose disk has stalled or is full. Full disks do not count if all nodes
     /// have one, because no node is then a better choice than another.
     pub(crate) fn nodes_with_disk_faults(&self) -> BTreeSet<NodeId> {
-        if self.up.is_subset(&self.full) { self.stalled.clone() } else { &self.stalled | &self.full }
+        if self.up.is_subset(&self.full) {
+            self.stalled.clone()
+        } else {
+            &self.stalled | &self.full
+        }
     }
 
     /// Returns whether a node is up, and runs the replicas that `state` has recorded for it.

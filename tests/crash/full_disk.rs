@@ -60,10 +60,21 @@ fn sled_gets_a_minimum_reserve() {
     run_full_disk_scenario(&plan, NodeProcess::new(spec));
 }
 
-/// On a full disk, deletes and keyspace drops must be accepted and must free space for new writes.
-/// The engine's files do not shrink, so the freed space has to be reused within them.
 #[test]
 fn deletes_and_drops_free_space_on_full_disk() {
+    fill_and_drop_keyspace("quorum");
+}
+
+/// Regression test: puts into a strong keyspace used to ignore the reserve, and left no space for
+/// deletes or drops.
+#[test]
+fn deletes_and_drops_free_space_after_strong_writes_fill_the_disk() {
+    fill_and_drop_keyspace("strong");
+}
+
+/// On a full disk, deletes and keyspace drops must be accepted and must free space for new writes.
+/// The engine's files do not shrink, so the freed space has to be reused within them.
+fn fill_and_drop_keyspace(mode: &str) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = small_disk_node_spec(root.path());
     spec.arguments.retain(|argument| argument != RESERVE);
@@ -73,8 +84,9 @@ fn deletes_and_drops_free_space_on_full_disk() {
     let mut node = NodeProcess::new(spec);
     node.start();
     node.wait_ready();
-    let create =
-        |name: &str| assert_eq!(run_coterie_cli(&node, &["keyspace", "create", name]).0, 0);
+    let create = |name: &str| {
+        assert_eq!(run_coterie_cli(&node, &["keyspace", "create", name, "--mode", mode]).0, 0)
+    };
     create("first");
     let accepted = put_until_full(&node, "first", 2000);
     assert!(accepted < 2000, "the disk did not fill up");
@@ -92,7 +104,7 @@ fn deletes_and_drops_free_space_on_full_disk() {
     }
 }
 
-/// When a node's WAL is full, the other nodes must take over the Raft groups that it leads.
+/// When a node's disk is full, the other nodes must take over the Raft groups that it leads.
 #[test]
 fn node_with_full_disk_gives_up_leadership() {
     let mut cluster = Cluster::prepare(3, &["--partitions=16", "--wal-segment-size=2MiB"]);

@@ -15,7 +15,7 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 9] = [
+pub(crate) const RULES: [(&str, Rule); 10] = [
     ("pure crates", check_pure_crates),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),
@@ -25,6 +25,7 @@ pub(crate) const RULES: [(&str, Rule); 9] = [
     ("sleeping tests", check_sleeps_in_tests),
     ("unwrapping", check_unwrap_in_production_code),
     ("ignored tests", check_ignored_tests),
+    ("admission", check_admission_is_not_bypassed),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -120,6 +121,25 @@ fn check_pure_crates(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
+/// Flags a service that calls a coordinator without an admitted request. Visibility cannot rule that
+/// out, because background tasks in the same crate call the coordinators too.
+fn check_admission_is_not_bypassed(source: &SourceFile) -> Vec<RuleViolation> {
+    let uses = |line: &str, names: &[&str]| identifiers_in_line(line).any(|id| names.contains(&id));
+    if !["src/node/service/", "src/node/frontend/"].iter().any(|dir| source.path.starts_with(dir))
+        || source.production_code().any(|(_, line)| uses(line, &["Admitted"]))
+    {
+        return Vec::new();
+    }
+    let entry_points = ["serve_request", "StrongKeyspaceCoordinator", "ShardCall"];
+    let remedy =
+        "execute the request in `RequestService::serve`, which applies the admission rules";
+    source
+        .production_code()
+        .filter(|(_, line)| uses(line, &entry_points))
+        .map(|(line_index, _)| source.violation_at(line_index, remedy))
+        .collect()
+}
+
 fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -211,6 +231,12 @@ mod tests {
         ("unwrapping", "src/node/a.rs", "x.unwrap()", "x.unwrap_or(1)"),
         ("unwrapping", "src/node/a.rs", "x.expect(\"a\")", "x.expect(\"invariant: a\")"),
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
+        (
+            "admission",
+            "src/node/service/a.rs",
+            "fn f() { x.serve_request() }",
+            "fn f(x: Admitted) { x.serve_request() }",
+        ),
     ];
 
     fn count_violations(name: &str, path: &str, text: &str) -> usize {

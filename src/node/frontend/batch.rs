@@ -128,7 +128,8 @@ pub async fn execute_batch<E: BatchEncoder>(
     items: Vec<BatchItem>,
     options: &RequestOptions,
 ) -> Result<Vec<E::Encoded>, RequestError> {
-    node.kv().authorize_batch(options, items.iter().map(|item| to_request(item, options)))?;
+    node.requests()
+        .authorize_batch(options, &mut items.iter().map(|item| to_request(item, options)))?;
     // The coordinator counts only the running items, but all of them are in memory until the end.
     let mut reservation = node.clients.pending.new_reservation();
     if !reservation.try_grow(items.iter().map(|item| item_bytes(item, options)).sum()) {

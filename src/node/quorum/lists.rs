@@ -301,9 +301,10 @@ impl Coordinator {
                 return;
             }
             let operation = Operation::Get { one: false };
-            let options = options.clone();
+            let request = Request { key, operation, options: options.clone() };
+            let timeout = self.request_timeout(options.timeout);
             // Ignore errors. The next listing or read finds the stale key again.
-            let _read = self.serve_request(keyspace, &Request { key, operation, options }).await;
+            let _read = self.serve_request(keyspace, &request, timeout).await;
         }
     }
 }

@@ -113,7 +113,7 @@ struct KeyRequest<'r> {
 }
 
 impl Coordinator {
-    /// Executes a request for a key in a quorum keyspace.
+    /// Executes a request for a key in a quorum keyspace. `timeout` replaces the request's own.
     ///
     /// # Errors
     /// Returns a [`RequestError`], whose outcome reports whether the request may have taken effect.
@@ -121,10 +121,9 @@ impl Coordinator {
         &self,
         keyspace: KeyspaceId,
         request: &Request,
+        timeout: Duration,
     ) -> Result<Reply, RequestError> {
-        // The request counts as in flight for as long as the client waits.
-        let _permit = self.ownership.replica.admission.admit_request()?;
-        let key_request = self.new_key_request(keyspace, &request.key, &request.options);
+        let key_request = self.new_key_request(keyspace, &request.key, &request.options, timeout);
         self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
             let partition = self.ownership.topology.load().ring.partition_of(&request.key);
             let is_read = matches!(request.operation, Operation::Get { .. } | Operation::Exists);
@@ -181,10 +180,10 @@ impl Coordinator {
         keyspace: KeyspaceId,
         key: &'r Key,
         options: &'r RequestOptions,
+        timeout: Duration,
     ) -> KeyRequest<'r> {
         let started = self.ownership.env.now();
-        let deadline = started + self.request_timeout(options.timeout);
-        KeyRequest { keyspace, key, options, started, deadline }
+        KeyRequest { keyspace, key, options, started, deadline: started + timeout }
     }
 
     /// Returns the rule that determines the quorums of a request, or an error if the keyspace does
@@ -449,7 +448,7 @@ mod tests {
     fn request_future_stays_within_size_limit() {
         // Every request copies this future. If this assertion fails, box rarely used branches.
         let bytes = future_size(|coordinator, request| {
-            coordinator.serve_request(KeyspaceId::DEFAULT, request)
+            coordinator.serve_request(KeyspaceId::DEFAULT, request, Duration::ZERO)
         });
         assert!(bytes <= 1_000, "{bytes}");
     }

@@ -244,7 +244,8 @@ impl Coordinator {
         row: Row,
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
-        let key_request = self.new_key_request(row.keyspace, &row.key, options);
+        let timeout = self.request_timeout(options.timeout);
+        let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
         self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false).await.map(drop)
     }
 

@@ -30,7 +30,8 @@ fn depends_on_full_disk(
     full: &BTreeSet<NodeId>,
 ) -> bool {
     let has_quorum = |counts: &dyn Fn(&NodeId) -> bool| {
-        membership.has_quorum(|replica| membership.node_hosting(replica).is_some_and(|n| counts(&n)))
+        membership
+            .has_quorum(|replica| membership.node_hosting(replica).is_some_and(|n| counts(&n)))
     };
     !full.is_empty()
         && has_quorum(&|node| up.contains(node))
@@ -68,12 +69,12 @@ mod tests {
 
     #[test]
     fn full_followers_stop_writes_only_if_the_majority_needs_them() {
-        let voters = [(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2)), (ReplicaId(3), NodeId(3))];
+        let voters =
+            [(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2)), (ReplicaId(3), NodeId(3))];
         let membership = Membership::initial(voters.into());
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let depends = |up: &[u64], full: &[u64]| {
-            depends_on_full_disk(&membership, &nodes(up), &nodes(full))
-        };
+        let depends =
+            |up: &[u64], full: &[u64]| depends_on_full_disk(&membership, &nodes(up), &nodes(full));
         assert!(!depends(&[1, 2, 3], &[3]));
         assert!(depends(&[1, 2, 3], &[2, 3]));
         assert!(depends(&[1, 3], &[3]));

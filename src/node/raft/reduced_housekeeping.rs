@@ -20,7 +20,8 @@ impl RaftDriver {
         let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
         let inputs = ClusterInputs {
             system_group: system.map(|raft| (raft.leader(), raft.log().last_index())),
-            nodes: [&topology.up, &topology.nodes_with_disk_faults(), &topology.drained].map(BTreeSet::clone),
+            nodes: [&topology.up, &topology.nodes_with_disk_faults(), &topology.drained]
+                .map(BTreeSet::clone),
         };
         drop(topology);
         let mut is_active = inputs != self.idle_rounds.inputs

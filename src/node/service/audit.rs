@@ -1,4 +1,4 @@
-//! Audit events for key-value requests and rejected connections.
+//! Audit events for data requests and rejected connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,12 +53,12 @@ impl AuditService {
         }
     }
 
-    /// Starts the audit event for a key-value request, or returns `None` if the request cannot
+    /// Starts the audit event for a data request, or returns `None` if the request cannot
     /// produce one.
     ///
     /// Requests in audited keyspaces are logged whatever their outcome. All others are logged only
     /// if they are denied.
-    pub(crate) fn start_audit_event(
+    pub(super) fn start_audit_event(
         &self,
         operation: OperationKind,
         access: DataAccess,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::access::RequiredAccess;
+use bytes::Bytes;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
@@ -15,15 +15,12 @@ use coterie_core::shard::collection::requests::{
     MAX_PAGE_ELEMENTS,
 };
 use coterie_core::shard::procedure::ProcedureId;
-use coterie_core::shard::procedure::call::CallMode;
-use coterie_core::types::{Key, KeyspaceId};
+use coterie_core::types::Key;
 
-use crate::replica::LocalNode;
-use crate::service::SharedComponents;
-use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess};
-use crate::service::procedures::{ProcedureCall, ProcedureService};
-use crate::service::requests::RequestService;
+use crate::service::audit::DataAccess;
+use crate::service::procedures::call_leader;
+use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
+use crate::shard::procedure_client::ShardCall;
 use crate::telemetry::OperationKind;
 
 /// The number of elements in a page if the request has no limit.
@@ -31,28 +28,12 @@ const DEFAULT_PAGE_ELEMENTS: u32 = 100;
 
 /// Serves requests for the elements of collections.
 pub struct ElementService {
-    local: Arc<LocalNode>,
-    access: Arc<AccessService>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
-    procedures: Arc<ProcedureService>,
 }
 
 impl ElementService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-        requests: &Arc<RequestService>,
-        procedures: &Arc<ProcedureService>,
-    ) -> Self {
-        ElementService {
-            local: Arc::clone(&shared.local),
-            access: Arc::clone(access),
-            audit: Arc::clone(audit),
-            requests: Arc::clone(requests),
-            procedures: Arc::clone(procedures),
-        }
+    pub(super) fn new(requests: &Arc<RequestService>) -> Self {
+        ElementService { requests: Arc::clone(requests) }
     }
 
     /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
@@ -114,72 +95,57 @@ impl ElementService {
         Err(RequestError::invalid_field("offset", problem))
     }
 
-    /// Executes a request at the leader, and converts the replies that are errors for any request.
     async fn call(
         &self,
         request: ElementRequest,
         options: RequestOptions,
     ) -> Result<ElementReply, RequestError> {
         let key = &request.key;
-        self.requests.check_key_size(key.as_bytes())?;
-        let layout = self.procedures.layout(&options).await?;
         let writes = matches!(request.operation, ElementOperation::Put(_));
-        self.authorize(layout.id, key, writes, &options)?;
-        let Some(shard) = layout.shard_of(key) else {
-            let feature = KeyspaceFeature::StrongOnly("a collection");
-            let merge = layout.id.merge_strategy();
-            return Err(RequestError::feature_not_available(
-                feature,
-                options.keyspace_name(),
-                merge,
-            ));
+        let input = request.encode();
+        let access = DataAccess { reads: !writes, writes };
+        let described = DataRequest {
+            operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
+            options: &options,
+            scope: Scope::Key { key, access, input_bytes: input.len() },
         };
-        let call = ProcedureCall {
-            procedure: ProcedureId::ELEMENTS,
-            shard,
-            input: request.encode(),
-            mode: if writes { CallMode::Write } else { CallMode::ReadOnly },
-            keys: vec![key.clone()],
-            operations: 1,
-            max_wait: Duration::ZERO,
-            options,
-        };
-        match ElementReply::decode(&self.procedures.call(call).await?) {
-            Some(ElementReply::NotACollection) => {
-                let problem = ValueError::NotACollection;
-                Err(RequestError::WrongValue { operation_index: None, problem })
-            }
-            Some(ElementReply::Failed(reason)) => {
-                Err(RequestError::invalid_field("elements", reason))
-            }
-            Some(reply) => Ok(reply),
-            None => Err(RequestError::Unfinished {
-                reason: "the reply of the shard's leader cannot be decoded; check that all nodes \
-                         run the same version"
-                    .to_owned(),
-            }),
-        }
+        self.requests.serve(&described, |admitted| execute(admitted, key, input, writes)).await
     }
+}
 
-    /// Checks the caller's permission on the key, and records a denial. The leader would deny the
-    /// access too, but only inside a successful reply.
-    fn authorize(
-        &self,
-        keyspace: KeyspaceId,
-        key: &Key,
-        writes: bool,
-        options: &RequestOptions,
-    ) -> Result<(), RequestError> {
-        let reads = !writes;
-        let required = RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
-        let Err(denial) = self.access.authorize(options.caller.as_deref(), required) else {
-            return Ok(());
-        };
-        let operation = if writes { OperationKind::WriteCall } else { OperationKind::ReadCall };
-        let access = DataAccess { reads, writes };
-        let event = self.audit.start_audit_event(operation, access, options, || vec![key.clone()]);
-        let name = options.keyspace.clone();
-        let now = self.local.env.now();
-        self.requests.record_finished_request(operation, name, now, event, Err(denial))
+/// Executes a request at the leader, and converts the replies that are errors for any request.
+async fn execute(
+    admitted: Admitted<'_>,
+    key: &Key,
+    input: Bytes,
+    writes: bool,
+) -> Result<ElementReply, RequestError> {
+    let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
+        let feature = KeyspaceFeature::StrongOnly("a collection");
+        let name = admitted.options().keyspace_name();
+        let merge = admitted.keyspace.keyspace_id().merge_strategy();
+        return Err(RequestError::feature_not_available(feature, name, merge));
+    };
+    let call = ShardCall {
+        group: keyspace.group_for_key(key).expect("invariant: a strong keyspace has shards"),
+        procedure: ProcedureId::ELEMENTS,
+        input,
+        permissions: admitted.key_permissions()?,
+        has_session: writes,
+        max_wait: Duration::ZERO,
+        timeout: admitted.timeout,
+    };
+    match ElementReply::decode(&call_leader(&admitted, call).await?) {
+        Some(ElementReply::NotACollection) => {
+            let problem = ValueError::NotACollection;
+            Err(RequestError::WrongValue { operation_index: None, problem })
+        }
+        Some(ElementReply::Failed(reason)) => Err(RequestError::invalid_field("elements", reason)),
+        Some(reply) => Ok(reply),
+        None => Err(RequestError::Unfinished {
+            reason: "the reply of the shard's leader cannot be decoded; check that all nodes run \
+                     the same version"
+                .to_owned(),
+        }),
     }
 }

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::access::RequiredAccess;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::inspection::{
     CopyState, KeyCopyResponse, KeyCopyView, KeyInspector, summarize_copies,
@@ -31,10 +30,9 @@ use crate::raft::client::GroupRoute;
 use crate::replica::ownership_check::RejectReason;
 use crate::replica::{KeyLookup, LocalNode};
 use crate::service::SharedComponents;
-use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess};
+use crate::service::audit::DataAccess;
 use crate::service::cluster::ClusterService;
-use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
+use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 use crate::topology::WriteRings;
 
@@ -99,23 +97,14 @@ struct KeyReplicas {
 pub struct InspectionService {
     local: Arc<LocalNode>,
     cluster: Arc<ClusterService>,
-    access: Arc<AccessService>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
 }
 
 impl InspectionService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-        requests: &Arc<RequestService>,
-    ) -> Self {
+    pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
         InspectionService {
             local: Arc::clone(&shared.local),
             cluster: Arc::clone(&shared.cluster),
-            access: Arc::clone(access),
-            audit: Arc::clone(audit),
             requests: Arc::clone(requests),
         }
     }
@@ -131,40 +120,21 @@ impl InspectionService {
         key: &Key,
         options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
-        let keyspace = options.keyspace.clone();
-        let audit_event = self.audit.start_audit_event(
-            OperationKind::Inspect,
-            DataAccess::READ,
-            &options,
-            || vec![key.clone()],
-        );
-        let started = self.local.env.now();
-        let outcome = self.read_and_compare_replica_copies(key, options).await;
-        self.requests.record_finished_request(
-            OperationKind::Inspect,
-            keyspace,
-            started,
-            audit_event,
-            outcome,
-        )
+        let scope = Scope::Key { key, access: DataAccess::READ, input_bytes: 0 };
+        let described = DataRequest { operation: OperationKind::Inspect, options: &options, scope };
+        let inspect = |admitted| self.read_and_compare_replica_copies(admitted, key);
+        self.requests.serve(&described, inspect).await
     }
 
     async fn read_and_compare_replica_copies(
         &self,
+        admitted: Admitted<'_>,
         key: &Key,
-        mut options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        self.requests.check_key_size(key.as_bytes())?;
-        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
-        let keyspace = target.keyspace_id();
-        let mode = target.mode();
-        let required =
-            RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads: true, writes: false };
-        self.access.authorize(options.caller.as_deref(), required)?;
-        self.requests.charge_request_to_rate_limits(keyspace, operation_cost(key, 0), &options)?;
-        let _ticket = self.local.admission.admit_request()?;
-        let KeyReplicas { partition, owners, is_moving } = match &target {
+        let attached = admitted.attached;
+        let keyspace = admitted.keyspace.keyspace_id();
+        let mode = admitted.keyspace.mode();
+        let KeyReplicas { partition, owners, is_moving } = match &admitted.keyspace {
             ResolvedKeyspace::Quorum(_) => replicas_in_quorum_keyspace(attached, keyspace, key),
             ResolvedKeyspace::Strong(strong) => replicas_in_strong_keyspace(attached, strong, key),
         };
@@ -176,7 +146,7 @@ impl InspectionService {
             epoch: attached.topology.load().epoch,
             // The copies are only displayed, so outdated ones do no harm.
             floor: Default::default(),
-            deadline: self.local.env.now() + attached.coordinator.request_timeout(options.timeout),
+            deadline: admitted.deadline,
         };
         let responses = join_all(
             owners.iter().map(|owner| read_replica_copy(attached, owner.node_id, mode, &lookup)),
@@ -186,7 +156,7 @@ impl InspectionService {
         let copies = KeyInspector { mode, merge: keyspace.merge_strategy(), now_ms }
             .compare_copies(responses);
         let size_bytes = copies.iter().filter_map(|copy| copy.size_bytes).max();
-        self.requests.charge_read_bytes(keyspace, size_bytes.unwrap_or_default() as usize);
+        admitted.charge(0, size_bytes.unwrap_or_default() as usize);
         let named: Vec<_> = owners.iter().map(|owner| owner.name.as_str()).zip(&copies).collect();
         let summary = summarize_copies(&named, is_moving);
         let replicas = owners.into_iter().zip(copies).collect();
@@ -210,10 +180,10 @@ impl InspectionService {
     pub async fn owners_in_keyspace(
         &self,
         key: &Key,
-        mut options: RequestOptions,
+        options: RequestOptions,
     ) -> Result<KeyOwners, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        Ok(match self.requests.resolve_keyspace(attached, &mut options).await?.0 {
+        Ok(match self.requests.look_up_keyspace(&options).await? {
             ResolvedKeyspace::Quorum(keyspace) => {
                 owners_in_quorum_keyspace(attached, keyspace, key)
             }

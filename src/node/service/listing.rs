@@ -8,17 +8,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::cluster::access::RequiredAccess;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
+    DEFAULT_LIST_ROWS, Direction, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
 use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
-    Epoch, Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
+    Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::CrdtContent;
@@ -26,63 +25,15 @@ use futures_util::future::join_all;
 use tokio::sync::SemaphorePermit;
 
 use crate::context::tasks::NodeTasks;
-use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
-use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess};
-use crate::service::cluster::ClusterService;
-use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
-use crate::telemetry;
+use crate::service::audit::DataAccess;
+pub use crate::service::requests::KeyBounds;
+use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
+use crate::telemetry::OperationKind;
 
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
-
-/// The keys that a client selects: those that satisfy all three bounds. An empty bound is absent.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyBounds {
-    /// The prefix of the keys.
-    pub prefix: Bytes,
-    /// The lowest key, inclusive.
-    pub start: Bytes,
-    /// The key at which the range ends, exclusive.
-    pub end: Bytes,
-}
-
-impl KeyBounds {
-    /// Returns the bounds that select the keys with a prefix.
-    pub fn with_prefix(prefix: Bytes) -> KeyBounds {
-        KeyBounds { prefix, ..KeyBounds::default() }
-    }
-
-    pub(super) fn to_range(&self) -> KeyRange {
-        let end = (!self.end.is_empty()).then(|| Key::new(&self.end));
-        let between = KeyRange { start: Key::new(&self.start), end };
-        KeyRange::with_prefix(&self.prefix).intersection(&between)
-    }
-
-    /// Returns the prefix on which the caller needs permissions.
-    pub(super) fn common_prefix(&self) -> Key {
-        let keys = self.to_range();
-        Key::new(if keys.is_empty() { &self.prefix } else { keys.common_prefix() })
-    }
-
-    /// Rejects bounds that are larger than a key, or in the wrong order.
-    fn check(&self, requests: &RequestService) -> Result<(), RequestError> {
-        let KeyBounds { prefix, start, end } = self;
-        let mut bounds = [prefix, start, end].into_iter().filter(|bound| !bound.is_empty());
-        bounds.try_for_each(|bound| requests.check_key_size(bound))?;
-        if !end.is_empty() && start > end {
-            let problem = format!(
-                "\"{}\" is above end \"{}\"; start is the lower bound, even in reverse",
-                start.escape_ascii(),
-                end.escape_ascii()
-            );
-            return Err(RequestError::invalid_field("start", problem));
-        }
-        Ok(())
-    }
-}
 
 /// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,44 +95,65 @@ impl ListedRow {
     }
 }
 
-/// An authorized request for a range of keys.
+/// An admitted request that scans a range of keys.
 pub(super) struct RangeContext<'r> {
-    pub(super) attached: &'r ClusterComponents,
-    pub(super) target: ResolvedKeyspace,
-    pub(super) options: RequestOptions,
+    pub(super) admitted: Admitted<'r>,
     /// The partitions or shards that can hold keys of the range.
     pub(super) partitions: Vec<PartitionId>,
     /// The time after which the request starts no further reads or writes, and returns a cursor.
-    pub(super) soft_deadline: Moment,
-    pub(super) deadline: Moment,
-    /// Pins the ring epoch until the request completes.
-    _epoch: Arc<Epoch>,
+    soft_deadline: Moment,
     _permit: SemaphorePermit<'r>,
+}
+
+impl<'r> RangeContext<'r> {
+    /// Validates the bounds and the options of a scan, and takes one of the node's slots for scans.
+    pub(super) fn new(admitted: Admitted<'r>, bounds: &KeyBounds) -> Result<Self, RequestError> {
+        let KeyBounds { start, end, .. } = bounds;
+        if !end.is_empty() && start > end {
+            let problem = format!(
+                "\"{}\" is above end \"{}\"; start is the lower bound, even in reverse",
+                start.escape_ascii(),
+                end.escape_ascii()
+            );
+            return Err(RequestError::invalid_field("start", problem));
+        }
+        let attached = admitted.attached;
+        let keyspace = &admitted.keyspace;
+        let options = admitted.options();
+        if let Some(feature) = options.guarantee.find_unsupported_option(keyspace.mode()) {
+            let merge = keyspace.keyspace_id().merge_strategy();
+            return Err(RequestError::feature_not_available(
+                feature,
+                options.keyspace_name(),
+                merge,
+            ));
+        }
+        Ok(RangeContext {
+            _permit: attached.lists.acquire_list_permit()?,
+            partitions: keyspace.partitioning(attached).partitions_for_range(&bounds.to_range()),
+            soft_deadline: admitted.now() + admitted.timeout / 2,
+            admitted,
+        })
+    }
+
+    /// Returns whether the request should return a cursor instead of starting more work.
+    pub(super) fn is_late(&self) -> bool {
+        self.admitted.now() >= self.soft_deadline
+    }
 }
 
 /// Lists the keys of a keyspace.
 pub struct ListingService {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
-    cluster: Arc<ClusterService>,
-    access: Arc<AccessService>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
 }
 
 impl ListingService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-        requests: &Arc<RequestService>,
-    ) -> Self {
+    pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
         ListingService {
             local: Arc::clone(&shared.local),
             tasks: Arc::clone(&shared.tasks),
-            cluster: Arc::clone(&shared.cluster),
-            access: Arc::clone(access),
-            audit: Arc::clone(audit),
             requests: Arc::clone(requests),
         }
     }
@@ -197,33 +169,20 @@ impl ListingService {
         request: ListRequest,
         options: RequestOptions,
     ) -> Result<KeyPage, RequestError> {
-        let started = self.local.env.now();
-        let operation = telemetry::OperationKind::List;
-        let keyspace = options.keyspace.clone();
-        let audit_event =
-            self.audit.start_audit_event(operation, DataAccess::READ, &options, || {
-                vec![request.bounds.common_prefix()]
-            });
-        let outcome = match self.requests.start_span(operation, &options) {
-            None => self.list_page(&request, options, started).await,
-            Some(span) => {
-                Box::pin(span.instrument(self.list_page(&request, options, started))).await
-            }
-        };
-        self.requests.record_finished_request(operation, keyspace, started, audit_event, outcome)
+        let scope = Scope::Range { bounds: &request.bounds, access: DataAccess::READ };
+        let described = DataRequest { operation: OperationKind::List, options: &options, scope };
+        self.requests.serve(&described, |admitted| self.list_page(admitted, &request)).await
     }
 
     /// Validates a list request and builds one page of the response.
     async fn list_page(
         &self,
+        admitted: Admitted<'_>,
         request: &ListRequest,
-        options: RequestOptions,
-        started: Moment,
     ) -> Result<KeyPage, RequestError> {
         let limit = check_row_limit(request)?;
-        let context =
-            self.admit_request(&request.bounds, DataAccess::READ, options, started).await?;
-        let keyspace = context.target.keyspace_id();
+        let context = RangeContext::new(admitted, &request.bounds)?;
+        let keyspace = context.admitted.keyspace.keyspace_id();
         let direction = if request.reverse { Direction::Reverse } else { Direction::Forward };
         let keys = request.bounds.to_range();
         let scope = CursorScope { keyspace, keys: &keys, direction };
@@ -245,7 +204,7 @@ impl ListingService {
                 Err(error) => return Err(error),
             };
             let bytes = page.rows.iter().map(|(key, row)| key.0.len() + row.size_bytes());
-            self.requests.charge_read_bytes(keyspace, bytes.sum());
+            context.admitted.charge(0, bytes.sum());
             response.count += page.rows.len() as u64;
             if !request.count_only {
                 response.rows = page.rows.into_iter().map(|(_, row)| row).collect();
@@ -255,53 +214,10 @@ impl ListingService {
             };
             unread = unread.after(&reached, direction);
             response.cursor = Some(scope.encode(&unread));
-            let is_late = self.local.env.now() >= context.soft_deadline;
-            if !request.count_only || response.count == limit || is_late {
+            if !request.count_only || response.count == limit || context.is_late() {
                 return Ok(response);
             }
         }
-    }
-
-    /// Validates and authorizes a request for a range, and applies admission control to it.
-    pub(super) async fn admit_request(
-        &self,
-        bounds: &KeyBounds,
-        access: DataAccess,
-        mut options: RequestOptions,
-        started: Moment,
-    ) -> Result<RangeContext<'_>, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        bounds.check(&self.requests)?;
-        // `resolve_keyspace` deducts the time that it waits from `options.timeout`. Restore the
-        // original timeout afterward: the deadline below is measured from `started`, so the wait
-        // would otherwise be deducted twice.
-        let original_timeout = options.timeout;
-        let (target, epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
-        options.timeout = original_timeout;
-        let keyspace = target.keyspace_id();
-        if let Some(feature) = options.guarantee.find_unsupported_option(target.mode()) {
-            let name = options.keyspace_name();
-            let merge = keyspace.merge_strategy();
-            return Err(RequestError::feature_not_available(feature, name, merge));
-        }
-        let prefix = bounds.common_prefix();
-        let DataAccess { reads, writes } = access;
-        let required = RequiredAccess::Keys { keyspace, prefix: prefix.as_bytes(), reads, writes };
-        self.access.authorize(options.caller.as_deref(), required)?;
-        let permit = attached.lists.acquire_list_permit()?;
-        let cost = operation_cost(&prefix, 0);
-        self.requests.charge_request_to_rate_limits(keyspace, cost, &options)?;
-        let timeout = attached.coordinator.request_timeout(options.timeout);
-        Ok(RangeContext {
-            attached,
-            partitions: target.partitioning(attached).partitions_for_range(&bounds.to_range()),
-            target,
-            options,
-            soft_deadline: started + timeout / 2,
-            deadline: started + timeout,
-            _epoch: epoch,
-            _permit: permit,
-        })
     }
 
     /// Returns the first page of the keys in `range` that have a value.
@@ -313,7 +229,7 @@ impl ListingService {
         context: &RangeContext<'_>,
         range: ListRange,
     ) -> Result<Page<ListedRow>, RequestError> {
-        let sources: Vec<&[PartitionId]> = match context.target {
+        let sources: Vec<&[PartitionId]> = match context.admitted.keyspace {
             ResolvedKeyspace::Quorum(_) => vec![&context.partitions],
             ResolvedKeyspace::Strong(_) => context.partitions.chunks(1).collect(),
         };
@@ -330,8 +246,7 @@ impl ListingService {
                     async move { (source, self.read_source(context, partitions, read).await) },
                 );
             }
-            let is_late = self.local.env.now() >= context.soft_deadline;
-            if reads.is_empty() || (is_late && builder.can_finish()) {
+            if reads.is_empty() || (context.is_late() && builder.can_finish()) {
                 return Ok(builder.finish());
             }
             let mut failure = None;
@@ -356,13 +271,14 @@ impl ListingService {
         partitions: &[PartitionId],
         mut range: ListRange,
     ) -> Result<Page<ListedRow>, RequestError> {
-        let RangeContext { attached, ref options, deadline, .. } = *context;
+        let Admitted { attached, deadline, .. } = context.admitted;
+        let options = context.admitted.options();
         let keys_only = range.keys_only;
-        let merge = context.target.keyspace_id().merge_strategy();
+        let merge = context.admitted.keyspace.keyspace_id().merge_strategy();
         // In a CRDT keyspace, whether a key still exists is known only after merging the values
         // from its replicas. Values are therefore fetched even for a keys-only request.
         range.keys_only &= !merge.is_crdt();
-        let (rows, reached, kinds, wall_ms) = match &context.target {
+        let (rows, reached, kinds, wall_ms) = match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
                 let lists = &attached.lists;
                 let merged = attached
@@ -374,7 +290,7 @@ impl ListingService {
                 (merged.rows, merged.complete_up_to, BTreeMap::new(), wall_ms)
             }
             ResolvedKeyspace::Strong(keyspace) => {
-                let strong = self.requests.strong_coordinator(attached, keyspace);
+                let strong = context.admitted.strong_coordinator(keyspace);
                 let (page, kinds) = strong.list(partitions[0], range, options, deadline).await?;
                 // The Raft group has already omitted expired values. Use 0 as the current time, so
                 // that `to_listed_row` treats no row as expired.
@@ -402,8 +318,8 @@ impl ListingService {
             return;
         }
         self.local.metrics.list_stale_keys.inc_by(stale.len() as u64);
-        let coordinator = Arc::clone(&context.attached.coordinator);
-        let options = context.options.clone();
+        let coordinator = Arc::clone(&context.admitted.attached.coordinator);
+        let options = context.admitted.options().clone();
         self.tasks.spawn(async move { coordinator.repair_keys(keyspace, stale, &options).await });
     }
 }

@@ -1,35 +1,22 @@
-//! The path of a call to a [procedure](coterie_core::shard::procedure) through the node that
-//! received it from the client.
+//! Sends a client's call to a [procedure](coterie_core::shard::procedure) to the shard's leader.
 //!
-//! The node resolves the keyspace and the caller's permissions, applies admission control, and sends
-//! the call to the shard's leader. The leader checks the permissions for each key, because a script
-//! may access keys that it did not declare.
+//! The call carries the caller's permissions, and the leader checks them for each key, because a
+//! script may access keys that it did not declare.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::cluster::access::{AccessError, KeyPermissions, RequiredAccess};
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
-use coterie_core::load::rate_limit::RequestCost;
-use coterie_core::message::ReplicaRejection;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{CallMode, MAX_CALL_WAIT};
 use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
-use coterie_net::budget::ByteReservation;
 
-use crate::config::Config;
-use crate::dispatcher::ClusterComponents;
-use crate::replica::LocalNode;
-use crate::service::SharedComponents;
-use crate::service::audit::{AuditService, DataAccess};
-use crate::service::cluster::ClusterService;
-use crate::service::requests::{RequestService, ResolvedKeyspace};
-use crate::shard::coordinator::MAX_TRANSACTION_BYTES;
+use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallReply, ShardCall};
 use crate::telemetry::OperationKind;
 
@@ -85,45 +72,24 @@ impl KeyspaceLayout {
     }
 }
 
-/// The reply to a call, and the first access that the leader denied during it.
-struct ServedCall {
-    reply: Bytes,
-    denial: Option<(Key, AccessError)>,
-}
-
 /// Serves calls to procedures.
 pub struct ProcedureService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
 }
 
 impl ProcedureService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        audit: &Arc<AuditService>,
-        requests: &Arc<RequestService>,
-    ) -> Self {
-        ProcedureService {
-            config: Arc::clone(&shared.config),
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            audit: Arc::clone(audit),
-            requests: Arc::clone(requests),
-        }
+    pub(super) fn new(requests: &Arc<RequestService>) -> Self {
+        ProcedureService { requests: Arc::clone(requests) }
     }
 
     /// Returns the layout of the keyspace that `options` names. This needs no I/O if the keyspace
     /// is known to this node.
     ///
     /// # Errors
-    /// Those of [`RequestService::resolve_keyspace`].
+    /// Fails if the caller is not authenticated, if the keyspace does not exist or is being
+    /// restored, or if the node is not serving.
     pub async fn layout(&self, options: &RequestOptions) -> Result<KeyspaceLayout, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        let (keyspace, _) = self.requests.resolve_keyspace(attached, &mut options.clone()).await?;
-        Ok(KeyspaceLayout::new(&keyspace))
+        Ok(KeyspaceLayout::new(&self.requests.look_up_keyspace(options).await?))
     }
 
     /// Executes a call, and returns the procedure's reply. The call takes effect at most once,
@@ -133,152 +99,55 @@ impl ProcedureService {
     ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the call may have taken effect.
-    pub async fn call(&self, mut call: ProcedureCall) -> Result<Bytes, RequestError> {
+    pub async fn call(&self, call: ProcedureCall) -> Result<Bytes, RequestError> {
         let writes = call.mode != CallMode::ReadOnly;
-        let operation = if writes { OperationKind::WriteCall } else { OperationKind::ReadCall };
-        let access = DataAccess { reads: true, writes };
-        let mut audit_event =
-            self.audit.start_audit_event(operation, access, &call.options, || call.keys.clone());
-        let started = self.local.env.now();
-        let result = match self.requests.start_span(operation, &call.options) {
-            Some(span) => Box::pin(span.instrument(self.serve_call(&mut call))).await,
-            None => self.serve_call(&mut call).await,
+        let described = DataRequest {
+            operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
+            options: &call.options,
+            scope: Scope::Call {
+                declared_keys: &call.keys,
+                writes,
+                operations: call.operations,
+                input_bytes: call.input.len(),
+                max_wait: call.max_wait.min(MAX_CALL_WAIT),
+            },
         };
-        // The time for which a call may be parked is not latency.
-        let started = (started + call.max_wait.min(MAX_CALL_WAIT)).min(self.local.env.now());
-        let record = |audit_event, outcome| {
-            let keyspace = call.options.keyspace.clone();
-            self.requests.record_finished_request(
-                operation,
-                keyspace,
-                started,
-                audit_event,
-                outcome,
-            )
-        };
-        match result {
-            Ok(ServedCall { reply, denial: Some((key, denial)) }) => {
-                // The other commands of the call may have taken effect, so the denial gets an event
-                // of its own.
-                let keys = || vec![key];
-                if let Some(mut event) =
-                    self.audit.start_audit_event(operation, access, &call.options, keys)
-                {
-                    event.set_outcome(Some(&RequestError::Denied(denial)));
-                }
-                record(audit_event.take(), Ok(reply))
-            }
-            result => record(audit_event, result.map(|served| served.reply)),
-        }
+        self.requests.serve(&described, |admitted| execute(admitted, &call)).await
     }
+}
 
-    async fn serve_call(&self, call: &mut ProcedureCall) -> Result<ServedCall, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        let (keyspace, _epoch) =
-            self.requests.resolve_keyspace(attached, &mut call.options).await?;
-        let group = group_of(call, KeyspaceLayout::new(&keyspace))?;
-        let permissions = self.resolve_permissions(attached, call, group.keyspace)?;
-        let _reservation = self.admit_call(attached, call, group.keyspace)?;
-        let timeout = call.options.timeout.unwrap_or_else(|| self.requests.request_timeout());
-        let shard_call = ShardCall {
-            group,
-            procedure: call.procedure,
-            input: std::mem::take(&mut call.input),
-            permissions,
-            has_session: call.mode != CallMode::ReadOnly,
-            max_wait: call.max_wait.min(MAX_CALL_WAIT),
-            timeout: timeout.min(self.config.limits.max_request_timeout),
-        };
-        let CallReply { reply, denied } =
-            attached.procedures.call(shard_call).await.map_err(|error| {
-                if error.outcome() != Outcome::Unknown
-                    && attached.groups.gateway.is_group_dropped(group)
-                {
-                    let name = call.options.keyspace_name().to_owned();
-                    return RequestError::UnknownKeyspace { name };
-                }
-                error
-            })?;
-        self.requests.charge_read_bytes(group.keyspace, reply.len());
-        let denial = denied.and_then(|DeniedAccess { key, is_write }| {
-            let checked = self.authorize(attached, call, group.keyspace, &key, is_write);
-            Some((key, checked.err()?))
-        });
-        Ok(ServedCall { reply, denial })
-    }
+async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, RequestError> {
+    let shard_call = ShardCall {
+        group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
+        procedure: call.procedure,
+        input: call.input.clone(),
+        permissions: admitted.key_permissions()?,
+        has_session: call.mode != CallMode::ReadOnly,
+        max_wait: call.max_wait.min(MAX_CALL_WAIT),
+        timeout: admitted.timeout,
+    };
+    call_leader(&admitted, shard_call).await
+}
 
-    /// Returns the keys that the call may access. Fails if there are none, so that a user without
-    /// access to the keyspace cannot occupy its leader with scripts.
-    fn resolve_permissions(
-        &self,
-        attached: &ClusterComponents,
-        call: &ProcedureCall,
-        keyspace: KeyspaceId,
-    ) -> Result<KeyPermissions, RequestError> {
-        let permissions = match attached.groups.gateway.system_state_if_auth_enabled() {
-            Some(state) => {
-                let caller = call.options.caller.as_deref();
-                state.access().key_permissions(caller, keyspace, self.local.env.wall_ms())?
-            }
-            None => KeyPermissions::All,
-        };
-        let is_write = call.mode != CallMode::ReadOnly;
-        if permissions.is_empty() {
-            let key = call.keys.first().cloned().unwrap_or_default();
-            self.authorize(attached, call, keyspace, &key, is_write)?;
+/// Executes an admitted call at the shard's leader, and returns the procedure's reply.
+pub(super) async fn call_leader(
+    admitted: &Admitted<'_>,
+    call: ShardCall,
+) -> Result<Bytes, RequestError> {
+    let group = call.group;
+    let attached = admitted.attached;
+    let CallReply { reply, denied } = attached.procedures.call(call).await.map_err(|error| {
+        if error.outcome() != Outcome::Unknown && attached.groups.gateway.is_group_dropped(group) {
+            let name = admitted.options().keyspace_name().to_owned();
+            return RequestError::UnknownKeyspace { name };
         }
-        Ok(if is_write { permissions } else { permissions.into_read_only() })
+        error
+    })?;
+    admitted.charge(0, reply.len());
+    if let Some(DeniedAccess { key, is_write }) = denied {
+        admitted.audit_denied_access(&key, is_write);
     }
-
-    /// Checks one access against this node's copy of the permissions.
-    fn authorize(
-        &self,
-        attached: &ClusterComponents,
-        call: &ProcedureCall,
-        keyspace: KeyspaceId,
-        key: &Key,
-        writes: bool,
-    ) -> Result<(), AccessError> {
-        let Some(state) = attached.groups.gateway.system_state_if_auth_enabled() else {
-            return Ok(());
-        };
-        let required =
-            RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads: !writes, writes };
-        let caller = call.options.caller.as_deref();
-        state.access().authorize(caller, required, self.local.env.wall_ms()).map(drop)
-    }
-
-    /// Checks the call against the limits on size, disk space, memory and rate, and samples its
-    /// keys. Returns its share of the memory budget, which must be held until it completes.
-    fn admit_call(
-        &self,
-        attached: &ClusterComponents,
-        call: &ProcedureCall,
-        keyspace: KeyspaceId,
-    ) -> Result<Option<ByteReservation>, RequestError> {
-        let bytes = call.input.len();
-        if bytes > MAX_TRANSACTION_BYTES {
-            let limit = "the transaction size limit";
-            return Err(RequestError::TooLarge { limit, max: MAX_TRANSACTION_BYTES, got: bytes });
-        }
-        if call.mode == CallMode::Write && self.local.health.is_disk_full() {
-            let rejections = vec![(self.local.identity.node_id(), ReplicaRejection::DiskFull)];
-            let error = RequestError::quorum_failed(1, 0, rejections, Outcome::NotAttempted);
-            let topology = attached.topology.load();
-            return Err(error.with_node_names(|node| topology.state.node_name(node)));
-        }
-        for key in &call.keys {
-            self.local.hot_keys.record_request(keyspace, key, || self.local.env.now());
-        }
-        let values = &self.local.admission.values;
-        let full =
-            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes };
-        // The input is in memory along with the log entry that results from it.
-        let reservation = values.reserve(2 * bytes).or(Err(full))?;
-        let cost = RequestCost { operations: call.operations, bytes: bytes as u64 };
-        self.requests.charge_request_to_rate_limits(keyspace, cost, &call.options)?;
-        Ok(reservation)
-    }
+    Ok(reply)
 }
 
 /// Returns the Raft group that executes a call.

@@ -12,17 +12,14 @@ use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
-use coterie_core::load::rate_limit::RequestCost;
 use coterie_core::plant;
 use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
-use coterie_core::types::{Key, Moment};
+use coterie_core::types::Key;
 use futures_util::future::join_all;
 
-use crate::replica::LocalNode;
-use crate::service::SharedComponents;
-use crate::service::audit::{AuditService, DataAccess};
+use crate::service::audit::DataAccess;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
-use crate::service::requests::{RequestService, ResolvedKeyspace};
+use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 
 /// The maximum number of keys or shards that one request deletes concurrently.
@@ -82,25 +79,13 @@ impl DeleteProgress {
 
 /// Deletes ranges of keys.
 pub struct RangeDeleteService {
-    local: Arc<LocalNode>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
     listing: Arc<ListingService>,
 }
 
 impl RangeDeleteService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        audit: &Arc<AuditService>,
-        requests: &Arc<RequestService>,
-        listing: &Arc<ListingService>,
-    ) -> Self {
-        RangeDeleteService {
-            local: Arc::clone(&shared.local),
-            audit: Arc::clone(audit),
-            requests: Arc::clone(requests),
-            listing: Arc::clone(listing),
-        }
+    pub(super) fn new(requests: &Arc<RequestService>, listing: &Arc<ListingService>) -> Self {
+        RangeDeleteService { requests: Arc::clone(requests), listing: Arc::clone(listing) }
     }
 
     /// Deletes the next batch of keys in a range.
@@ -113,40 +98,32 @@ impl RangeDeleteService {
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
-        let started = self.local.env.now();
-        let operation = OperationKind::DeleteRange;
-        let keyspace = options.keyspace.clone();
-        let audit_event = self.audit.start_audit_event(operation, ACCESS, &options, || {
-            let KeyRange { start, end } = request.bounds.to_range();
-            std::iter::once(start).chain(end).collect()
-        });
-        let span = self.requests.start_span(operation, &options);
-        let delete = Box::pin(self.delete_batch(&request, options, started));
-        let outcome = match span {
-            None => delete.await,
-            Some(span) => span.instrument(delete).await,
+        let described = DataRequest {
+            operation: OperationKind::DeleteRange,
+            options: &options,
+            scope: Scope::Range { bounds: &request.bounds, access: ACCESS },
         };
-        self.requests.record_finished_request(operation, keyspace, started, audit_event, outcome)
+        let delete = |admitted| Box::pin(self.delete_batch(admitted, &request));
+        self.requests.serve(&described, delete).await
     }
 
     async fn delete_batch(
         &self,
+        admitted: Admitted<'_>,
         request: &DeleteRangeRequest,
-        options: RequestOptions,
-        started: Moment,
     ) -> Result<DeletedBatch, RequestError> {
-        let context = self.listing.admit_request(&request.bounds, ACCESS, options, started).await?;
+        let context = RangeContext::new(admitted, &request.bounds)?;
         if request.bounds == KeyBounds::default() && !request.all {
             let problem = "the range is the whole keyspace; set prefix, start or end, or set all to \
                            delete every key";
             return Err(RequestError::invalid_field("all", problem));
         }
-        let keyspace = context.target.keyspace_id();
+        let keyspace = context.admitted.keyspace.keyspace_id();
         let keys = request.bounds.to_range();
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
         let remaining = remaining.map_err(|error| RequestError::invalid_field("cursor", error))?;
-        let DeleteProgress { deleted, resume_at } = match &context.target {
+        let DeleteProgress { deleted, resume_at } = match &context.admitted.keyspace {
             ResolvedKeyspace::Strong(strong) if context.partitions.len() == 1 => {
                 self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
             }
@@ -158,8 +135,7 @@ impl RangeDeleteService {
             _ => self.delete_listed_keys(&context, remaining).await?,
         };
         // Admission has already charged one operation.
-        let cost = RequestCost { operations: deleted.saturating_sub(1), bytes: 0 };
-        self.local.meters.charge_completed_work(keyspace, cost, || self.local.env.now());
+        context.admitted.charge(deleted.saturating_sub(1), 0);
         let cursor = resume_at.map(|start| scope.encode(&KeyRange { start, end: None }));
         Ok(DeletedBatch { deleted, cursor })
     }
@@ -175,9 +151,10 @@ impl RangeDeleteService {
             let page = self.list_batch(context, &keys).await?;
             page.rows.last().map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward))
         });
-        let strong = self.requests.strong_coordinator(context.attached, keyspace);
+        let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
-        let (deleted, reached) = strong.delete_range(shard, keys, atomic, context.deadline).await?;
+        let (deleted, reached) =
+            strong.delete_range(shard, keys, atomic, context.admitted.deadline).await?;
         if atomic && reached.is_some() {
             let problem = format!(
                 "the range has more than {MAX_BATCH_KEYS} keys or {} MiB, so nothing was deleted; \
@@ -220,14 +197,14 @@ impl RangeDeleteService {
             None => keys,
         };
         // One command deletes all listed keys of a shard, so keep only each shard's first key.
-        if let ResolvedKeyspace::Strong(keyspace) = &context.target {
+        if let ResolvedKeyspace::Strong(keyspace) = &context.admitted.keyspace {
             let mut shards = BTreeSet::new();
             rows.retain(|(key, _)| shards.insert(keyspace.group_for_key(key)));
         }
         let mut progress = DeleteProgress::through(reached.as_ref(), 0);
         let mut failure = None;
         for (index, chunk) in rows.chunks(MAX_CONCURRENT_DELETES).enumerate() {
-            if failure.is_some() || (index > 0 && self.local.env.now() >= context.soft_deadline) {
+            if failure.is_some() || (index > 0 && context.is_late()) {
                 progress.skip(&chunk[0].1);
                 break;
             }
@@ -257,25 +234,26 @@ impl RangeDeleteService {
         row: &ListedRow,
         listed: &KeyRange,
     ) -> Result<DeleteProgress, RequestError> {
-        let RangeContext { attached, deadline, .. } = *context;
-        match &context.target {
+        let Admitted { attached, deadline, .. } = context.admitted;
+        match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
                 // Order the tombstone after the listed version. In a CRDT keyspace, a delete without
                 // a context reads the key itself.
                 let is_crdt = keyspace.merge_strategy().is_crdt();
                 let options = RequestOptions {
                     causal_token: (!is_crdt).then_some(CausalToken::Version(row.version)),
-                    timeout: Some(deadline.since(self.local.env.now())),
-                    ..context.options.clone()
+                    ..context.admitted.options().clone()
                 };
                 let request =
                     Request { key: row.key.clone(), operation: Operation::Delete, options };
-                attached.coordinator.serve_request(*keyspace, &request).await?;
+                let timeout = deadline.since(context.admitted.now());
+                attached.coordinator.serve_request(*keyspace, &request, timeout).await?;
                 Ok(DeleteProgress { deleted: 1, resume_at: None })
             }
             ResolvedKeyspace::Strong(keyspace) => {
-                let shard = context.target.partitioning(attached).partition_for_key(&row.key);
-                let strong = self.requests.strong_coordinator(attached, keyspace);
+                let shard =
+                    context.admitted.keyspace.partitioning(attached).partition_for_key(&row.key);
+                let strong = context.admitted.strong_coordinator(keyspace);
                 let (deleted, reached) =
                     strong.delete_range(shard, listed.clone(), false, deadline).await?;
                 Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))

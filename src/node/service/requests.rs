@@ -1,98 +1,76 @@
-//! The steps that all client requests share: resolving the keyspace, checking key sizes, charging
-//! rate limits, tracing, and recording the outcome.
+//! The admission path, which every request for the data of a keyspace takes.
 //!
-//! Keyspace rate limits apply per node and are enforced before any replica is contacted. For a
-//! keyspace without limits, the rate limit check costs only the read of a single flag.
+//! A service describes its request as a `DataRequest`, and passes it to `RequestService::serve`
+//! together with the code that executes it. `serve` applies these rules in order:
+//!
+//! 1. The node must be serving.
+//! 2. Keys and values must be within the size limits.
+//! 3. The caller must be authenticated, and the keyspace must exist.
+//! 4. The caller must have permissions on the keys.
+//! 5. The request must fit within the node's limits on requests and bytes in flight.
+//! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
+//!    that another rule rejects is not charged.
+//!
+//! Whatever the outcome, the request is traced, counted in the metrics and audited.
+//!
+//! The code that executes a request receives an `Admitted`, which only this module can create. It
+//! holds the deadline and the reserved resources, and gives the service access to the coordinators.
+//!
+//! Disk space is checked by the nodes that store the data, not here. See decision 0102 in
+//! `docs/decisions`.
 
-use std::ops::Deref;
+mod description;
+mod keyspaces;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::access::RequiredAccess;
-use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
-use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::cluster::access::{KeyPermissions, RequiredAccess};
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::{Reply, Request, RequestError, RequestOptions};
 use coterie_core::load::rate_limit::{RateLimitExceeded, RequestCost};
 use coterie_core::plant;
-use coterie_core::ring::Partitioning;
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
+use coterie_net::budget::ByteReservation;
 
+pub use self::description::KeyBounds;
+pub(super) use self::description::{DataRequest, Scope};
+pub(super) use self::keyspaces::find_keyspace;
+use self::keyspaces::resolve_keyspace;
+pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use crate::config::Config;
 use crate::context::audit::AuditEvent;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
-use crate::raft::system::SYSTEM_READ_TIMEOUT;
 use crate::replica::LocalNode;
+use crate::replica::admission::RequestPermit;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::cluster::check_cluster_formed;
+use crate::service::audit::{AuditService, DataAccess};
+use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
-use crate::telemetry;
 
-/// The keyspace that a request names, after the name has been looked up.
-pub enum ResolvedKeyspace {
-    /// A quorum keyspace: the coordinator contacts the replicas directly.
-    Quorum(KeyspaceId),
-    /// A strong keyspace: the request goes to the Raft group of the key's shard.
-    Strong(StrongKeyspace),
-}
-
-/// A strong keyspace as it is in one version of the system state. Dereferences to its metadata,
-/// which is shared with that state instead of being copied for every request.
-pub struct StrongKeyspace {
-    state: Arc<SystemState>,
-    id: KeyspaceId,
-}
-
-impl Deref for StrongKeyspace {
-    type Target = Keyspace;
-
-    fn deref(&self) -> &Keyspace {
-        self.state.keyspace(self.id).expect("invariant: the keyspace was found in this state")
-    }
-}
-
-impl ResolvedKeyspace {
-    /// Returns the ID of the keyspace.
-    pub fn keyspace_id(&self) -> KeyspaceId {
-        match self {
-            ResolvedKeyspace::Quorum(keyspace) => *keyspace,
-            ResolvedKeyspace::Strong(keyspace) => keyspace.id,
-        }
-    }
-
-    /// Returns how the keyspace's keys are divided: into its shards, or into the partitions of the
-    /// ring.
-    pub fn partitioning(&self, attached: &ClusterComponents) -> Partitioning {
-        let shards = match self {
-            ResolvedKeyspace::Quorum(_) => None,
-            ResolvedKeyspace::Strong(keyspace) => keyspace.shard_partitioning(),
-        };
-        shards.unwrap_or_else(|| attached.topology.load().ring.partitioning())
-    }
-
-    /// Returns whether this is a quorum or a strong keyspace.
-    pub fn mode(&self) -> Mode {
-        match self {
-            ResolvedKeyspace::Quorum(_) => Mode::Quorum,
-            ResolvedKeyspace::Strong(_) => Mode::Strong,
-        }
-    }
-}
-
-/// The steps that key-value, list, watch and inspection requests have in common.
+/// Admits and records the requests of all data services.
 pub struct RequestService {
     config: Arc<Config>,
     local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
     access: Arc<AccessService>,
+    audit: Arc<AuditService>,
 }
 
 impl RequestService {
-    pub(super) fn new(shared: &SharedComponents, access: &Arc<AccessService>) -> Self {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+    ) -> Self {
         RequestService {
             config: Arc::clone(&shared.config),
             local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
             access: Arc::clone(access),
+            audit: Arc::clone(audit),
         }
     }
 
@@ -101,48 +79,189 @@ impl RequestService {
         self.local.live.request_timeout.get()
     }
 
-    /// Starts a trace span for a request, if the request is traced.
-    pub(crate) fn start_span(
-        &self,
-        operation: telemetry::OperationKind,
-        options: &RequestOptions,
-    ) -> Option<Box<RequestSpan>> {
-        self.local.tracer.as_ref()?.start_request_span(operation, options)
-    }
-
-    /// Records a finished request in the metrics and the audit log, and returns `outcome`
-    /// unchanged.
-    pub(crate) fn record_finished_request<T>(
-        &self,
-        operation: telemetry::OperationKind,
-        keyspace: Option<Arc<str>>,
-        started: Moment,
-        audit_event: Option<Box<AuditEvent>>,
-        outcome: Result<T, RequestError>,
-    ) -> Result<T, RequestError> {
-        let elapsed = self.local.env.now().since(started);
-        let error = outcome.as_ref().err();
-        self.local.metrics.requests.record(keyspace.as_deref(), operation, error, elapsed);
-        if let Some(mut audit_event) = audit_event {
-            audit_event.set_outcome(error);
-        }
+    /// Admits a request, runs `execute` unless it is rejected, and records the outcome.
+    ///
+    /// This is instantiated once for each service, so the rules are in non-generic methods.
+    pub(super) async fn serve<'r, T, F>(
+        self: &'r Arc<Self>,
+        request: &'r DataRequest<'r>,
+        execute: impl FnOnce(Admitted<'r>) -> F,
+    ) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        let started = self.local.env.now();
+        let audit_event = self.start_audit_event(request);
+        let outcome = match self.start_span(request) {
+            Some(span) => Box::pin(span.instrument(self.run(request, started, execute))).await,
+            None => self.run(request, started, execute).await,
+        };
+        self.record_outcome(request, started, audit_event, outcome.as_ref().err());
         outcome
     }
 
-    /// Rejects a key that is empty or too large.
-    pub(crate) fn check_key_size(&self, key: &[u8]) -> Result<(), RequestError> {
-        let limit = "--max-key-size";
-        let max = self.config.limits.max_key_bytes;
-        let actual = key.len();
-        match actual {
-            0 => Err(RequestError::invalid_field("key", "must not be empty")),
-            actual if actual > max => Err(RequestError::TooLarge { limit, max, got: actual }),
-            _ => Ok(()),
-        }
+    async fn run<'r, T, F>(
+        self: &'r Arc<Self>,
+        request: &'r DataRequest<'r>,
+        started: Moment,
+        execute: impl FnOnce(Admitted<'r>) -> F,
+    ) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        let admitted = self.admit(request, started).await?;
+        execute(admitted).await
     }
 
-    /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted.
-    pub(crate) fn charge_request_to_rate_limits(
+    async fn admit<'r>(
+        self: &'r Arc<Self>,
+        request: &'r DataRequest<'r>,
+        started: Moment,
+    ) -> Result<Admitted<'r>, RequestError> {
+        let DataRequest { options, scope, .. } = *request;
+        let attached = self.cluster.require_cluster_components()?;
+        scope.check_sizes(&self.config.limits)?;
+        let epoch = attached.members.epochs.pin_current_epoch();
+        self.authenticate(attached, options)?;
+        let mut timeout = attached.coordinator.request_timeout(options.timeout);
+        let deadline = started + timeout;
+        let keyspace = resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await?;
+        self.authorize(attached, &keyspace, request)?;
+        self.observe_keys(keyspace.keyspace_id(), scope);
+        // A call that waits for another client's write must not keep that write from being admitted.
+        let permit = scope.max_wait().is_zero().then(|| self.local.admission.admit_request());
+        let permit = permit.transpose()?;
+        let cost = scope.cost();
+        let memory = self.reserve_memory(keyspace.mode(), cost)?;
+        self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
+        Ok(Admitted {
+            attached,
+            keyspace,
+            timeout,
+            deadline,
+            service: self,
+            request,
+            _epoch: epoch,
+            _permit: permit,
+            _memory: memory,
+        })
+    }
+
+    /// Resolves the keyspace that `options` names, for a request that accesses only its metadata.
+    /// This needs no I/O if the keyspace is known to this node.
+    pub(super) async fn look_up_keyspace(
+        &self,
+        options: &RequestOptions,
+    ) -> Result<ResolvedKeyspace, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        self.authenticate(attached, options)?;
+        let mut timeout = attached.coordinator.request_timeout(options.timeout);
+        resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await
+    }
+
+    /// Rejects callers that are anonymous or on the deny list. This precedes the keyspace lookup, so
+    /// that they can neither probe keyspace names nor put load on the system group.
+    fn authenticate(
+        &self,
+        attached: &ClusterComponents,
+        options: &RequestOptions,
+    ) -> Result<(), RequestError> {
+        if attached.groups.gateway.requires_auth() {
+            self.access.authorize(options.caller.as_deref(), RequiredAccess::Authenticated)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the caller's permissions on the keys of a request.
+    fn authorize(
+        &self,
+        attached: &ClusterComponents,
+        keyspace: &ResolvedKeyspace,
+        request: &DataRequest<'_>,
+    ) -> Result<(), RequestError> {
+        let Some(state) = attached.groups.gateway.system_state_if_auth_enabled() else {
+            return Ok(());
+        };
+        let DataAccess { reads, writes } = request.scope.access(Some(keyspace));
+        plant!(ReadsUnchecked, let reads = false);
+        let keyspace = keyspace.keyspace_id();
+        let caller = request.options.caller.as_deref();
+        let now_ms = self.local.env.wall_ms();
+        let check = |prefix: &Key, reads: bool, writes: bool| -> Result<(), RequestError> {
+            let prefix = prefix.as_bytes();
+            let required = RequiredAccess::Keys { keyspace, prefix, reads, writes };
+            state.access().authorize(caller, required, now_ms)?;
+            Ok(())
+        };
+        // A user without any access to the keyspace must not occupy its leaders with scripts.
+        if let Scope::Call { declared_keys, .. } = request.scope
+            && state.access().key_permissions(caller, keyspace, now_ms)?.is_empty()
+        {
+            return check(&declared_keys.first().cloned().unwrap_or_default(), !writes, writes);
+        }
+        request.scope.check_each_prefix(writes, &|prefix, writes| check(prefix, reads, writes))
+    }
+
+    /// Checks the caller's permissions for all items of a batch, before any of them is served.
+    ///
+    /// The first denied key fails the whole batch. If items were denied individually, a single
+    /// request could record one denial per key in the metrics and the audit log.
+    ///
+    /// # Errors
+    /// [`RequestError::Denied`]. Any other problem is reported per item when the batch runs.
+    pub(crate) fn authorize_batch(
+        &self,
+        options: &RequestOptions,
+        items: &mut dyn Iterator<Item = Request>,
+    ) -> Result<(), RequestError> {
+        let Some(attached) = self.cluster.attached() else { return Ok(()) };
+        if !attached.groups.gateway.requires_auth() {
+            return Ok(());
+        }
+        let Ok(keyspace) = find_keyspace(attached, options.keyspace_name()) else { return Ok(()) };
+        let items: Vec<Request> = items.collect();
+        for item in items.iter().filter(|item| !item.key.as_bytes().is_empty()) {
+            let request = DataRequest::key_value(item);
+            let Err(denial) = self.authorize(attached, &keyspace, &request) else { continue };
+            let mut audit_event = self.start_audit_event(&request);
+            if let Some(audit_event) = &mut audit_event {
+                audit_event.keys = vec![items[0].key.clone()];
+                audit_event.key_count = items.len();
+            }
+            self.record_outcome(&request, self.local.env.now(), audit_event, Some(&denial));
+            return Err(denial);
+        }
+        Ok(())
+    }
+
+    /// Samples the keys of a request for hot key detection, and warns about large values.
+    fn observe_keys(&self, keyspace: KeyspaceId, scope: Scope<'_>) {
+        scope.for_each_key(&mut |key, value_bytes| {
+            // Read the clock lazily, because most requests are not sampled.
+            self.local.hot_keys.record_request(keyspace, key, || self.local.env.now());
+            if value_bytes >= self.local.live.warn_value_bytes.get() {
+                tracing::warn!(%key, value_bytes, "large value may slow down other requests to its partition");
+            }
+        });
+    }
+
+    /// Reserves a request's share of the node's limit on bytes in flight.
+    fn reserve_memory(
+        &self,
+        mode: Mode,
+        cost: RequestCost,
+    ) -> Result<Option<ByteReservation>, RequestError> {
+        // A Raft group holds each value twice: in the log entry and in the resulting row.
+        let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
+        let values = &self.local.admission.values;
+        values.reserve(usize::try_from(bytes).unwrap_or(usize::MAX)).map_err(|_| {
+            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes }
+        })
+    }
+
+    /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For a
+    /// keyspace without limits, this only reads a flag.
+    fn charge_to_rate_limits(
         &self,
         keyspace: KeyspaceId,
         cost: RequestCost,
@@ -157,168 +276,165 @@ impl RequestService {
         )
     }
 
-    /// Charges the bytes that a read returned to the keyspace's rate limits.
-    pub(crate) fn charge_read_bytes(&self, keyspace: KeyspaceId, value_bytes: usize) {
-        let cost = RequestCost { operations: 0, bytes: value_bytes as u64 };
-        self.local.meters.charge_completed_work(keyspace, cost, || self.local.env.now());
-    }
-
-    /// Resolves the keyspace that a request names. Also returns a guard that pins the current ring
-    /// epoch.
-    ///
-    /// Another node may have applied the creation of a keyspace slightly earlier than this node. If
-    /// the name is unknown locally, this node therefore queries the system group, so that a client
-    /// can use a new keyspace on any node as soon as the request that created it has returned. Each
-    /// node has at most one such query in flight, which bounds the load that nonexistent names put
-    /// on the system group's leader. Time spent on this query is deducted from the request's
-    /// timeout. The same query confirms that a keyspace is still being restored, so that a client
-    /// can use it on any node as soon as the restore has returned.
-    ///
-    /// The caller must hold the epoch guard until the request completes. A node that is leaving the
-    /// cluster waits for such guards to be dropped, because a request that uses an older ring may
-    /// still be routed to the leaving node.
-    ///
-    /// # Errors
-    /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.
-    /// [`RequestError::KeyspaceRestoring`] if a restore into the keyspace is incomplete.
-    /// [`RequestError::NotServing`] if the name is unknown locally and the system group does not
-    /// respond, or if a new cluster is still waiting for its expected nodes.
-    pub async fn resolve_keyspace(
-        &self,
-        attached: &ClusterComponents,
-        options: &mut RequestOptions,
-    ) -> Result<(ResolvedKeyspace, Arc<Epoch>), RequestError> {
-        let epoch = attached.members.epochs.pin_current_epoch();
-        if attached.groups.gateway.requires_auth() {
-            // Authenticate first, so that anonymous clients can neither probe keyspace names nor
-            // put load on the system group.
-            self.access.authorize(options.caller.as_deref(), RequiredAccess::Authenticated)?;
+    /// Charges work whose amount was not known at admission to the keyspace's rate limits.
+    fn charge_completed_work(&self, keyspace: KeyspaceId, operations: u64, bytes: usize) {
+        if operations > 0 || bytes > 0 {
+            let cost = RequestCost { operations, bytes: bytes as u64 };
+            self.local.meters.charge_completed_work(keyspace, cost, || self.local.env.now());
         }
-        check_cluster_formed(attached)?;
-        let local_error = match find_serving_keyspace(attached, options.keyspace_name()) {
-            Err(
-                error @ (RequestError::UnknownKeyspace { .. }
-                | RequestError::KeyspaceRestoring { .. }),
-            ) => error,
-            result => return Ok((result?, epoch)),
-        };
-        match (Box::pin(self.wait_for_keyspace(attached, options)).await, local_error) {
-            (Ok(remaining), _) => options.timeout = Some(remaining),
-            (Err(_), error @ RequestError::KeyspaceRestoring { .. }) | (Err(error), _) => {
-                return Err(error);
-            }
-        }
-        Ok((find_serving_keyspace(attached, options.keyspace_name())?, epoch))
     }
 
-    /// Waits until the keyspace is usable locally, or is confirmed not to exist or to be in a
-    /// restore. Returns the request's remaining timeout.
-    async fn wait_for_keyspace(
+    fn start_span(&self, request: &DataRequest<'_>) -> Option<Box<RequestSpan>> {
+        self.local.tracer.as_ref()?.start_request_span(request.operation, request.options)
+    }
+
+    fn start_audit_event(&self, request: &DataRequest<'_>) -> Option<Box<AuditEvent>> {
+        self.audit.log()?;
+        let DataRequest { operation, options, scope } = *request;
+        let find = |attached| find_keyspace(attached, options.keyspace_name()).ok();
+        let access = scope.access(self.cluster.attached().and_then(find).as_ref());
+        self.audit.start_audit_event(operation, access, options, || scope.audited_keys())
+    }
+
+    /// Records a finished request in the metrics and the audit log.
+    fn record_outcome(
         &self,
-        attached: &ClusterComponents,
-        options: &RequestOptions,
-    ) -> Result<Duration, RequestError> {
-        let name = options.keyspace_name();
-        let started = self.local.env.now();
-        let deadline = started + attached.coordinator.request_timeout(options.timeout);
-        let response = tokio::select! { biased;
-            response = confirm_keyspace_with_system_group(attached, name) => response,
-            () = self.local.env.sleep_until(deadline.min(started + SYSTEM_READ_TIMEOUT)) => None,
-        };
-        let unknown = || {
-            RequestError::not_serving(format!(
-                "keyspace {name:?} is unknown to this node, and the system group did not respond \
-                 in time to confirm whether it exists"
-            ))
-        };
-        response.ok_or_else(unknown)?;
-        Ok(deadline.since(self.local.env.now()))
+        request: &DataRequest<'_>,
+        started: Moment,
+        audit_event: Option<Box<AuditEvent>>,
+        error: Option<&RequestError>,
+    ) {
+        // The time for which a call may be parked is not latency.
+        let latency = self.local.env.now().since(started).saturating_sub(request.scope.max_wait());
+        let keyspace = request.options.keyspace.as_deref();
+        self.local.metrics.requests.record(keyspace, request.operation, error, latency);
+        if let Some(mut audit_event) = audit_event {
+            audit_event.set_outcome(error);
+        }
     }
 
-    /// Returns a handle for serving requests in a strong keyspace.
-    pub(crate) fn strong_coordinator<'a>(
+    fn strong_coordinator<'a>(
         &'a self,
         attached: &'a ClusterComponents,
         keyspace: &'a Keyspace,
     ) -> StrongKeyspaceCoordinator<'a> {
-        let client = &attached.groups.client;
-        let clock = &*self.local.clock;
-        let limits = &self.config.limits;
         StrongKeyspaceCoordinator {
-            client,
-            clock,
-            limits,
+            client: &attached.groups.client,
+            clock: &self.local.clock,
+            limits: &self.config.limits,
             timeout: self.request_timeout(),
             keyspace,
         }
     }
 }
 
-/// Returns the rate limit cost of one operation on `key` with a value of the given size.
-pub(crate) fn operation_cost(key: &Key, value_bytes: usize) -> RequestCost {
-    RequestCost { operations: 1, bytes: (key.0.len() + value_bytes) as u64 }
+/// A request that has passed all admission rules. Dropping it releases the request's resources.
+pub(super) struct Admitted<'r> {
+    /// The coordinators, and the other components that execute requests.
+    pub(super) attached: &'r ClusterComponents,
+    pub(super) keyspace: ResolvedKeyspace,
+    /// The time from the admission to the deadline.
+    pub(super) timeout: Duration,
+    pub(super) deadline: Moment,
+    service: &'r Arc<RequestService>,
+    request: &'r DataRequest<'r>,
+    /// Pins the ring epoch. A node that is leaving the cluster waits for such guards to be dropped,
+    /// because a request that uses an older ring may still be routed to it.
+    _epoch: Arc<Epoch>,
+    _permit: Option<RequestPermit<'r>>,
+    _memory: Option<ByteReservation>,
 }
 
-/// Looks up a keyspace by name in the local system state.
-///
-/// # Errors
-/// [`RequestError::UnknownKeyspace`] if it is not found. [`RequestError::NotServing`] if the
-/// node has no system state yet.
-pub(crate) fn find_keyspace(
-    attached: &ClusterComponents,
-    name: &str,
-) -> Result<ResolvedKeyspace, RequestError> {
-    if name == DEFAULT_KEYSPACE_NAME {
-        return Ok(ResolvedKeyspace::Quorum(KeyspaceId::DEFAULT));
+impl<'r> Admitted<'r> {
+    pub(super) fn options(&self) -> &'r RequestOptions {
+        self.request.options
     }
-    let not_loaded =
-        || RequestError::not_serving("this node has not received the list of keyspaces yet");
-    let state = attached.groups.gateway.durable_system_state().ok_or_else(not_loaded)?;
-    match state.keyspace_named(name) {
-        None => Err(RequestError::UnknownKeyspace { name: name.to_owned() }),
-        Some(keyspace) if keyspace.mode == Mode::Quorum => {
-            Ok(ResolvedKeyspace::Quorum(keyspace.id))
+
+    pub(super) fn now(&self) -> Moment {
+        self.service.local.env.now()
+    }
+
+    /// Returns the coordinator for `keyspace`, which must be that of the request.
+    pub(super) fn strong_coordinator<'a>(
+        &'a self,
+        keyspace: &'a Keyspace,
+    ) -> StrongKeyspaceCoordinator<'a> {
+        debug_assert_eq!(keyspace.id, self.keyspace.keyspace_id());
+        self.service.strong_coordinator(self.attached, keyspace)
+    }
+
+    /// Charges the operations and bytes that were not known at admission, such as the size of the
+    /// values that a read returned, to the keyspace's rate limits.
+    pub(super) fn charge(&self, operations: u64, bytes: usize) {
+        self.service.charge_completed_work(self.keyspace.keyspace_id(), operations, bytes);
+    }
+
+    /// Charges the stored values in `reply` to the keyspace's rate limits.
+    pub(super) fn charge_reply(&self, reply: &Reply) {
+        let previous = reply.results.iter().filter_map(|result| result.previous.as_ref());
+        self.charge(0, reply.value.iter().chain(previous).map(|value| value.len()).sum());
+    }
+
+    /// Returns the keys that a procedure may access for this request.
+    pub(super) fn key_permissions(&self) -> Result<KeyPermissions, RequestError> {
+        let permissions = match self.attached.groups.gateway.system_state_if_auth_enabled() {
+            Some(state) => state.access().key_permissions(
+                self.options().caller.as_deref(),
+                self.keyspace.keyspace_id(),
+                self.service.local.env.wall_ms(),
+            )?,
+            None => KeyPermissions::All,
+        };
+        let writes = self.request.scope.access(Some(&self.keyspace)).writes;
+        Ok(if writes { permissions } else { permissions.into_read_only() })
+    }
+
+    /// Audits an access that the shard's leader denied. The rest of the call may have taken effect,
+    /// so the denial gets an event of its own.
+    pub(super) fn audit_denied_access(&self, key: &Key, writes: bool) {
+        let access = DataAccess { reads: !writes, writes };
+        let denied =
+            DataRequest { scope: Scope::Key { key, access, input_bytes: 0 }, ..*self.request };
+        if let Err(denial) = self.service.authorize(self.attached, &self.keyspace, &denied)
+            && let Some(mut audit_event) = self.service.start_audit_event(&denied)
+        {
+            audit_event.set_outcome(Some(&denial));
         }
-        Some(keyspace) => Ok(ResolvedKeyspace::Strong(StrongKeyspace { id: keyspace.id, state })),
     }
-}
 
-/// Like [`find_keyspace`], but rejects a keyspace that is being restored. Its reads would miss rows,
-/// and the restore would overwrite its writes.
-fn find_serving_keyspace(
-    attached: &ClusterComponents,
-    name: &str,
-) -> Result<ResolvedKeyspace, RequestError> {
-    let keyspace = find_keyspace(attached, name)?;
-    let state = attached.groups.gateway.durable_system_state();
-    let is_restoring =
-        state.is_some_and(|state| state.backups().is_restoring(keyspace.keyspace_id()));
-    plant!(RestoringKeyspaceServed, let is_restoring = false);
-    if is_restoring {
-        return Err(RequestError::KeyspaceRestoring { name: name.to_owned() });
-    }
-    Ok(keyspace)
-}
-
-/// Checks with the system group whether a keyspace exists and, if so, waits until it is usable
-/// locally. Returns `None` if the system group does not respond.
-async fn confirm_keyspace_with_system_group(
-    attached: &ClusterComponents,
-    name: &str,
-) -> Option<()> {
-    let committed = attached.groups.system.read_committed_state().await?;
-    if let Some(keyspace) = committed.keyspace_named(name) {
-        // Wait for the keyspace to appear in the topology. The topology is derived from the
-        // local system state, so by then `find_keyspace` can resolve the keyspace's name as
-        // well.
-        attached.topology.wait_until(|topology| topology.knows_keyspace(keyspace.id)).await;
-        if !committed.backups().is_restoring(keyspace.id) {
-            let mut states = attached.groups.gateway.subscribe_to_system_state();
-            let is_restored = states.wait_for(|state| {
-                state.as_ref().is_some_and(|state| !state.backups().is_restoring(keyspace.id))
-            });
-            is_restored.await.ok()?;
+    /// Lets the request continue to read `keyspace`, which must be its own, after it has returned.
+    pub(super) fn to_stream(&self, keyspace: &Keyspace) -> AdmittedStream {
+        debug_assert_eq!(keyspace.id, self.keyspace.keyspace_id());
+        AdmittedStream {
+            service: Arc::clone(self.service),
+            keyspace: keyspace.clone(),
+            page_cost: self.request.scope.cost(),
         }
     }
-    Some(())
+}
+
+/// An admitted request that keeps reading a strong keyspace, such as a watch. Its owner must check
+/// the caller's permissions again whenever they may have changed.
+pub(super) struct AdmittedStream {
+    service: Arc<RequestService>,
+    keyspace: Keyspace,
+    page_cost: RequestCost,
+}
+
+impl AdmittedStream {
+    /// Returns the coordinator for the keyspace, unless the node has stopped serving.
+    pub(super) fn coordinator(&self) -> Result<StrongKeyspaceCoordinator<'_>, RequestError> {
+        let attached = self.service.cluster.require_cluster_components()?;
+        Ok(self.service.strong_coordinator(attached, &self.keyspace))
+    }
+
+    /// Charges the read of another page to the keyspace's rate limits, unless one is exhausted.
+    pub(super) fn admit_page(&self, options: &RequestOptions) -> Result<(), RequestError> {
+        self.service.charge_to_rate_limits(self.keyspace.id, self.page_cost, options)
+    }
+
+    /// Charges the size of a page that has been read to the keyspace's rate limits.
+    pub(super) fn charge_page_bytes(&self, bytes: usize) {
+        self.service.charge_completed_work(self.keyspace.id, 0, bytes);
+    }
 }

@@ -20,9 +20,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::{GroupRequest, GroupResponse};
@@ -47,9 +47,11 @@ use crate::raft::client::{GroupClient, GroupRoute};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess};
-use crate::service::cluster::{ClusterService, DRAINED_REASON};
-use crate::service::requests::{RequestService, ResolvedKeyspace};
+use crate::service::audit::DataAccess;
+use crate::service::cluster::DRAINED_REASON;
+use crate::service::requests::{
+    Admitted, DataRequest, KeyBounds, RequestService, ResolvedKeyspace, Scope,
+};
 use crate::telemetry::OperationKind;
 
 /// How long a watch may be idle before the client is sent a progress message.
@@ -269,9 +271,7 @@ pub struct Watch {
 /// Opens watches and limits their number.
 pub struct WatchService {
     local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
     access: Arc<AccessService>,
-    audit: Arc<AuditService>,
     requests: Arc<RequestService>,
     registry: WatchRegistry,
 }
@@ -280,14 +280,11 @@ impl WatchService {
     pub(super) fn new(
         shared: &SharedComponents,
         access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
         requests: &Arc<RequestService>,
     ) -> Self {
         WatchService {
             local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
             access: Arc::clone(access),
-            audit: Arc::clone(audit),
             requests: Arc::clone(requests),
             registry: WatchRegistry::new(shared.local.live.max_watches.clone()),
         }
@@ -312,48 +309,35 @@ impl WatchService {
         request: WatchRequest,
         options: RequestOptions,
     ) -> Result<Watch, RequestError> {
-        let started = self.local.env.now();
-        let keyspace = options.keyspace.clone();
-        let watched = request.selection.key_or_prefix();
-        let audit_event =
-            self.audit.start_audit_event(OperationKind::Watch, DataAccess::READ, &options, || {
-                vec![Key::new(watched)]
-            });
-        let outcome = self.open_watch(request, options).await;
-        self.requests.record_finished_request(
-            OperationKind::Watch,
-            keyspace,
-            started,
-            audit_event,
-            outcome,
-        )
+        let key = Key::new(request.selection.key_or_prefix());
+        let bounds = KeyBounds::with_prefix(Bytes::copy_from_slice(key.as_bytes()));
+        let access = DataAccess::READ;
+        let scope = match request.selection {
+            KeySelection::Key(_) => Scope::Key { key: &key, access, input_bytes: 0 },
+            KeySelection::Prefix(_) => Scope::Range { bounds: &bounds, access },
+        };
+        let described = DataRequest { operation: OperationKind::Watch, options: &options, scope };
+        self.requests.serve(&described, |admitted| self.open_watch(admitted, request)).await
     }
 
     async fn open_watch(
         &self,
+        admitted: Admitted<'_>,
         request: WatchRequest,
-        mut options: RequestOptions,
     ) -> Result<Watch, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        match &request.selection {
-            KeySelection::Prefix(prefix) if prefix.is_empty() => {}
-            selection => self.requests.check_key_size(selection.key_or_prefix())?,
-        }
-        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
-        let partitioning = target.partitioning(attached);
-        let ResolvedKeyspace::Strong(keyspace) = target else {
+        let attached = admitted.attached;
+        let options = admitted.options();
+        let partitioning = admitted.keyspace.partitioning(attached);
+        let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
             let name = options.keyspace_name();
             let feature = KeyspaceFeature::StrongOnly("watch");
-            return Err(RequestError::feature_not_available(
-                feature,
-                name,
-                target.keyspace_id().merge_strategy(),
-            ));
+            let merge = admitted.keyspace.keyspace_id().merge_strategy();
+            return Err(RequestError::feature_not_available(feature, name, merge));
         };
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
         let page_bytes = TOTAL_PAGE_BYTES / partitions.len().max(1);
-        let origin = current_origin(&*self.cluster.require_system_state()?, keyspace.id);
+        let origin = current_origin(keyspace.system_state(), keyspace.id);
         let context = WatchContext {
             origin,
             client: Arc::clone(&attached.groups.client),
@@ -362,8 +346,8 @@ impl WatchService {
             keyspace_name: keyspace.name.clone(),
             page_bytes: page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES) as u32,
         };
-        // Subscribe to system state changes before checking the caller's permission, so that a
-        // permission revoked right after the check is not missed.
+        // Subscribe to system state changes and then check the caller's permission again, so that
+        // a permission revoked since the admission is not missed.
         let system_changes = attached.groups.gateway.subscribe_to_system_state();
         context.check_keyspace_and_permission(&self.local)?;
         let requires_auth = attached.groups.gateway.requires_auth();
@@ -371,10 +355,8 @@ impl WatchService {
             requires_auth.then(|| self.access.caller_name(options.caller.as_deref())).flatten();
         let permit = self.registry.acquire_permit(user)?;
         let mut reader = ShardReader {
-            cluster: Arc::clone(&self.cluster),
-            requests: Arc::clone(&self.requests),
-            keyspace: Keyspace::clone(&keyspace),
-            options,
+            stream: admitted.to_stream(keyspace),
+            options: RequestOptions { timeout: Some(admitted.timeout), ..options.clone() },
         };
         let point = match &request.from {
             Some(text) => token::decode(text, &context.watched, origin, partitioning)

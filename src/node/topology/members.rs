@@ -599,7 +599,9 @@ fn update_in_place(
     is_connected: impl Fn(NodeId) -> bool,
 ) -> bool {
     let routing_state = |metadata: &NodeMetadata| {
-        let NodeMetadata { node_id, incarnation, revision, drained, disk_stalled, disk_full, .. } = *metadata;
+        let NodeMetadata {
+            node_id, incarnation, revision, drained, disk_stalled, disk_full, ..
+        } = *metadata;
         (node_id, incarnation, revision, drained, disk_stalled, disk_full)
     };
     let is_equivalent = |(known, entry): (&DiscoveredNode, &DiscoveredNode)| {

@@ -213,6 +213,7 @@ fn full_disk_accepts_commands_that_remove_move_or_expire_data() {
         ("BLMOVE queue new LEFT RIGHT 0", "a"),
         ("BLMOVE single new LEFT RIGHT 0", "a"),
         ("RPOPLPUSH queue queue", "c"),
+        ("RENAME k renamed", "OK"),
         ("RENAME queue renamed", "OK"),
         ("HDEL hash a", "1"),
         ("SMOVE set new a", "1"),

@@ -16,6 +16,7 @@ const PAGE_ROWS: usize = 16;
 
 /// The values of one row before and after some writes.
 pub(super) struct RowChange<'a> {
+    pub(super) table: Table,
     pub(super) key: &'a Key,
     pub(super) before: Option<Value>,
     pub(super) after: Option<Value>,
@@ -29,10 +30,10 @@ pub(super) fn adds_data(
     let mut added = 0;
     let mut removed = 0;
     let mut removes_rows = false;
-    for RowChange { key, before, after } in changes {
+    for RowChange { table, key, before, after } in changes {
         if before.as_ref().map(|value| &value.bytes) != after.as_ref().map(|value| &value.bytes) {
-            added += after.as_ref().map_or(0, |value| data_bytes(key, value));
-            removed += before.as_ref().map_or(0, |value| data_bytes(key, value));
+            added += after.as_ref().map_or(0, |value| data_bytes(*table, key, value));
+            removed += before.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removes_rows |= after.is_none();
         }
     }
@@ -51,19 +52,21 @@ pub(super) fn adds_data(
             let page = rows.scan(Table::Elements, &unread, Direction::Forward, PAGE_ROWS)?;
             let Some((last_key, _)) = page.last() else { break };
             unread = unread.after(last_key, Direction::Forward);
-            removed += page.iter().map(|(key, value)| data_bytes(key, value)).sum::<usize>();
+            let sizes = page.iter().map(|(key, value)| data_bytes(Table::Elements, key, value));
+            removed += sizes.sum::<usize>();
         }
     }
     Ok(added > removed || (added == removed && !removes_rows))
 }
 
-/// Returns the size of a row.
+/// Returns the size of the data in a row.
 ///
-/// The header of a collection is not counted, so that an element can move to a new collection. A
-/// collection has at least one element, which bounds the space that headers can take.
-fn data_bytes(key: &Key, value: &Value) -> usize {
-    match value.element_prefix() {
-        Some(_) => 0,
-        None => key.as_bytes().len() + value.bytes.len() + ROW_OVERHEAD_BYTES,
+/// The names of keys and the headers of collections are not counted, so that a value can move to a
+/// longer name, and an element to a new collection. Both are bounded by the number of counted rows.
+fn data_bytes(table: Table, key: &Key, value: &Value) -> usize {
+    match table {
+        Table::Keys if value.element_prefix().is_some() => 0,
+        Table::Keys => value.bytes.len() + ROW_OVERHEAD_BYTES,
+        Table::Elements => key.as_bytes().len() + value.bytes.len() + ROW_OVERHEAD_BYTES,
     }
 }

@@ -164,7 +164,9 @@ fn collection_that_is_created_and_deleted_in_one_call_leaves_no_elements() {
 fn full_disk_aborts_a_call_that_adds_data_without_checking() {
     let mut shard = MemoryShard::default();
     let put = |shard: &mut MemoryShard, key: &str, value: &'static str| {
-        shard.transact(|transaction| transaction.put(&Key::new(key.as_bytes()), Value::string(value)))
+        shard.transact(|transaction| {
+            transaction.put(&Key::new(key.as_bytes()), Value::string(value))
+        })
     };
     assert_eq!(put(&mut shard, "k", "long"), Ok(Ok(())));
     shard.is_disk_full = true;

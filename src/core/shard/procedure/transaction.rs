@@ -503,7 +503,7 @@ impl<'a> ShardTransaction<'a> {
                 Some(value) => value.clone(),
                 None => self.rows.get(table, key)?.value,
             };
-            changes.push(RowChange { key, before, after: written(table, key) });
+            changes.push(RowChange { table, key, before, after: written(table, key) });
         }
         adds_data(&changes, &self.view())
     }

@@ -141,7 +141,17 @@ impl From<RowSubmission> for QueuedRow {
         let update = update.map(Box::new);
         let status = RowStatus::Accepted;
         let ack = WriteAck::default();
-        QueuedRow { row, update, partition, deadline, origin, may_add_values: true, status, ack, reply_to }
+        QueuedRow {
+            row,
+            update,
+            partition,
+            deadline,
+            origin,
+            may_add_values: true,
+            status,
+            ack,
+            reply_to,
+        }
     }
 }
 
@@ -221,9 +231,12 @@ impl QueueEntry {
             // A removal from a set is replicated as the remaining row, so only the merge can identify
             // it. Copies are not left to the merge, because their senders wait for only one row of a
             // batch and would miss the rejection of another.
-            QueueEntry::Row(QueuedRow { origin: RowOrigin::Crdt, reply_to, may_add_values, .. })
-                if reply_to.is_client_write() =>
-            {
+            QueueEntry::Row(QueuedRow {
+                origin: RowOrigin::Crdt,
+                reply_to,
+                may_add_values,
+                ..
+            }) if reply_to.is_client_write() => {
                 *may_add_values = false;
                 true
             }

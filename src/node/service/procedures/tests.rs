@@ -1,22 +1,25 @@
-//! Tests of the whole path of a call, on a cluster of one node.
+//! Tests of the whole path of calls and other writes to a shard, on a cluster of one node.
 
 use std::sync::mpsc;
 
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::replication::Replication;
-use coterie_core::kv::{Operation, Request};
+use coterie_core::kv::{Guarantee, Operation, Request};
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionType};
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::shard::integer::IntegerBounds;
 use coterie_core::shard::procedure::rows::Value;
 use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput, ProcedureRegistry};
-use coterie_core::types::MergeStrategy;
+use coterie_core::types::{ClientId, MergeStrategy};
 use coterie_test_support::ports::free_address;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::*;
+use crate::config::Config;
 use crate::launch::launch_node;
 use crate::service::Node;
 
@@ -81,7 +84,7 @@ impl Procedure for TestProcedure {
     }
 }
 
-/// A node with the strong keyspaces `a` and `b`, each of one shard.
+/// A node with the strong keyspaces `a` and `b`, each of one shard, and `sharded`, of two.
 struct Fixture {
     node: Arc<Node>,
     release: mpsc::Sender<()>,
@@ -120,14 +123,14 @@ impl Fixture {
         };
         let node = launch_node(config).await.unwrap();
         wait_until(|| node.cluster().readiness().ready).await;
-        for name in ["a", "b"] {
+        for (name, shards) in [("a", 1), ("b", 1), ("sharded", 2)] {
             let command = SystemCommand::CreateKeyspace {
                 name: name.to_owned(),
                 mode: Mode::Strong,
                 merge: MergeStrategy::Lww,
                 replication: None,
                 limits: Default::default(),
-                shards: Some(1),
+                shards: Some(shards),
                 regions: Default::default(),
                 feed: Default::default(),
             };
@@ -165,16 +168,29 @@ impl Fixture {
     }
 
     /// Sends an ordinary request for the key `k`.
+    async fn try_request(
+        &self,
+        options: RequestOptions,
+        operation: Operation,
+    ) -> Result<(), RequestError> {
+        self.node.kv().call(Request { key: Key::from("k"), operation, options }).await.map(drop)
+    }
+
     async fn request(&self, keyspace: &str, operation: Operation) {
-        let request = Request { key: Key::from("k"), operation, options: options(keyspace) };
-        self.node.kv().call(request).await.unwrap();
+        self.try_request(options(keyspace), operation).await.unwrap();
+    }
+
+    async fn fill_disk(&self) {
+        let local = &self.node.local;
+        local.live.disk_reserve_bytes.set(u64::MAX);
+        wait_until(|| local.health.is_disk_full()).await;
     }
 }
 
 #[tokio::test]
 async fn calls_and_ordinary_writes_to_one_key_lose_no_updates() {
     let fixture = &Fixture::new().await;
-    let append = coterie_core::shard::command::Action::Append("x".into());
+    let append = Action::Append("x".into());
     let append = &Operation::Transact(vec![(Key::from("k"), append)]);
     let client = async |index: usize| {
         for _ in 0..10 {
@@ -235,5 +251,63 @@ async fn scans_skip_deleted_elements_and_garbage_is_reclaimed() {
     let reclaimed = async { while fixture.call("a", "count").await != "0" {} };
     tokio::time::timeout(TIMEOUT, reclaimed).await.unwrap();
     assert!(fixture.node.local.metrics.garbage_batches.get() >= 4);
+    fixture.node.stop().await;
+}
+
+#[track_caller]
+fn assert_disk_full(result: Result<(), RequestError>) {
+    let error = result.unwrap_err();
+    assert_eq!((error.code(), error.outcome()), ("disk_full", Outcome::NotAttempted), "{error}");
+}
+
+#[tokio::test]
+async fn full_disk_rejects_only_writes_that_add_data() {
+    let fixture = Fixture::new().await;
+    fixture.call("a", "append").await;
+    fixture.fill_disk().await;
+    for operation in [
+        Operation::Put { value: "v".into(), ttl: None },
+        Operation::Increment { by: 1, bounds: IntegerBounds::NONE },
+    ] {
+        assert_disk_full(fixture.try_request(options("a"), operation).await);
+    }
+    assert_disk_full(fixture.try_call("a", "append").await.map(drop));
+    let expire = vec![(Key::from("k"), Action::SetTtl(3_600_000))];
+    fixture.request("a", Operation::Transact(expire)).await;
+    assert_eq!(fixture.take("a").await, "x");
+    fixture.request("a", Operation::Delete).await;
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn full_disk_returns_the_reply_of_an_executed_write_to_its_retry() {
+    let fixture = Fixture::new().await;
+    let started_ms = fixture.node.local.env.wall_ms();
+    // The keys are in both shards of the keyspace `sharded`.
+    let transaction = |action: Action| {
+        Operation::Transact((0..16).map(|key| (Key::new(&[key]), action.clone())).collect())
+    };
+    let put = async |keyspace: &str, sequence: u64| {
+        let client = ClientId(7);
+        let tag = SessionTag { client, started_ms, sequence, acknowledged: 0, request: None };
+        let guarantee = Guarantee::StrongWrite { expect: None, session: Some(tag) };
+        let options = RequestOptions { guarantee, ..options(keyspace) };
+        fixture.try_request(options, transaction(Action::Put("v".into()))).await
+    };
+    for keyspace in ["a", "sharded"] {
+        put(keyspace, 1).await.unwrap();
+    }
+    assert_eq!(fixture.node.local.metrics.transactions_committed.get(), 1);
+    fixture.fill_disk().await;
+    for keyspace in ["a", "sharded"] {
+        put(keyspace, 1).await.unwrap();
+        assert_disk_full(put(keyspace, 2).await);
+        fixture.request(keyspace, transaction(Action::Delete)).await;
+    }
+    fixture.node.local.live.disk_reserve_bytes.set(0);
+    wait_until(|| !fixture.node.local.health.is_disk_full()).await;
+    for keyspace in ["a", "sharded"] {
+        put(keyspace, 2).await.expect("the session must not cache the rejection");
+    }
     fixture.node.stop().await;
 }

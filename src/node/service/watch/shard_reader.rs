@@ -7,9 +7,7 @@
 //! versions.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
@@ -21,8 +19,7 @@ use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::service::cluster::ClusterService;
-use crate::service::requests::{RequestService, operation_cost};
+use crate::service::requests::AdmittedStream;
 
 /// Number of shards whose current position is fetched concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 64;
@@ -46,9 +43,7 @@ pub struct SnapshotRow {
 
 /// Reads from the leaders of a watched keyspace.
 pub(super) struct ShardReader {
-    pub(super) cluster: Arc<ClusterService>,
-    pub(super) requests: Arc<RequestService>,
-    pub(super) keyspace: Keyspace,
+    pub(super) stream: AdmittedStream,
     pub(super) options: RequestOptions,
 }
 
@@ -59,8 +54,7 @@ impl ShardReader {
         &self,
         shards: Vec<PartitionId>,
     ) -> Result<BTreeMap<PartitionId, (LogIndex, Revision)>, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        let strong = self.requests.strong_coordinator(attached, &self.keyspace);
+        let strong = self.stream.coordinator()?;
         let position = async |shard| {
             let position = strong.current_log_position(shard, &self.options).await?;
             Ok::<_, RequestError>((shard, position))
@@ -104,22 +98,20 @@ impl ShardReader {
         selection: &KeySelection,
         after: Option<&Key>,
     ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        let prefix = Key::new(selection.key_or_prefix());
-        let cost = operation_cost(&prefix, 0);
-        self.requests.charge_request_to_rate_limits(self.keyspace.id, cost, &self.options)?;
+        self.stream.admit_page(&self.options)?;
+        let prefix = selection.key_or_prefix();
         let range = ListRange {
-            keys: KeyRange::with_prefix(prefix.as_bytes()).intersection(&KeyRange::above(after)),
+            keys: KeyRange::with_prefix(prefix).intersection(&KeyRange::above(after)),
             direction: Direction::Forward,
             max_rows: if matches!(selection, KeySelection::Key(_)) { 1 } else { MAX_PAGE_ROWS },
             max_bytes: MAX_PAGE_BYTES,
             keys_only: false,
         };
-        let strong = self.requests.strong_coordinator(attached, &self.keyspace);
+        let strong = self.stream.coordinator()?;
         let deadline = strong.client.env.now() + strong.timeout;
         let (page, kinds) = strong.list(shard, range, &self.options, deadline).await?;
         let bytes = page.rows.iter().map(|(key, record)| cost_bytes(key, record)).sum();
-        self.requests.charge_read_bytes(self.keyspace.id, bytes);
+        self.stream.charge_page_bytes(bytes);
         Ok((page, kinds))
     }
 }

@@ -10,6 +10,7 @@ use coterie_storage::wal::WalRecordRef;
 
 use super::*;
 use crate::context::env::SystemEnv;
+use crate::peers::pending::RequestKind;
 use crate::replica::committer::queue::ReplyTo;
 
 /// The key's value and version after a merge, or the reason that the write was rejected.
@@ -351,4 +352,28 @@ fn count_siblings_across_partition_drop() -> usize {
     assert!(replica.stored_sibling_values().is_empty());
     let after = replica.commit_one(put_input("b", None)).expect("taken");
     decode_siblings(&after).merged_with(&decode_siblings(&before)).len()
+}
+
+#[test]
+fn full_disk_accepts_a_replicated_row_only_if_it_adds_no_values() {
+    let mut owner = CrdtTestReplica::new();
+    let first = owner.commit_one(put_input("a", None)).expect("taken");
+    let both = owner.commit_one(put_input("b", None)).expect("taken");
+    let removal = delete_input(Some(decode_siblings(&first).context()));
+    let smaller = owner.commit_one(removal).expect("taken");
+    let larger = owner.commit_one(put_input("c", None)).expect("taken");
+
+    let mut full = CrdtTestReplica::new();
+    full.commit_one(CommitInput::Row(both)).expect("taken");
+    for (record, expected) in
+        [(smaller, RowStatus::Accepted), (larger, RowStatus::Rejected(ReplicaRejection::DiskFull))]
+    {
+        let row = Row { keyspace: test_keyspace_id(), key: Key::from("k"), record };
+        let reply_to = ReplyTo::Local(RequestKind::Write.request_id(1), None);
+        let queued = QueuedRow { reply_to, ..QueuedRow::for_test(PARTITION, row, None) };
+        let mut batch = [QueueEntry::Row(queued)];
+        assert!(batch[0].admit_on_full_disk());
+        assert!(merge_batch(&full.store, &full.dot_generator, &mut batch).is_none());
+        assert_eq!(batch[0].as_row().map(|queued| queued.status), Some(expected));
+    }
 }
