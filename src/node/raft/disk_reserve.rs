@@ -18,9 +18,13 @@ use crate::raft::machine::GroupStateMachine;
 
 /// Returns whether a shard that this node leads lacks the disk space for writes that add data.
 pub(super) fn is_shard_full(deps: &RaftDriverDependencies, membership: &Membership) -> bool {
+    if deps.local.health.is_disk_full() {
+        return true;
+    }
     let topology = deps.topology.load();
-    deps.local.health.is_disk_full()
-        || depends_on_full_disk(membership, &topology.up, &topology.full)
+    // The topology lags behind this node's own state.
+    let full_peers = topology.full.iter().copied().filter(|node| *node != deps.local_id).collect();
+    depends_on_full_disk(membership, &topology.up, &full_peers)
 }
 
 /// Returns whether the group cannot commit an entry without one of the nodes in `full`.
@@ -30,8 +34,9 @@ fn depends_on_full_disk(
     full: &BTreeSet<NodeId>,
 ) -> bool {
     let has_quorum = |counts: &dyn Fn(&NodeId) -> bool| {
-        membership
-            .has_quorum(|replica| membership.node_hosting(replica).is_some_and(|n| counts(&n)))
+        membership.has_quorum(|replica| {
+            membership.node_hosting(replica).is_some_and(|node| counts(&node))
+        })
     };
     !full.is_empty()
         && has_quorum(&|node| up.contains(node))
