@@ -10,6 +10,7 @@ mod lock;
 mod placement;
 mod redis;
 mod sessions;
+mod sets;
 mod shards;
 mod transactions;
 mod value_types;

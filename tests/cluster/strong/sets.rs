@@ -1,0 +1,119 @@
+//! Tests that all protocols operate on the same sets, integers and strings.
+
+use coterie_test_support::harness::NodeProcess;
+use serde_json::{Value, json};
+
+use crate::backups::{run_expecting_failure, run_expecting_success};
+use crate::redis::RespConnection;
+use crate::strong::{NAME, key_path, start_cluster_with_strong_keyspace};
+
+fn run(node: &NodeProcess, command: &str) -> String {
+    run_expecting_success(node, &format!("{command} -k {NAME}"))
+}
+
+fn members(node: &NodeProcess, key: &str) -> Value {
+    node.get(&key_path(key)).expect_status(200).json()["elements"].take()
+}
+
+/// Sends a transaction, and returns the response, which must have the given status.
+#[track_caller]
+fn transact(node: &NodeProcess, operations: &[Value], status: u16) -> Value {
+    let body = json!({ "operations": operations }).to_string();
+    let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+    reply.expect_status(status).json()
+}
+
+#[test]
+fn all_protocols_share_the_values_of_a_strong_keyspace() {
+    let cluster = start_cluster_with_strong_keyspace();
+    let node = &cluster.nodes[0];
+    let mut redis = RespConnection::open(cluster.nodes[1].spec.client_address);
+    assert_eq!(redis.call(format!("SELECT {NAME}")), "+OK");
+    check_alternating_updates(node, &mut redis);
+    check_transaction_across_shards(node, &mut redis);
+    check_limits(node, &mut redis);
+    check_strings_and_wrong_types(node, &mut redis);
+}
+
+fn check_alternating_updates(node: &NodeProcess, redis: &mut RespConnection) {
+    run(node, "update-set s --add a --add b");
+    assert_eq!(redis.call("SADD s b c"), ":1");
+    assert_eq!(run(node, "get s"), r#"["a","b","c"]"#);
+    assert_eq!(redis.call("EXPIRE s 3600"), ":1");
+    let updated = run(node, "update-set s --add d --remove a --remove c");
+    assert!(updated.starts_with("updated, new size 2"), "{updated}");
+    assert_eq!(redis.call("SISMEMBER s d"), ":1");
+    assert_eq!(redis.call("SCARD s"), ":2");
+    assert_eq!(run(node, "elements s"), "b\nd\n");
+
+    let read = node.get(&key_path("s")).expect_status(200).json();
+    assert_eq!(read["elements"], json!(["b", "d"]));
+    assert!(read["expires_at_ms"].is_u64(), "an update keeps the TTL: {read}");
+    let listed = node.get(&format!("/v1/{NAME}?prefix=s")).json()["rows"][0].take();
+    assert_eq!(listed["collection"], json!({ "type": "set", "length": 2 }));
+    assert_eq!(listed["version"], read["version"]);
+
+    assert_eq!(redis.call("SREM s b"), ":1");
+    run(node, "update-set s --remove d");
+    assert_eq!(redis.call("EXISTS s"), ":0");
+}
+
+fn check_transaction_across_shards(node: &NodeProcess, redis: &mut RespConnection) {
+    // There are so many keys that they are in several shards. Every second set exists already.
+    let keys: Vec<String> = (0..12).map(|number| format!("tags-{number}")).collect();
+    for key in keys.iter().step_by(2) {
+        assert_eq!(redis.call(format!("SADD {key} old")), ":1");
+    }
+    let change = json!({ "add": ["new"], "remove": ["old"] });
+    let updates: Vec<_> =
+        keys.iter().map(|key| json!({ "key": key, "change_set": change })).collect();
+    let failing = json!({ "key": "tags-0", "check": { "absent": true } });
+    transact(node, &[updates.clone(), vec![failing]].concat(), 412);
+    assert_eq!(members(node, "tags-2"), json!(["old"]));
+    transact(node, &updates, 200);
+    for key in &keys {
+        assert_eq!(members(node, key), json!(["new"]), "{key}");
+        assert_eq!(redis.call(format!("SPOP {key}")), "new", "{key}");
+    }
+}
+
+fn check_limits(node: &NodeProcess, redis: &mut RespConnection) {
+    let add = |count: u32| {
+        let add: Vec<String> = (0..count).map(|number| number.to_string()).collect();
+        [json!({ "key": "large", "change_set": { "add": add } })]
+    };
+    let rejected = transact(node, &add(10_001), 400);
+    assert!(rejected["error"].to_string().contains("at most 10000 set elements"), "{rejected}");
+    transact(node, &add(10_000), 200);
+    assert_eq!(members(node, "large").as_array().map(Vec::len), Some(10_000));
+
+    // A set that a get cannot return can still be updated, and read in pages.
+    assert_eq!(redis.call("SADD large more"), ":1");
+    assert_eq!(redis.call(b"SADD binary \xff"), ":1");
+    for (key, len) in [("large", 10_002), ("binary", 2)] {
+        run_expecting_failure(node, &format!("get {key} -k {NAME}"), "coterie elements");
+        run(node, &format!("exists {key}"));
+        run(node, &format!("update-set {key} --add last"));
+        assert_eq!(run(node, &format!("elements {key}")).lines().count(), len);
+    }
+}
+
+fn check_strings_and_wrong_types(node: &NodeProcess, redis: &mut RespConnection) {
+    run(node, "increment n 4");
+    assert_eq!(redis.call("INCR n"), ":5");
+    run(node, "append n 0");
+    assert_eq!(redis.call("APPEND n 0"), ":3");
+    run(node, "increment n 1");
+    assert_eq!(run(node, "get n"), "501");
+
+    assert_eq!(redis.call("HSET hash field value"), ":1");
+    for key in ["n", "hash"] {
+        run_expecting_failure(node, &format!("update-set {key} --add a -k {NAME}"), "not a set");
+    }
+    run(node, "update-set set --add a");
+    for command in ["append set x", "increment set 1"] {
+        run_expecting_failure(node, &format!("{command} -k {NAME}"), "requires a string");
+    }
+    let reply = format!("{:?}", redis.call("INCR set"));
+    assert!(reply.contains("WRONGTYPE"), "{reply}");
+}
