@@ -447,7 +447,7 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
 pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpdate {
     let [add, remove] =
         [add, remove].map(|elements| elements.into_iter().map(Bytes::from).collect());
-    SetUpdate { add, remove }
+    SetUpdate { add, remove, ..SetUpdate::default() }
 }
 
 impl ToProto<v1::OperationResult> for TxnOpResult {
@@ -458,7 +458,6 @@ impl ToProto<v1::OperationResult> for TxnOpResult {
             value_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
             previous: bytes,
             collection: collection.to_proto(),
-            is_set: result.kind == ValueKind::InlineSet,
             expires_at_ms: result.expires_at.to_proto(),
         )
     }

@@ -11,7 +11,8 @@ use std::io::{self, BufRead};
 use std::mem;
 use std::time::Duration;
 
-use coterie_client::{ClientError, Keyspace, Level, Outcome, StatusCode};
+use coterie_client::{ClientError, Element, Keyspace, Level, Outcome, StatusCode};
+use coterie_core::shard::collection::requests::MAX_PAGE_ELEMENTS;
 use coterie_core::time::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
@@ -19,7 +20,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use self::decoder::{DecodeError, Row, RowDecoder};
+use self::decoder::{CollectionPart, DecodeError, Row, RowDecoder};
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
@@ -298,9 +299,12 @@ fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
     if row.is_set && !matches!(kind, "set" | "strong") {
         return unsupported("is_set", "sets", "set");
     }
-    if row.collection.is_some() && kind != "strong" {
-        let problem = "a quorum keyspace does not support hashes, lists, sets and sorted sets with \
-                       elements; import into a strong keyspace";
+    let is_supported = |part: &CollectionPart| {
+        kind == "strong" || (kind == "set" && part.collection_type == "set")
+    };
+    if row.collection.as_ref().is_some_and(|part| !is_supported(part)) {
+        let problem = "the keyspace does not support this type of collection; import into a strong \
+                       keyspace";
         return Err(ClientError::invalid_argument("collection", problem));
     }
     Ok(())
@@ -319,13 +323,45 @@ async fn import_row(
         return Ok(RowOutcome::Expired);
     }
     check_row_is_supported(kind, row)?;
-    if let Some(part) = &row.collection {
+    if kind == "strong" && row.is_set {
+        put_set(keyspace, row).await?;
+        return Ok(RowOutcome::Imported);
+    }
+    if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
         let put = keyspace.put_elements(&row.key, &part.collection_type, part.elements.clone());
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
         return Ok(RowOutcome::Imported);
     }
     write_row(keyspace, kind, level, row, ttl.map(|ttl| ttl.min(MAX_TTL))).await?;
     Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
+}
+
+/// Replaces a key of a strong keyspace with a set that was exported as a JSON array.
+async fn put_set(keyspace: &Keyspace, row: &Row) -> Result<(), ClientError> {
+    let to_element = |member: String| Element { member: Some(member.into()), ..Element::default() };
+    let mut elements = set_elements(row)?.into_iter().map(to_element).peekable();
+    let mut offset = 0;
+    loop {
+        let page = elements.by_ref().take(MAX_PAGE_ELEMENTS as usize).collect();
+        let put = keyspace.put_elements(&row.key, "set", page);
+        put.offset(offset).expires_at_ms(row.expires_at_ms).await?;
+        if elements.peek().is_none() {
+            return Ok(());
+        }
+        offset += u64::from(MAX_PAGE_ELEMENTS);
+    }
+}
+
+fn set_elements(row: &Row) -> Result<Vec<String>, ClientError> {
+    row.set_elements().ok_or_else(|| match row.collection {
+        Some(_) => invalid_value(row, "a set of UTF-8 strings"),
+        None => invalid_value(row, r#"a JSON array of strings, such as "value":"[\"a\",\"b\"]""#),
+    })
+}
+
+fn invalid_value(row: &Row, expected: &str) -> ClientError {
+    let problem = format!("the imported value of {} is not {expected}", row.key.quoted());
+    ClientError::invalid_argument("value", problem)
 }
 
 /// Writes a row with the operation that fits the `kind` of keyspace.
@@ -336,17 +372,8 @@ async fn write_row(
     row: &Row,
     ttl: Option<Duration>,
 ) -> Result<(), ClientError> {
-    let Row { key, value, expires_at_ms, is_set, .. } = row;
-    let invalid = |expected: &str| {
-        ClientError::invalid_argument(
-            "value",
-            format!("the imported value of {} is not {expected}", key.quoted()),
-        )
-    };
-    let elements = || -> Result<Vec<String>, ClientError> {
-        let expected = r#"a JSON array of strings, such as "value":"[\"a\",\"b\"]""#;
-        row.set_elements().ok_or_else(|| invalid(expected))
-    };
+    let Row { key, value, .. } = row;
+    let invalid = |expected| invalid_value(row, expected);
     match kind {
         "counter" => {
             // A counter cannot be set directly, so add the difference from its current value.
@@ -362,17 +389,7 @@ async fn write_row(
                 .ok_or_else(|| invalid("reachable from the current total without overflow"))?;
             keyspace.increment(key, delta).level(level).await.map(drop)
         }
-        "set" => keyspace.update_set(key).insert(elements()?).level(level).await.map(drop),
-        _ if *is_set => {
-            // Delete the key and insert the elements in one transaction, so that the imported set
-            // replaces any existing elements.
-            let replace = keyspace.transact().delete(key).insert(key, elements()?);
-            let replace = match ttl {
-                Some(MAX_TTL) => replace.ttl(key, MAX_TTL),
-                _ => replace.expires_at_ms(key, *expires_at_ms),
-            };
-            replace.await.map(drop)
-        }
+        "set" => keyspace.update_set(key).insert(set_elements(row)?).level(level).await.map(drop),
         _ => {
             // In a siblings keyspace, read the key's context first and pass it to the put. The
             // imported value then replaces the existing siblings instead of becoming another

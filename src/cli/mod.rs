@@ -156,7 +156,7 @@ enum Command {
     Transact(transact::TransactArgs),
     /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
-    /// Print the elements of a Redis hash, list, set or sorted set, one per line.
+    /// Print the elements of a hash, list, set or sorted set, one per line.
     Elements(elements::ElementsArgs),
     /// Delete a range of keys.
     DeleteRange(delete_range::DeleteRangeArgs),

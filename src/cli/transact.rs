@@ -104,7 +104,6 @@ fn result_to_json(result: &OperationResult) -> Value {
     let optional_fields = [
         result.previous.as_deref().map(value_json_field).map(|(name, text)| (name, json!(text))),
         result.collection.as_ref().map(|collection| ("collection", json!(collection))),
-        result.is_set.then_some(("is_set", json!(true))),
         (result.count != 0).then(|| ("count", json!(result.count))),
         (result.elements != 0).then(|| ("elements", json!(result.elements))),
         result.expires_at_ms.map(|expiry| ("expires_at_ms", json!(expiry))),

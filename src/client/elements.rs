@@ -1,5 +1,5 @@
-//! Reading and loading the elements of collections: the hashes, lists, sets and sorted sets that
-//! Redis commands create.
+//! Reading and loading the elements of collections: the hashes, lists, sets and sorted sets of
+//! strong keyspaces.
 
 use coterie_proto::v1::{self, Collection, Element};
 

@@ -214,7 +214,7 @@ async fn execute_write(
         let get = Operation::Get { one: write != KeyWrite::Delete };
         let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
         change_count = Some(match &request {
-            Operation::UpdateSet(SetUpdate { add, remove }) => {
+            Operation::UpdateSet(SetUpdate { add, remove, .. }) => {
                 let members = set_members(&current)?;
                 add.difference(&members).count() + remove.intersection(&members).count()
             }

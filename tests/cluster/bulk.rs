@@ -141,7 +141,12 @@ fn check_sets_and_expiry_times(node: &NodeProcess) {
     let exported = run_ok(node, "export -k tags", "");
     run_ok(node, "import -k firm", &exported);
     let copy = run_ok(node, "export -k firm --prefix s", "");
-    assert_eq!(serde_json::from_str::<Value>(&copy).expect("JSON")["is_set"], true);
+    let row: Value = serde_json::from_str(&copy).expect("JSON");
+    assert_eq!(row["collection"], json!({ "type": "set", "length": 1 }));
+    assert_eq!(row["elements"], json!([{ "member": "a" }]));
+    run_ok(node, "delete s -k tags", "");
+    run_ok(node, "import -k tags", &copy);
+    assert_eq!(node.get("/v1/tags/s").json()["elements"], json!(["a"]));
     let (code, _, err) = run(node, "import", &exported);
     assert!(code == 2 && err.contains("does not support sets"), "{code} {err}");
 }

@@ -114,6 +114,9 @@ fn encrypted_node_stores_no_plaintext_values() {
         node.put(&format!("/kv/some-key-{number}"), VALUE).expect_status(200);
         node.put(&format!("/kv/large-{number}"), &large).expect_status(200);
         node.put(&format!("/v1/s/some-key-{number}?timeout=20s"), VALUE).expect_status(200);
+        let path = format!("/v1/s/some-set-{number}?op=update&timeout=20s");
+        let update = format!(r#"{{"add":["{VALUE}"]}}"#);
+        node.http_request("POST", &path, &[], update.as_bytes()).expect_status(200);
     };
     // Put values into the WAL, the Raft logs and, with one node down, the hint log.
     put(&cluster.nodes[0], 1);

@@ -31,8 +31,14 @@ fn export_rows(node: &NodeProcess, keyspace: &str) -> Vec<Value> {
 
 /// Returns the contents of a keyspace as an object that maps keys to values.
 fn read_keyspace(node: &NodeProcess, keyspace: &str) -> Value {
-    let entry =
-        |row: &Value| (row["key"].as_str().expect("a key").to_owned(), row["value"].clone());
+    let entry = |row: &Value| {
+        let key = row["key"].as_str().expect("a key");
+        let value = match row["collection"].is_object() {
+            true => json!(run(node, &format!("get {key} -k {keyspace}")).trim_end()),
+            false => row["value"].clone(),
+        };
+        (key.to_owned(), value)
+    };
     Value::Object(export_rows(node, keyspace).iter().map(entry).collect())
 }
 
@@ -60,7 +66,11 @@ fn assert_contents(node: &NodeProcess, is_incremental: bool, expiries_ms: [u64; 
         for row in export_rows(node, keyspace) {
             let expected = (row["key"] == "expiring").then_some(expiry_ms);
             assert_eq!(row["expires_at_ms"].as_u64(), expected, "{keyspace}: {row}");
-            assert_eq!(row["is_set"] == true, row["key"] == "set", "{keyspace}: {row}");
+            assert_eq!(
+                row["collection"]["type"] == "set",
+                row["key"] == "set",
+                "{keyspace}: {row}"
+            );
         }
     }
 

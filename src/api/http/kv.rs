@@ -164,9 +164,10 @@ schema_union!(
 /// The response is JSON, or the raw value if the request has `Accept: application/octet-stream`.
 /// With `watch=true`, it is a stream of changes, one JSON object per line.
 ///
-/// If the key holds a collection (a Redis hash, list, set or sorted set), the response has its type
-/// and length instead of a value, and a raw read fails with `wrong_value`. With `elements=true`, the
-/// response is a page of its elements. The status is then 404 if the collection that `cursor` refers
+/// If the key holds a collection other than a set (a hash, list or sorted set), the response has its
+/// type and length instead of a value, and a raw read fails with `wrong_value`. So does any read of
+/// a set that is too large for one response, or is not UTF-8. With `elements=true`, the response is
+/// a page of a collection's elements. The status is then 404 if the collection that `cursor` refers
 /// to has been deleted or replaced.
 #[utoipa::path(
     get, path = "/v1/{keyspace}/{key}", operation_id = "get_key", tag = "keys",

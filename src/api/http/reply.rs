@@ -337,9 +337,6 @@ pub(crate) struct OperationResult {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     collection: Option<v1::Collection>,
-    /// Present and true if the key holds a set.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_set: bool,
     /// The number after `add`, or the number of elements that `change_set` changed. Omitted if 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     count: Option<i64>,
@@ -359,7 +356,6 @@ impl From<&TxnOpResult> for OperationResult {
             value_bytes: result.value_bytes,
             previous: result.previous.map(ValueBody::from).unwrap_or_default(),
             collection: result.collection,
-            is_set: result.is_set,
             count: (result.count != 0).then_some(result.count),
             elements: (result.elements != 0).then_some(result.elements),
             expires_at_ms: result.expires_at_ms,

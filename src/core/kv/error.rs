@@ -66,7 +66,7 @@ pub enum RequestError {
     /// in advance.
     #[error(
         "request too large: the transaction could write {got} bytes, which exceeds the transaction \
-         size limit ({max} bytes), because each key with an append, a set update or a TTL change \
+         size limit ({max} bytes), because each key with an append or a TTL change \
          counts as --max-value-size ({max_value_bytes} bytes); split the transaction"
     )]
     TransactionTooLarge {

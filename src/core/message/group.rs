@@ -16,6 +16,7 @@ use crate::message::replica::{PeerReply, RequestId};
 use crate::raft;
 use crate::raft::entry::LogStart;
 use crate::shard::ForwardRejection;
+use crate::shard::collection::header::CollectionId;
 use crate::shard::command::SessionTag;
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::stored::ValueKind;
@@ -64,6 +65,17 @@ pub enum GroupRequest {
         keyspace: KeyspaceId,
         /// The key.
         key: Key,
+        /// The consistency level of the read.
+        consistency: Consistency,
+    },
+    /// Reads a key like `Read`, but returns the members of a set instead of its header, as an
+    /// [inline set](ValueKind::InlineSet). Returns the header if they do not fit into one, or if the
+    /// key holds another collection by now.
+    ReadSet {
+        /// The key, in the group's keyspace.
+        key: Key,
+        /// The ID of the set, from an earlier read of the key.
+        id: CollectionId,
         /// The consistency level of the read.
         consistency: Consistency,
     },

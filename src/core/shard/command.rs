@@ -254,7 +254,15 @@ pub struct SetUpdate {
     /// writer has observed. If the request has no causal context, the observed additions come from
     /// a quorum read just before the update.
     pub remove: BTreeSet<Bytes>,
+    /// The hash key of the set's [map](crate::shard::collection::map), if the update creates the set
+    /// in a strong keyspace. The state machine has no source of randomness, so the coordinator
+    /// chooses it, in [`Command::set_seeds`].
+    pub seed: u128,
 }
+
+/// The maximum number of elements in all set updates of a command. Each element is a row that every
+/// replica reads and writes while other Raft groups wait.
+pub const MAX_UPDATED_SET_ELEMENTS: usize = 10_000;
 
 impl SetUpdate {
     /// Returns the total size of the added and removed elements.
@@ -265,6 +273,9 @@ impl SetUpdate {
 
 /// The maximum length of an `i64` in decimal, including the sign.
 const MAX_NUMBER_BYTES: usize = 20;
+
+/// An upper bound on the size of a set's header.
+const MAX_SET_HEADER_BYTES: usize = 64;
 
 impl Action {
     /// Returns the action that adds `by` to an integer, subject to `bounds` if there are any.
@@ -315,6 +326,14 @@ impl Action {
         }
     }
 
+    /// Returns the number of set elements that the action adds and removes.
+    pub fn set_element_count(&self) -> usize {
+        match self {
+            Action::UpdateSet(update) => update.add.len() + update.remove.len(),
+            _ => 0,
+        }
+    }
+
     /// Returns the name of the API call for this action, such as "append", if only strong keyspaces
     /// support that call. The name is used in error messages.
     pub(crate) fn strong_only_call_name(&self) -> Option<&'static str> {
@@ -327,12 +346,11 @@ impl Action {
     }
 
     /// Returns an upper bound on the size of the value that the action writes, given the maximum
-    /// value size.
+    /// value size. The rows of a set's members are not included.
     pub fn max_result_bytes(&self, max_value_bytes: usize) -> usize {
         match self {
-            Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) | Action::SetTtl(_) => {
-                max_value_bytes
-            }
+            Action::Append(_) | Action::SetExpiry(_) | Action::SetTtl(_) => max_value_bytes,
+            Action::UpdateSet(_) => MAX_SET_HEADER_BYTES,
             Action::Add(_) | Action::BoundedAdd { .. } => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
         }
@@ -469,11 +487,6 @@ impl Command {
         }
     }
 
-    /// Returns the individual keys that applying the command may read.
-    pub fn keys_to_read(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
-        self.operation.ops().iter().map(|op| (op.keyspace, op.key.clone()))
-    }
-
     /// Stores hashes of `user` (empty if there is none) and of the operation in the command's
     /// session tag. Does nothing if the command has no session.
     ///
@@ -484,6 +497,17 @@ impl Command {
         let mut operation = Vec::with_capacity(operation_len(&self.operation));
         put_operation(&without_expiry_times(&self.operation), &mut operation);
         session.request = Some(RequestFingerprint::new(user, &operation));
+    }
+
+    /// Gives each set update a [seed](SetUpdate::seed) from `random`. Call this after
+    /// [`set_fingerprint`](Self::set_fingerprint), because a retry gets other seeds.
+    pub fn set_seeds(&mut self, random: &dyn Fn() -> u64) {
+        let Operation::Write(ops) = &mut self.operation else { return };
+        for op in ops {
+            if let Action::UpdateSet(update) = &mut op.action {
+                update.seed = u128::from(random()) << 64 | u128::from(random());
+            }
+        }
     }
 
     /// Encodes the command as the payload of a log entry.
@@ -615,8 +639,8 @@ fn txn_op_len(op: &TxnOp) -> usize {
         Action::BoundedAdd { bounds, .. } => {
             8 + 2 + 8 * bounds.min.iter().chain(&bounds.max).count()
         }
-        Action::UpdateSet(SetUpdate { add, remove }) => {
-            2 * COUNT_BYTES + add.iter().chain(remove).map(bytes_len).sum::<usize>()
+        Action::UpdateSet(SetUpdate { add, remove, .. }) => {
+            2 * COUNT_BYTES + 16 + add.iter().chain(remove).map(bytes_len).sum::<usize>()
         }
         Action::SetExpiry(expiry) => 1 + expiry.map_or(0, |_| 8),
     };
@@ -741,8 +765,9 @@ pub(super) fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
                 put_option(bound.as_ref(), out, |bound, out| out.put_i64_le(*bound));
             }
         }
-        Action::UpdateSet(SetUpdate { add, remove }) => {
+        Action::UpdateSet(SetUpdate { add, remove, seed }) => {
             out.put_u8(ACTION_UPDATE_SET);
+            out.put_u128_le(*seed);
             put_list(add.iter(), out, |element, out| put_bytes(element, out));
             put_list(remove.iter(), out, |element, out| put_bytes(element, out));
         }
@@ -781,9 +806,10 @@ pub(super) fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError>
             Action::BoundedAdd { by, bounds: IntegerBounds { min, max } }
         }
         ACTION_UPDATE_SET => {
+            let seed = u128::from(reader.read_u64()?) | u128::from(reader.read_u64()?) << 64;
             let add = reader.read_list(Reader::read_set_element)?;
             let remove = reader.read_list(Reader::read_set_element)?;
-            Action::UpdateSet(SetUpdate { add, remove })
+            Action::UpdateSet(SetUpdate { add, remove, seed })
         }
         ACTION_SET_EXPIRY => {
             Action::SetExpiry(reader.read_option("a value's expiry", Reader::read_expiry)?)

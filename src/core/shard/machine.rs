@@ -78,7 +78,8 @@ use crate::shard::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::shard::row_source::RowSource;
 use crate::shard::session_expiry::SessionUsage;
 use crate::shard::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
-use crate::shard::stored::StoredValue;
+use crate::shard::set_update::{MemberRows, member_keys};
+use crate::shard::stored::{StoredValue, ValueKind};
 use crate::shard::value::{ActionOutcome, parse_integer_value, reject_collection};
 use crate::shard::verification::{DigestPage, DigestSample, Verification};
 use crate::time::clock_skew::ConfirmedTime;
@@ -155,14 +156,18 @@ impl StateMachine {
     }
 
     /// Returns the keys that applying `command` as the next entry may read.
-    pub fn keys_read_by(&self, command: &Command) -> Vec<(KeyspaceId, Key)> {
+    ///
+    /// The rows that a set update reads depend on the set's header. They are included only if `rows`
+    /// can return that header, so the driver may have to call this again once it has read it.
+    pub fn keys_read_by<R: RowSource>(
+        &self,
+        command: &Command,
+        rows: &R,
+    ) -> Vec<(KeyspaceId, Key)> {
         if let Operation::CrossShard(step) = &command.operation
             && let CrossShardCommand::Resolve(resolutions) = &**step
         {
-            return self
-                .keys_written_by(resolutions)
-                .map(|key| (self.keyspace, key.clone()))
-                .collect();
+            return self.keys_written_by(resolutions);
         }
         if let Operation::Effects { writes, .. } = &command.operation {
             let rows = writes.iter();
@@ -170,7 +175,17 @@ impl StateMachine {
                 .map(|(table, key, _)| (table.keyspace(self.keyspace), key.clone()))
                 .collect();
         }
-        command.keys_to_read().collect()
+        let mut keys = Vec::new();
+        for op in command.operation.ops() {
+            keys.push((op.keyspace, op.key.clone()));
+            if let Action::UpdateSet(update) = &op.action
+                && let Ok(Some(stored)) = rows.stored_value(op.keyspace, &op.key)
+            {
+                let members = member_keys(update, &stored).into_iter();
+                keys.extend(members.map(|key| (KeyspaceId::ELEMENTS, key)));
+            }
+        }
+        keys
     }
 
     /// Returns whether `command` must be rejected if the disk is full: it can add data, and is not
@@ -185,14 +200,12 @@ impl StateMachine {
             && !command.session.is_some_and(is_executed)
     }
 
-    /// Returns the keys that the committed transactions among `resolutions` write.
-    fn keys_written_by<'a>(
-        &'a self,
-        resolutions: &'a [Resolution],
-    ) -> impl Iterator<Item = &'a Key> {
+    /// Returns the keys of the rows that the committed transactions among `resolutions` write.
+    fn keys_written_by(&self, resolutions: &[Resolution]) -> Vec<(KeyspaceId, Key)> {
         let prepared =
             resolutions.iter().filter_map(|resolution| self.transactions.committed_by(resolution));
-        prepared.flat_map(|prepared| prepared.writes.iter().map(|(key, _)| key))
+        let writes = prepared.flat_map(|prepared| &prepared.writes);
+        writes.map(|write| (write.keyspace, write.key.clone())).collect()
     }
 
     /// Returns the digest of the rows that are kept in memory: sessions and transactions.
@@ -442,7 +455,8 @@ impl StateMachine {
             ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
         let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
-        TxnExecution { rows, revision, watermark, time, max_value_bytes, keys }
+        let members = MemberRows::default();
+        TxnExecution { rows, revision, watermark, time, max_value_bytes, keys, members }
     }
 
     /// Adds the row of a user key or an element to `changed` and to the digests. Also adds a garbage
@@ -537,13 +551,10 @@ fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<Keyspac
     operation.ops().iter().map(|op| op.keyspace).find(|keyspace| *keyspace != own)
 }
 
-/// The size limit for one transaction. It applies to the combined size of the returned values and
-/// the updated sets.
+/// The limit on the combined size of the values that one transaction returns.
 ///
-/// Returned values are limited because the reply must fit in one message between nodes. Sets are
-/// limited because updating a large set is slow and delays all Raft groups on the node. The limit
-/// affects which commands succeed, so it must be the same on all replicas and may only change
-/// together with the command format version.
+/// The reply must fit in one message between nodes. The limit affects which commands succeed, so it
+/// must be the same on all replicas and may only change together with the command format version.
 pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 
 /// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
@@ -557,6 +568,7 @@ struct TxnExecution<'a, R> {
     time: ConfirmedTime,
     max_value_bytes: u64,
     keys: KeyStates<'a>,
+    members: MemberRows,
 }
 
 /// The distinct keys of a transaction, in order.
@@ -589,9 +601,9 @@ impl KeyState<'_> {
 impl<'a, R: RowSource> TxnExecution<'a, R> {
     /// Executes the operations in order, and returns the reply.
     ///
-    /// Once all operations have succeeded, calls `write` with each changed row in key order, and
-    /// with the value that the row replaces. If any operation is rejected, the reply
-    /// is that rejection and there are no rows.
+    /// Once all operations have succeeded, calls `write` with each changed row, and with the value
+    /// that the row replaces. The keys come first, in order, and then the members of sets. If any
+    /// operation is rejected, the reply is that rejection and there are no rows.
     fn run(
         mut self,
         ops: &'a [TxnOp],
@@ -601,10 +613,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let mut result_bytes = 0;
         for (op_index, op) in ops.iter().enumerate() {
             let result = self.execute_op(op_index, op)?.and_then(|result| {
-                result_bytes += match op.action {
-                    Action::UpdateSet(_) => result.value_bytes,
-                    _ => result.previous.as_ref().map_or(0, |value| value.len() as u64),
-                };
+                result_bytes += result.previous.as_ref().map_or(0, |value| value.len() as u64);
                 let bytes = result_bytes;
                 let max_bytes = MAX_TXN_RESULT_BYTES;
                 let too_large = WriteRejection::ValueTooLarge { op_index, bytes, max_bytes };
@@ -620,12 +629,16 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         // and writes no row. If the transaction made only such updates, report the latest revision
         // among those sets.
         let written = self.keys.iter().filter_map(|state| state.written.as_ref());
-        let revision = written.map(|stored| stored.modified).max().unwrap_or(self.revision);
+        let revision = written.clone().map(|stored| stored.modified).max().unwrap_or(self.revision);
+        let members = self.members.into_changed_rows(written, self.revision);
         for KeyState { id: (keyspace, key), replaced, written } in self.keys {
             if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
                 let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
                 write(row, replaced);
             }
+        }
+        for (row, replaced) in members {
+            write(row, replaced);
         }
         Ok(CommandReply::Written { revision, results })
     }
@@ -648,6 +661,9 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
                 self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
             }),
         };
+        if let (Action::UpdateSet(update), Some(before)) = (&op.action, &before) {
+            self.members.load(update, before, self.revision, self.rows)?;
+        }
         Ok(self.apply_op(op_index, &op.action, slot, before))
     }
 
@@ -675,7 +691,12 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         if !is_action_allowed(action, before.as_ref(), last_modified).map_err(wrong_value)? {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
-        let outcome = ActionOutcome::for_action(action, before.as_ref(), self.time.ttl_start_ms);
+        let current = before.as_ref();
+        let outcome =
+            ActionOutcome::for_action(action, current, self.time.ttl_start_ms, |update| {
+                let new_id = CollectionId::for_operation(self.revision, op_index);
+                self.members.apply(update, current, new_id)
+            });
         let ActionOutcome { value, kind, expires_at, count, elements } =
             outcome.map_err(wrong_value)?;
         let created = before.as_ref().map_or(self.revision, |before| before.created);
@@ -690,9 +711,10 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let bytes = result.value_bytes;
         let max_bytes = self.max_value_bytes;
         // Skip the size limit for actions that do not change the value's bytes (reads, checks and
-        // expiry changes). The value may have been written when the limit was higher.
+        // expiry changes). The value may have been written when the limit was higher. The limit
+        // does not apply to a collection as a whole.
         let keeps_value = action.is_read_only() || action.changes_only_expiry();
-        if bytes > max_bytes && !keeps_value {
+        if bytes > max_bytes && !keeps_value && kind != ValueKind::Collection {
             return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
         }
         // Decide whether to write a row. Deleting a key that has no value writes nothing. If the

@@ -16,6 +16,7 @@
 //! * [`apply_batch`]: batching of rows across entries.
 //! * [`digest`] and [`verification`]: detection of corrupt replicas.
 //! * `value`: the effect of each action on a value.
+//! * `set_update`: the effect of a set update on the rows of a set.
 //! * `replaced`: the summary of a value that a write replaces.
 //! * [`integer`]: numeric conditions and the bounds of increments.
 //! * [`range_delete`]: the batch of values that a range delete removes.
@@ -48,6 +49,7 @@ pub mod row_source;
 pub mod session_expiry;
 pub mod session_watermarks;
 pub mod sessions;
+mod set_update;
 pub mod stored;
 pub mod tombstones;
 pub mod value;

@@ -72,9 +72,12 @@ pub enum WriteRejection {
 /// of the reply encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// A string or integer operation, such as an append or increment, was applied to a set.
-    #[error("the value is a set, but the operation requires a string or an integer")]
-    IsSet = 1,
+    /// A get was applied to a set that cannot be returned as one JSON array.
+    #[error(
+        "get returns a set only if it has at most 10,000 members, of at most 1 MiB in total, and all \
+         are UTF-8; read it in pages with `coterie elements`, ListElements or ?elements=true"
+    )]
+    SetNeedsPaging = 1,
     /// A set update was applied to a value that is not a set.
     #[error("the value is not a set, but the operation requires one")]
     NotASet = 2,
@@ -87,23 +90,27 @@ pub enum ValueError {
     Overflow = 4,
     /// An operation on the content of a value was applied to a collection.
     #[error(
-        "the value is a Redis hash, list, set or sorted set; use the Redis protocol to access its \
-         elements"
+        "the value is a hash, list, set or sorted set, but the operation requires a string or an \
+         integer"
     )]
     IsCollection = 5,
     /// The elements of a value were requested, but it is not a collection.
-    #[error("the value is not a Redis hash, list, set or sorted set; read it with get")]
+    #[error("the value is not a hash, list, set or sorted set; read it with get")]
     NotACollection = 6,
+    /// A set update found a malformed row, or another member with the same digest.
+    #[error("the set is corrupt; delete the key or restore it from a backup")]
+    CorruptSet = 7,
 }
 
 impl ValueError {
-    pub(super) const ALL: [ValueError; 6] = [
-        Self::IsSet,
+    pub(super) const ALL: [ValueError; 7] = [
+        Self::SetNeedsPaging,
         Self::NotASet,
         Self::NotAnInteger,
         Self::Overflow,
         Self::IsCollection,
         Self::NotACollection,
+        Self::CorruptSet,
     ];
 }
 

@@ -3,7 +3,7 @@
 use crate::shard::collection::header::CollectionId;
 use crate::shard::digest::StateDigest;
 use crate::shard::stored::StoredValue;
-use crate::types::Key;
+use crate::types::{Key, KeyspaceId};
 
 /// A summary of the value that a row had before a write. The default stands for no value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,5 +24,11 @@ impl ReplacedValue {
             digest: StateDigest::of_value(key, stored),
             collection: stored.collection_id(),
         }
+    }
+
+    /// Like [`new`](Self::new), for the row of a collection's element.
+    pub(super) fn of_element(key: &Key, stored: &StoredValue) -> ReplacedValue {
+        let digest = StateDigest::of_value_in(KeyspaceId::ELEMENTS, key, stored);
+        ReplacedValue { has_value: stored.value.is_some(), digest, collection: None }
     }
 }

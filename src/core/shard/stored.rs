@@ -20,7 +20,8 @@ pub enum ValueKind {
     /// Arbitrary bytes.
     #[default]
     String = 0,
-    /// A set of UTF-8 strings, stored as a JSON array whose elements are sorted by their bytes.
+    /// A set of UTF-8 strings, as a JSON array whose elements are sorted by their bytes. Reads
+    /// return sets in this form, and old backups contain it. A shard stores a set as a `Collection`.
     InlineSet = 1,
     /// The header of a [collection](crate::shard::collection), whose elements are separate rows.
     Collection = 2,

@@ -1,50 +1,51 @@
 //! The effect of each action on a value.
 //!
-//! A value is either a byte string or a set. Integers are stored as decimal strings. A set is
-//! stored as a JSON array whose elements are sorted by their bytes. Quorum keyspaces return sets in
-//! the same form.
-//!
-//! A key may also hold the header of a [collection](crate::shard::collection), which only
-//! procedures can modify. Actions can overwrite it, delete it and change its expiry, but not use
-//! its content.
+//! A value is either a byte string or the header of a [collection](crate::shard::collection).
+//! Integers are stored as decimal strings. Actions can overwrite a collection, delete it and change
+//! its expiry. Only a set update uses its content.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::plant;
-use crate::shard::collection::header::CollectionId;
+use crate::shard::collection::header::{CollectionHeader, CollectionId, CollectionType};
 use crate::shard::command::{Action, SetUpdate};
 use crate::shard::integer::{BoundViolation, IntegerBounds};
 use crate::shard::rejection::ValueError;
 use crate::shard::stored::{StoredValue, ValueKind};
 use crate::types::Expiry;
 
+/// The maximum number of members that one step of [`StoredValue::into_recreating_steps`] adds.
+const MAX_STEP_MEMBERS: usize = 1000;
+
 /// A key's content after an action, and the counts to report in the action's result.
 #[derive(Debug, Default)]
-pub struct ActionOutcome {
+pub(super) struct ActionOutcome {
     /// The key's value after the action, or `None` if the key is deleted or remains absent.
-    pub value: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
     /// The format of `value`.
-    pub kind: ValueKind,
+    pub(super) kind: ValueKind,
     /// The value's expiry time in Unix milliseconds, or `None` if it has no TTL.
-    pub expires_at: Option<Expiry>,
+    pub(super) expires_at: Option<Expiry>,
     /// For an increment, the resulting value. For a set update, the number of elements that were
     /// added or removed.
-    pub count: i64,
+    pub(super) count: i64,
     /// The number of elements in the set after a set update.
-    pub elements: u32,
+    pub(super) elements: u32,
 }
 
 impl ActionOutcome {
     /// Computes the effect of an action on a key. `current` is the key's value, or `None` if it has
     /// no value or the value has expired. The caller must have checked the action's condition.
-    /// A TTL counts from the Unix time `ttl_start_ms`.
-    pub fn for_action(
+    /// A TTL counts from the Unix time `ttl_start_ms`. A set update also changes other rows, so it
+    /// is passed to `update_set`.
+    pub(super) fn for_action(
         action: &Action,
         current: Option<&StoredValue>,
         ttl_start_ms: u64,
+        update_set: impl FnOnce(&SetUpdate) -> Result<ActionOutcome, ValueError>,
     ) -> Result<ActionOutcome, ValueError> {
         let expiry = current.and_then(|current| current.expires_at);
         let new = |value: &Bytes| ActionOutcome {
@@ -85,9 +86,7 @@ impl ActionOutcome {
                     .ok_or(ValueError::Overflow)?;
                 ActionOutcome { count, expires_at: expiry, ..new(&count.to_string().into()) }
             }
-            Action::UpdateSet(update) => {
-                ActionOutcome { expires_at: expiry, ..update_set(update, current)? }
-            }
+            Action::UpdateSet(update) => update_set(update)?,
             Action::Check(_) | Action::Read => unchanged(expiry),
             Action::SetExpiry(new_expiry) => {
                 plant!(RenewalIgnored if expiry.is_some(), let new_expiry = &expiry);
@@ -104,21 +103,37 @@ impl StoredValue {
         CollectionId::of_header(self.kind, self.value.as_ref()?)
     }
 
-    /// Returns the actions that recreate this value, regardless of the key's current state.
-    pub fn into_recreating_actions(self) -> Vec<Action> {
-        let expires_at = self.expires_at.filter(|_| self.value.is_some());
-        let expiry = expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
-        let mut actions = match self.value {
-            Some(array) if self.kind == ValueKind::InlineSet => {
-                let add = decode_set_elements(&array)
-                    .map(|element| Bytes::from(element.into_owned()))
-                    .collect();
-                vec![Action::Delete, Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() })]
+    /// Returns the header of the set, if this is one.
+    pub fn set_header(&self) -> Option<CollectionHeader> {
+        let bytes = self.value.clone().filter(|_| self.kind == ValueKind::Collection)?;
+        let header = CollectionHeader::decode(bytes, self.expires_at)?;
+        (header.collection_type == CollectionType::Set).then_some(header)
+    }
+
+    /// Returns the steps that recreate this backed-up value, regardless of the key's current state.
+    /// The actions of one step must be applied atomically.
+    ///
+    /// There are several steps only for a large inline set, which becomes a collection.
+    pub fn into_recreating_steps(self) -> Vec<Vec<Action>> {
+        let Some(value) = self.value else { return vec![vec![Action::Delete]] };
+        let mut steps = Vec::new();
+        if self.kind == ValueKind::InlineSet {
+            let members = decode_set_elements(&value).map(|text| Bytes::from(text.into_owned()));
+            let mut members = members.peekable();
+            let mut step = vec![Action::Delete];
+            while steps.is_empty() || members.peek().is_some() {
+                let add = members.by_ref().take(MAX_STEP_MEMBERS).collect();
+                step.push(Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() }));
+                steps.push(std::mem::take(&mut step));
             }
-            value => vec![value.map_or(Action::Delete, Action::Put)],
-        };
-        actions.extend(expiry);
-        actions
+        } else {
+            steps.push(vec![Action::Put(value)]);
+        }
+        // Every step sets the expiry, because the key may have expired since the previous one.
+        for step in &mut steps {
+            step.extend(self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry))));
+        }
+        steps
     }
 }
 
@@ -132,12 +147,8 @@ pub(super) fn reject_collection(current: Option<&StoredValue>) -> Result<(), Val
 
 /// Returns the value's bytes, or an error if it is not a string. A missing value is empty.
 fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
-    let Some(current) = current else { return Ok(&[]) };
-    match current.kind {
-        ValueKind::String => Ok(current.value.as_deref().unwrap_or_default()),
-        ValueKind::InlineSet => Err(ValueError::IsSet),
-        ValueKind::Collection => Err(ValueError::IsCollection),
-    }
+    reject_collection(current)?;
+    Ok(current.and_then(|current| current.value.as_deref()).unwrap_or_default())
 }
 
 /// Parses the value as an integer. A missing value counts as 0. Only the canonical form is
@@ -162,52 +173,13 @@ pub fn find_bound_violation(
     bounds.check_sum(parse_integer_value(current).ok()?, by).err()
 }
 
-/// One element of a set. It borrows from the stored JSON array where possible. Avoiding copies
-/// matters because a slow set update delays all Raft groups on the node.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+/// One element of an inline set. It borrows from the JSON array where possible.
+#[derive(Deserialize)]
 struct SetElement<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// Returns the elements of a stored set, sorted by bytes.
+/// Returns the elements of an [inline set](ValueKind::InlineSet), sorted by bytes.
 pub fn decode_set_elements(array: &[u8]) -> impl ExactSizeIterator<Item = Cow<'_, str>> {
-    // Ignore parse errors: only nodes write the JSON arrays of stored sets, so the arrays are
-    // always valid.
+    // Ignore parse errors: only nodes write these arrays, so they are always valid.
     let elements: Vec<SetElement<'_>> = serde_json::from_slice(array).unwrap_or_default();
     elements.into_iter().map(|SetElement(element)| element)
-}
-
-/// Applies a set update. The result has no value if the set becomes empty.
-fn update_set(
-    SetUpdate { add, remove }: &SetUpdate,
-    current: Option<&StoredValue>,
-) -> Result<ActionOutcome, ValueError> {
-    reject_collection(current)?;
-    let mut elements: Vec<SetElement<'_>> = match current {
-        None => Vec::new(),
-        Some(current) => {
-            let array = current.value.as_deref().filter(|_| current.kind == ValueKind::InlineSet);
-            let elements = array.and_then(|array| serde_json::from_slice(array).ok());
-            elements.ok_or(ValueError::NotASet)?
-        }
-    };
-    let before = elements.len();
-    let is_removed = |element: &[u8]| remove.contains(element) && !add.contains(element);
-    elements.retain(|SetElement(element)| !is_removed(element.as_bytes()));
-    let removed_count = before - elements.len();
-    // Decoding a command validates its elements as UTF-8, so this conversion is lossless.
-    let new = add.iter().map(|element| SetElement(String::from_utf8_lossy(element)));
-    let new: Vec<_> = new.filter(|element| elements.binary_search(element).is_err()).collect();
-    let count = (removed_count + new.len()) as i64;
-    elements.extend(new);
-    // The remaining elements and the new ones are each already sorted, so the stable sort merges
-    // the two runs in linear time.
-    elements.sort();
-    let array =
-        serde_json::to_string(&elements).expect("invariant: strings always serialize to JSON");
-    Ok(ActionOutcome {
-        value: (!elements.is_empty()).then(|| array.into()),
-        kind: ValueKind::InlineSet,
-        count,
-        elements: elements.len() as u32,
-        ..ActionOutcome::default()
-    })
 }

@@ -2,6 +2,7 @@
 
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::message::{Forward, ForwardReply, GroupRequest, GroupResponse};
+use coterie_core::shard::collection::header::CollectionId;
 use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
@@ -56,6 +57,20 @@ impl Wire for SessionTag {
     }
 }
 
+impl Wire for CollectionId {
+    fn write(&self, writer: &mut Writer) {
+        let id = u128::from_be_bytes(self.0);
+        ((id >> 64) as u64).write(writer);
+        (id as u64).write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self> {
+        let high: u64 = Wire::read(reader, field)?;
+        let low: u64 = Wire::read(reader, field)?;
+        Ok(CollectionId((u128::from(high) << 64 | u128::from(low)).to_be_bytes()))
+    }
+}
+
 wire_enum! { KeyPermissions {
     0 => (KeyPermissions::All);
     1 => (KeyPermissions::ReadAll);
@@ -87,6 +102,7 @@ wire_enum! { GroupRequest {
     4 => (GroupRequest::Digests);
     5 => (GroupRequest::Call(call)) call;
     6 => (GroupRequest::CancelCall(tag)) tag;
+    7 => (GroupRequest::ReadSet { key, id, consistency }) key, id, consistency;
 } }
 
 wire_enum! { GroupResponse {

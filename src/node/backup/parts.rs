@@ -40,8 +40,8 @@ use coterie_core::shard::{ForwardRejection, SessionError};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
-    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId, Record,
-    Revision, Row, Sha256, Timestamp, cost_bytes,
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId,
+    ROW_OVERHEAD_BYTES, Record, Revision, Row, Sha256, Timestamp, cost_bytes,
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::is_valid_record;
@@ -673,12 +673,10 @@ impl BackupWorker {
                 continue;
             }
             restored += 1;
-            let actions =
-                stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
-            operations
-                .entry(partitioning.partition_for_key(&key))
-                .or_default()
-                .push(actions.collect());
+            let steps = operations.entry(partitioning.partition_for_key(&key)).or_default();
+            for actions in stored.into_recreating_steps() {
+                steps.push(actions.into_iter().map(|action| (key.clone(), action)).collect());
+            }
         }
         // Override the configured value size limit. It may have been lowered since the backup was
         // taken, and larger values in the backup must still be restored.
@@ -729,8 +727,8 @@ impl BackupWorker {
         }
     }
 
-    /// Writes restored rows in a series of transactions. Each element of `rows` holds the
-    /// operations that recreate one row. The operations of one row always go into the same
+    /// Writes restored rows in a series of transactions. Each element of `rows` holds one
+    /// step of recreating a row. The operations of one step always go into the same
     /// transaction. Otherwise a failure could leave a value written without its expiry time, and
     /// the value would never expire.
     async fn write_in_transactions(
@@ -757,8 +755,10 @@ impl BackupWorker {
             let next = || {
                 rows.next_if(|operations| {
                     let is_first = bytes == 0;
-                    let operation_bytes =
-                        |(key, action): &(Key, Action)| key.0.len() + action.value_bytes();
+                    let operation_bytes = |(key, action): &(Key, Action)| {
+                        let overhead_bytes = action.set_element_count() * ROW_OVERHEAD_BYTES;
+                        key.0.len() + action.value_bytes() + overhead_bytes
+                    };
                     bytes += operations.iter().map(operation_bytes).sum::<usize>();
                     is_first || bytes <= TRANSACTION_BYTES
                 })

@@ -155,7 +155,7 @@ impl Coordinator {
             Operation::Delete => CrdtChange::Delete,
             // `Request::check_supported_by_keyspace` has rejected increments with bounds.
             Operation::Increment { by, .. } => CrdtChange::Add(*by),
-            Operation::UpdateSet(SetUpdate { add, remove }) => {
+            Operation::UpdateSet(SetUpdate { add, remove, .. }) => {
                 CrdtChange::Elements { added: add.clone(), removed: remove.clone() }
             }
             Operation::Transact(_) => {

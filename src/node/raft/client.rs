@@ -163,6 +163,7 @@ impl GroupClient {
             unsent,
             Some(
                 GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
+                    | GroupRequest::ReadSet { consistency: Consistency::Stale { .. }, .. }
                     | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
             )
         );

@@ -24,6 +24,7 @@ use coterie_storage::store::{Store, StoreError};
 use crate::raft::feed::FeedRead;
 use crate::raft::pending::{PendingRead, ReadTarget, Requester};
 use crate::raft::range_fetch::{FetchedRange, RangeToFetch};
+use crate::raft::set_read::read_member_rows;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
 
@@ -100,10 +101,16 @@ pub(crate) struct FetchResult {
 /// The data that a background disk read returned, for Raft commands, a client read or a watch.
 pub(crate) enum FetchedData {
     Rows(FetchStartState, Result<FetchedRows, StoreError>),
-    /// The rows read from disk for a client read. The page has at most one row if the client read a
-    /// single key.
-    Read(FetchStartState, PendingRead, Result<ListPage, GroupError>),
+    Read(FetchStartState, PendingRead, Result<FetchedRead, GroupError>),
     Feed(FetchStartState, Requester, Result<WatchPage, StoreError>),
+}
+
+/// The rows that were read from disk for a client read.
+pub(crate) struct FetchedRead {
+    /// The record of the key that was read.
+    pub(super) record: Option<Record>,
+    /// The rows of the range or of the set that was read.
+    pub(super) page: ListPage,
 }
 
 impl RowFetch {
@@ -119,24 +126,32 @@ impl RowFetch {
                 FetchedData::Feed(start, read.requester, page)
             }
             FetchRequest::Read(start, read) => {
-                let partition_key = group.location_of(read.keyspace);
-                let page = || match &read.target {
-                    ReadTarget::Key(key) => {
-                        let record = store.read_monotonic(partition_key, key)?;
-                        let record = record
-                            .map(|stored_record| values.track_record(stored_record))
-                            .transpose()?;
-                        let row = record.map(|record| (key.clone(), record));
-                        Ok(ListPage { rows: row.into_iter().collect(), reached: None })
-                    }
-                    ReadTarget::Range(range) => Ok(read_page(store, partition_key, range)?),
-                };
-                let page = page();
-                FetchedData::Read(start, read, page)
+                let fetched = read_for_client(store, group, &read, values);
+                FetchedData::Read(start, read, fetched)
             }
         };
         FetchResult { group, replica, data }
     }
+}
+
+fn read_for_client(
+    store: &Store,
+    group: GroupId,
+    read: &PendingRead,
+    values: &ValueBudget,
+) -> Result<FetchedRead, GroupError> {
+    let location = group.location_of(read.keyspace);
+    let record = match &read.target {
+        ReadTarget::Key(key) | ReadTarget::Set(key, _) => store.read_monotonic(location, key)?,
+        ReadTarget::Range(_) => None,
+    };
+    let record = record.map(|record| values.track_record(record)).transpose()?;
+    let page = match &read.target {
+        ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
+        ReadTarget::Set(_, id) => read_member_rows(store, group, *id, values)?,
+        ReadTarget::Range(range) => read_page(store, location, range)?,
+    };
+    Ok(FetchedRead { record, page })
 }
 
 impl KeysToFetch {

@@ -448,6 +448,9 @@ impl GroupHost {
             GroupRequest::Read { keyspace, key, consistency } => {
                 (keyspace, ReadTarget::Key(key), consistency)
             }
+            GroupRequest::ReadSet { key, id: set, consistency } => {
+                (id.keyspace, ReadTarget::Set(key, set), consistency)
+            }
             GroupRequest::List { keyspace, range, consistency } => {
                 (keyspace, ReadTarget::Range(range), consistency)
             }

@@ -154,12 +154,16 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns the keys that applying an entry may read.
-    pub(crate) fn keys_read_by(&self, entry: &Entry) -> Vec<(KeyspaceId, Key)> {
+    /// Returns the keys that applying an entry may read, as far as `rows` determines them.
+    pub(crate) fn keys_read_by(
+        &self,
+        entry: &Entry,
+        rows: &GroupRows<'_>,
+    ) -> Vec<(KeyspaceId, Key)> {
         match (self, &entry.payload) {
             (GroupStateMachine::Strong(machine), Payload::Command(command)) => {
                 let command = Command::decode_shared(command);
-                command.map(|command| machine.keys_read_by(&command)).unwrap_or_default()
+                command.map(|command| machine.keys_read_by(&command, rows)).unwrap_or_default()
             }
             _ => Vec::new(),
         }

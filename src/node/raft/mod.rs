@@ -46,6 +46,7 @@ mod removal;
 mod replica_reports;
 pub mod report;
 mod sessions;
+mod set_read;
 mod shrinks;
 mod snapshot_source;
 mod snapshots;

@@ -8,6 +8,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::collection::header::CollectionId;
 use coterie_core::shard::cross_shard::TransactionTable;
 use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
@@ -64,6 +65,8 @@ pub(crate) struct PendingRead {
 #[derive(Debug)]
 pub(crate) enum ReadTarget {
     Key(Key),
+    /// A key, and the members of the set with this ID if the key still holds it.
+    Set(Key, CollectionId),
     Range(Box<ListRange>),
 }
 
@@ -77,7 +80,9 @@ impl ReadTarget {
         time_ms: u64,
     ) -> bool {
         match self {
-            ReadTarget::Key(key) => table.blocks_read(key, ready_at, time_ms),
+            ReadTarget::Key(key) | ReadTarget::Set(key, _) => {
+                table.blocks_read(key, ready_at, time_ms)
+            }
             ReadTarget::Range(range) => {
                 table.blocks_scan(|key| range.contains(key), ready_at, time_ms)
             }

@@ -13,9 +13,12 @@ use coterie_core::kv::{
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
-use coterie_core::shard::WriteRejection;
+use coterie_core::shard::collection::header::CollectionHeader;
+use coterie_core::shard::collection::set::MAX_INLINE_MEMBERS;
 use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
-use coterie_core::shard::command::{Action, Command, SessionTag, TxnOp, TxnOps};
+use coterie_core::shard::command::{
+    Action, Command, MAX_UPDATED_SET_ELEMENTS, SessionTag, TxnOp, TxnOps,
+};
 use coterie_core::shard::cross_shard::{
     MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
 };
@@ -23,6 +26,7 @@ use coterie_core::shard::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::{StoredValue, ValueKind};
 use coterie_core::shard::value::find_bound_violation;
+use coterie_core::shard::{ValueError, WriteRejection};
 use coterie_core::time::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
@@ -42,20 +46,26 @@ pub(crate) const MAX_TRANSACTION_BYTES: usize = MAX_ROW_BYTES / 2;
 ///
 /// The result of an append is not known in advance, so it is assumed to have the maximum value
 /// size. An operation that only sets an expiry does not change the value, so the size estimated
-/// from earlier operations on the same key still applies.
+/// from earlier operations on the same key still applies. The elements of set updates are rows of
+/// their own.
 pub(crate) fn check_result_size(
     operations: &[(Key, Action)],
     max_value_bytes: usize,
     max: usize,
 ) -> Result<(), RequestError> {
     let mut sizes: BTreeMap<&Key, usize> = BTreeMap::new();
+    let mut element_bytes = 0;
     for (key, action) in operations {
+        if matches!(action, Action::UpdateSet(_)) {
+            element_bytes += action.value_bytes();
+        }
         let max_size = sizes.entry(key).or_default();
         if *max_size == 0 || !action.changes_only_expiry() {
             *max_size = action.max_result_bytes(max_value_bytes).max(*max_size);
         }
     }
-    let size = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
+    let key_bytes: usize = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
+    let size = key_bytes + element_bytes;
     if size <= max {
         return Ok(());
     }
@@ -81,11 +91,32 @@ fn check_cross_shard_key_count(operations: &[TxnOp]) -> Result<(), RequestError>
     Err(RequestError::invalid_field("operations", problem))
 }
 
+/// Rejects a write that adds and removes too many set elements.
+fn check_set_element_count(operations: &[TxnOp]) -> Result<(), RequestError> {
+    let count: usize =
+        operations.iter().map(|operation| operation.action.set_element_count()).sum();
+    if count <= MAX_UPDATED_SET_ELEMENTS {
+        return Ok(());
+    }
+    let problem = format!(
+        "a request may add and remove at most {MAX_UPDATED_SET_ELEMENTS} set elements, got {count}; \
+         split it"
+    );
+    Err(RequestError::invalid_field("operations", problem))
+}
+
 /// The record of a key, and the point in the group's history at which it was read.
 struct RecordRead {
     record: Option<Record>,
     applied: LogIndex,
     revision: Revision,
+}
+
+impl RecordRead {
+    /// Returns the header in the record, if the key holds a set.
+    fn set_header(&self) -> Option<CollectionHeader> {
+        StoredValue::from_record(self.record.as_ref()?).ok()?.set_header()
+    }
 }
 
 /// A write that has been validated and is ready to be proposed.
@@ -120,7 +151,10 @@ impl StrongKeyspaceCoordinator<'_> {
     pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
         let Request { key, operation, options } = request;
         let (action, ttl) = match operation {
-            Operation::Get { .. } | Operation::Exists => return self.read(&key, &options).await,
+            Operation::Get { .. } | Operation::Exists => {
+                let needs_members = matches!(operation, Operation::Get { .. });
+                return self.read(&key, needs_members, &options).await;
+            }
             Operation::Transact(operations) => {
                 let write = self.prepare_write(operations, &options)?;
                 return self.write(&write).await;
@@ -154,6 +188,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let to_operation = |(key, action)| TxnOp { keyspace, key, action };
         let mut operations: TxnOps = operations.into_iter().map(to_operation).collect();
         self.check_protocol_version(&operations)?;
+        check_set_element_count(&operations)?;
         let is_single = operations.len() == 1;
         let is_single_key = operations.windows(2).all(|pair| pair[0].key == pair[1].key);
         let (expect, session) = match &options.guarantee {
@@ -191,6 +226,7 @@ impl StrongKeyspaceCoordinator<'_> {
             }
             None => command.set_fingerprint(""),
         }
+        command.set_seeds(&|| self.client.env.random());
         let deadline = self.request_deadline(options);
         Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
     }
@@ -309,12 +345,21 @@ impl StrongKeyspaceCoordinator<'_> {
         }
     }
 
-    async fn read(&self, key: &Key, options: &RequestOptions) -> Result<Reply, RequestError> {
+    /// Reads a key. With `needs_members`, a set is returned with its members instead of its header.
+    async fn read(
+        &self,
+        key: &Key,
+        needs_members: bool,
+        options: &RequestOptions,
+    ) -> Result<Reply, RequestError> {
         let consistency = self.requested_read_consistency(options)?;
         let group = self.group_for_key(key);
         let deadline = self.request_deadline(options);
-        let RecordRead { mut record, mut revision, .. } =
-            self.read_record(group, key, consistency, deadline).await?;
+        let mut read = self.read_record(group, key, consistency, deadline).await?;
+        if needs_members && read.set_header().is_some() {
+            read = Box::pin(self.read_members(group, key, read, consistency, deadline)).await?;
+        }
+        let RecordRead { mut record, mut revision, .. } = read;
         // The value has expired by the confirmed time, but perhaps not by the Raft group's
         // time. A stale read can simply report it as absent. Any other read must first commit the
         // expiry through the group, and then read again.
@@ -337,7 +382,11 @@ impl StrongKeyspaceCoordinator<'_> {
                     let read = TxnOps::from_buf([read]);
                     Box::pin(self.advance_group_clock(group, read, deadline)).await?;
                     let again = Box::pin(self.read_record(group, key, consistency, deadline));
-                    let again = again.await?;
+                    let mut again = again.await?;
+                    if needs_members {
+                        let members = self.read_members(group, key, again, consistency, deadline);
+                        again = Box::pin(members).await?;
+                    }
                     revision = again.revision;
                     again.record
                 }
@@ -351,6 +400,10 @@ impl StrongKeyspaceCoordinator<'_> {
             consistency,
         );
         let stored = stored.unwrap_or_default();
+        if needs_members && stored.set_header().is_some() {
+            let problem = ValueError::SetNeedsPaging;
+            return Err(RequestError::WrongValue { operation_index: None, problem });
+        }
         Ok(Reply {
             value: stored.value,
             kind: stored.kind,
@@ -369,7 +422,39 @@ impl StrongKeyspaceCoordinator<'_> {
     ) -> Result<RecordRead, RequestError> {
         let request =
             || GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
-        match self.send_read(group, &request, deadline).await? {
+        self.send_point_read(group, &request, deadline).await
+    }
+
+    /// If `read` has found the header of a set, reads the key again with the set's members. The
+    /// result is a header only if a get cannot return that set.
+    async fn read_members(
+        &self,
+        group: GroupId,
+        key: &Key,
+        mut read: RecordRead,
+        consistency: Consistency,
+        deadline: Moment,
+    ) -> Result<RecordRead, RequestError> {
+        let mut requested = None;
+        // This repeats only if another set has replaced the one that was requested.
+        while let Some(CollectionHeader { id, len, .. }) = read.set_header()
+            && len <= MAX_INLINE_MEMBERS as u64
+            && requested != Some(id)
+        {
+            requested = Some(id);
+            let request = || GroupRequest::ReadSet { key: key.clone(), id, consistency };
+            read = self.send_point_read(group, &request, deadline).await?;
+        }
+        Ok(read)
+    }
+
+    async fn send_point_read(
+        &self,
+        group: GroupId,
+        request: RequestBuilder<'_>,
+        deadline: Moment,
+    ) -> Result<RecordRead, RequestError> {
+        match self.send_read(group, request, deadline).await? {
             GroupResponse::Read { record, applied, revision } => {
                 Ok(RecordRead { record, applied, revision })
             }
@@ -701,6 +786,8 @@ fn unknown_response_error(group: String) -> RequestError {
 mod tests {
     use bytes::Bytes;
     use coterie_core::shard::SessionError;
+    use coterie_core::shard::command::SetUpdate;
+    use coterie_core::types::KeyspaceId;
 
     use super::*;
 
@@ -751,6 +838,20 @@ mod tests {
         );
         assert!(changed(&[true, false], &[&missing, &put]));
         assert!(changed(&[false], &[]), "a cached response without results");
+    }
+
+    #[test]
+    fn elements_of_all_set_updates_count_against_the_limits() {
+        let add = (0..1000).map(|number| Bytes::from(format!("{number:04}"))).collect();
+        let update = Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() });
+        let check_size = |count| {
+            check_result_size(&vec![keyed_action("k", update.clone()); count], 1 << 20, 10_000)
+        };
+        assert_eq!(check_size(2), Ok(()));
+        assert!(matches!(check_size(3), Err(RequestError::TooLarge { .. })));
+        let operation = TxnOp { keyspace: KeyspaceId(1), key: Key::from("k"), action: update };
+        assert_eq!(check_set_element_count(&vec![operation.clone(); 10]), Ok(()));
+        assert!(check_set_element_count(&vec![operation; 11]).is_err());
     }
 
     #[test]

@@ -79,8 +79,7 @@ fn exists(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 fn type_name(value: &Value) -> Result<&'static str, CommandError> {
     Ok(match value.kind {
         ValueKind::String => "string",
-        ValueKind::InlineSet => "set",
-        ValueKind::Collection => CollectionHeader::from_value(value)?.collection_type.name(),
+        _ => CollectionHeader::from_value(value)?.collection_type.name(),
     })
 }
 

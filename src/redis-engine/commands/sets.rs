@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
 use coterie_core::shard::collection::header::{CollectionError, CollectionType};
-use coterie_core::shard::collection::map::{Map, MapEntry};
+use coterie_core::shard::collection::map::Map;
 use coterie_core::shard::collection::reader::ReadBudget;
-use coterie_core::shard::collection::set::{Set, sort_small_integer_set};
+use coterie_core::shard::collection::set::{Set, into_members, sort_small_integer_set};
 use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
@@ -44,26 +44,15 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 /// Opens the set at `key` for reading. A missing key is an empty set.
 fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Set, CommandError> {
-    Ok(Set::load(context.transaction, &to_key(key))?.unwrap_or_default())
+    Ok(Set::load(context.transaction, &to_key(key))?)
 }
 
 fn load_all(context: &Context<'_, '_>, keys: &[Argument]) -> Result<Vec<Set>, CommandError> {
-    let mut budget = ReadBudget::new(context.transaction);
-    let mut sets = Vec::with_capacity(keys.len());
-    for key in keys {
-        let set = load(context, key)?;
-        set.charge_loaded_members(&mut budget)?;
-        sets.push(set);
-    }
-    Ok(sets)
+    keys.iter().map(|key| load(context, key)).collect()
 }
 
 fn to_bulks(members: Vec<Bytes>) -> Vec<RespValue> {
     members.into_iter().map(RespValue::Bulk).collect()
-}
-
-fn to_members(entries: Vec<MapEntry>) -> Vec<Bytes> {
-    entries.into_iter().map(|entry| entry.member).collect()
 }
 
 fn scard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -87,21 +76,16 @@ fn smembers(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandRes
 
 fn sscan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let cursor = parse_cursor(&arguments[2])?;
-    let set = load(context, &arguments[1])?;
-    if set.is_empty() {
+    let key = to_key(&arguments[1]);
+    let Some(map) = Map::load(context.transaction, &key, CollectionType::Set)? else {
         return Ok(scan_reply(0, Vec::new()));
-    }
-    let options = ScanOptions::parse(&arguments[3..], ScanTarget::Members)?;
-    let (next_cursor, members) = match &set {
-        Set::Inline { .. } => (0, set.members(context.transaction)?),
-        Set::Map(map) => {
-            let page = map.scan(context.transaction, cursor, options.count)?;
-            (page.next_cursor, to_members(page.entries))
-        }
     };
+    let options = ScanOptions::parse(&arguments[3..], ScanTarget::Members)?;
+    let page = map.scan(context.transaction, cursor, options.count)?;
+    let members = into_members(page.entries);
     let mut members = options.filter(context.transaction, members, |member| member)?;
     sort_small_integer_set(&mut members);
-    Ok(scan_reply(next_cursor, to_bulks(members)))
+    Ok(scan_reply(page.next_cursor, to_bulks(members)))
 }
 
 fn sadd(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -118,16 +102,7 @@ fn add(
     key: &Key,
     members: &[Argument],
 ) -> Result<u64, CommandError> {
-    let set = Set::load_for_write(transaction, key)?;
-    if let Some(Set::Inline { members: existing, .. }) = &set
-        && members.iter().all(|member| existing.contains(&member[..]))
-    {
-        return Ok(0);
-    }
-    let mut map = match set {
-        Some(set) => set.into_map(transaction)?,
-        None => Map::new(transaction, CollectionType::Set),
-    };
+    let mut map = Map::load_or_new(transaction, key, CollectionType::Set)?;
     let previous_len = map.len();
     for member in members {
         map.insert(transaction, member, &[])?;
@@ -144,13 +119,9 @@ fn remove(
     key: &Key,
     members: &[impl AsRef<[u8]>],
 ) -> Result<u64, CommandError> {
-    let set = Set::load_for_write(transaction, key)?.unwrap_or_default();
-    if let Set::Inline { members: existing, .. } = &set
-        && !members.iter().any(|member| existing.contains(member.as_ref()))
-    {
+    let Some(mut map) = Map::load_for_write(transaction, key, CollectionType::Set)? else {
         return Ok(0);
-    }
-    let mut map = set.into_map(transaction)?;
+    };
     let previous_len = map.len();
     for member in members {
         map.remove(transaction, member.as_ref())?;
@@ -171,7 +142,7 @@ fn smove(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
         return Ok(RespValue::Integer(0));
     }
     // The destination must be a set even if nothing is moved.
-    Set::load_for_write(context.transaction, &destination_key)?;
+    Map::load_for_write(context.transaction, &destination_key, CollectionType::Set)?;
     let is_member = source.contains(context.transaction, &arguments[3])?;
     if is_member && source_key != destination_key {
         remove(context.transaction, &source_key, &arguments[3..])?;
@@ -362,9 +333,6 @@ fn sintercard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandR
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::shard::procedure::rows::Value;
-    use coterie_core::shard::stored::ValueKind;
-
     use super::*;
     use crate::testing::TestDatabase;
 
@@ -419,43 +387,6 @@ mod tests {
         database.check("SINTERCARD 2 s", "!ERR Number of keys can't be greater");
         database.check("SINTERCARD 1 s LIMIT -1", "!ERR LIMIT can't be negative");
         database.check("SRANDMEMBER s -9000000000000000000", "!ERR the reply exceeds");
-    }
-
-    #[test]
-    fn inline_set_is_converted_by_the_first_change() {
-        let mut database = TestDatabase::default();
-        let key = Key::new(b"s");
-        let value = Value { kind: ValueKind::InlineSet, ..Value::string(r#"["a","b"]"#) };
-        database.shard.transact(|transaction| transaction.put(&key, value)).unwrap().unwrap();
-        let kind = |database: &mut TestDatabase| {
-            let value = database.shard.transact(|transaction| transaction.get(&key));
-            value.unwrap().unwrap().unwrap().kind
-        };
-        database.check("EXPIRE s 100", "1");
-        database.check("SSCAN s 0", "[0, [a, b]]");
-        database.check("SRANDMEMBER s 5", "[a, b]");
-        database.check("SRANDMEMBER s -9000000000000000000", "!ERR the reply exceeds");
-        database.check("SADD s a", "0");
-        database.check("SREM s c", "0");
-        assert_eq!(kind(&mut database), ValueKind::InlineSet);
-        database.check("SADD s c", "1");
-        assert_eq!(kind(&mut database), ValueKind::Collection);
-        database.check("SMEMBERS s", "[a, b, c]");
-        database.check("TTL s", "100");
-    }
-
-    #[test]
-    fn inline_operands_count_against_the_read_limit() {
-        let mut database = TestDatabase::default();
-        database.shard.limits.max_reply_bytes = 1000;
-        let key = Key::new(b"s");
-        let value = Value { kind: ValueKind::InlineSet, ..Value::string(r#"["a","b"]"#) };
-        database.shard.transact(|transaction| transaction.put(&key, value)).unwrap().unwrap();
-        database.check("SINTERCARD 2 s s", "2");
-        for command in ["SINTERCARD", "ZINTERCARD"] {
-            let line = format!("{command} 100{}", " s".repeat(100));
-            database.check(&line, "!ERR the reply exceeds");
-        }
     }
 
     #[test]

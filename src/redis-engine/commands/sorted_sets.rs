@@ -719,12 +719,8 @@ impl Combination {
         let (keys, options) =
             arguments[count_at + 1..].split_at_checked(key_count).ok_or(CommandError::Syntax)?;
         let mut inputs = Vec::with_capacity(keys.len());
-        let mut budget = ReadBudget::new(transaction);
         for key in keys {
             let operand = Operand::load(transaction, &to_key(key))?;
-            if let Operand::Plain(set) = &operand {
-                set.charge_loaded_members(&mut budget)?;
-            }
             inputs.push(Input { operand, weight: 1.0 });
         }
         let mut combination = Combination {

@@ -142,9 +142,11 @@ fn check_single_key_commands(node: &NodeProcess) {
 
 fn check_transact_command(node: &NodeProcess) {
     let line = "transact check {t}n absent add {t}n 2 max 2 put {t}a put append {t}a -1 \
-                ttl {t}a 1h insert {t}s x insert {t}s y remove {t}s x read {t}a get-and-delete {t}s";
+                ttl {t}a 1h insert {t}s x insert {t}s y remove {t}s x read {t}a read {t}s \
+                put {t}b gone get-and-delete {t}b";
     let (code, out, error) = run(node, line);
-    let expected = "{t}n\t2\n{t}a\tput-1\n{t}s\t[\"y\"]\ncommitted: version ";
+    let expected =
+        "{t}n\t2\n{t}a\tput-1\n{t}s\t(set with 1 element)\n{t}b\tgone\ncommitted: version ";
     assert!(code == 0 && out.starts_with(expected), "{out} {error}");
 
     let (code, _, error) = run(node, "transact delete {t}a add {t}n -3 min 0");

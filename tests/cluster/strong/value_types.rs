@@ -70,7 +70,7 @@ fn check_set_operations(cluster: &Cluster) {
     assert_eq!(read_as_json(third, "tags")["elements"], json!(["blue", "green"]));
     let listed = third.get(&format!("/v1/{NAME}?prefix=tags")).expect_status(200).json();
     let row = &listed["rows"][0];
-    assert_eq!((&row["value"], &row["is_set"]), (&json!(r#"["blue","green"]"#), &json!(true)));
+    assert_eq!(row["collection"], json!({ "type": "set", "length": 2 }));
     let line = ["update-set", "tags", "-k", NAME, "--remove", "green", "--remove", "blue"];
     let (code, text, stderr) = run_coterie_cli(first, &line);
     assert!(code == 0 && text.starts_with("updated, new size 0: version"), "{text} {stderr}");
@@ -156,15 +156,15 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
         operation("n", operation::Action::Replace("7".into())),
         operation("n", operation::Action::Read(true)),
         operation("s", set(&["a", "b"])),
-        operation("s", operation::Action::GetAndDelete(true)),
+        operation("s", operation::Action::Read(true)),
     ];
     let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
     let done = grpc.block_on(grpc.kv().transact(request)).expect("done").into_inner().results;
     assert_eq!(done.iter().map(|result| result.count).collect::<Vec<_>>(), [5, 0, 0, 0, 2, 0]);
     assert_eq!(done[3].previous.as_deref(), Some(&b"7"[..]));
     assert_eq!(done[3].expires_at_ms, Some(expiry_ms), "the replace must keep the expiry");
-    let previous = (done[5].is_set, done[5].previous.as_deref());
-    assert_eq!(previous, (true, Some(&br#"["a","b"]"#[..])));
+    assert_eq!(done[5].collection, Some(v1::Collection { r#type: "set".to_owned(), length: 2 }));
+    assert_eq!(read_as_json(&cluster.nodes[0], "%7Bs%7Ds")["elements"], json!(["a", "b"]));
     let operations =
         r#"{"operations":[{"key":"{s}n","read":true},{"key":"{s}n","expires_at_ms":0}]}"#;
     let reply =

@@ -58,7 +58,7 @@ fn options(keyspace: &str, level: Level) -> RequestOptions {
 
 fn add_element(element: &'static str) -> Operation {
     let add = BTreeSet::from([Bytes::from_static(element.as_bytes())]);
-    Operation::UpdateSet(SetUpdate { add, remove: BTreeSet::new() })
+    Operation::UpdateSet(SetUpdate { add, ..SetUpdate::default() })
 }
 
 fn contains_original(value: Option<Bytes>) -> bool {

@@ -98,8 +98,8 @@ async fn assert_requests_stay_local(cluster: &Cluster, machine: usize) {
         (DEFAULT_KEYSPACE_NAME, Operation::Put { value: Bytes::from("v"), ttl: None }),
         (DEFAULT_KEYSPACE_NAME, Operation::Get { one: false }),
         ("counter", Operation::Increment { by: 1, bounds: Default::default() }),
-        ("set", Operation::UpdateSet(SetUpdate { add: elements(), remove: BTreeSet::new() })),
-        ("set", Operation::UpdateSet(SetUpdate { add: BTreeSet::new(), remove: elements() })),
+        ("set", Operation::UpdateSet(SetUpdate { add: elements(), ..SetUpdate::default() })),
+        ("set", Operation::UpdateSet(SetUpdate { remove: elements(), ..SetUpdate::default() })),
         ("siblings", Operation::Put { value: Bytes::from("v"), ttl: None }),
         ("siblings", Operation::Delete),
     ];

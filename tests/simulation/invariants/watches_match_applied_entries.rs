@@ -13,8 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coterie_core::raft::entry::Payload;
+use coterie_core::shard::collection::header::CollectionType;
+use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
 use coterie_core::shard::reply::{CommandReply, TxnOpResult};
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{GroupId, Key, LogIndex, PartitionId, Revision};
 use coterie_node::context::observer::AppliedEntry;
 use coterie_node::service::watch::LogEntryChanges;
@@ -29,8 +32,8 @@ pub(crate) const NAME: &str = "watches_match_applied_entries";
 enum ExpectedValue {
     Value(Bytes),
     EndsWith(Bytes),
-    /// The value is a set that contains this element.
-    Contains(Bytes),
+    /// The value is the header of a set with this many members.
+    SetOfLength(u64),
     Deleted,
     Expired,
 }
@@ -128,9 +131,12 @@ fn describe_mismatch(
             Some(ExpectedValue::EndsWith(expected_bytes)) => {
                 value.is_some_and(|value| value.ends_with(expected_bytes))
             }
-            Some(ExpectedValue::Contains(expected_bytes)) => value.is_some_and(|value| {
-                value.windows(expected_bytes.len()).any(|part| part == expected_bytes)
-            }),
+            Some(ExpectedValue::SetOfLength(len)) => {
+                let expected =
+                    CollectionSummary { collection_type: CollectionType::Set, len: *len };
+                let header = value.filter(|_| event.is_collection).cloned();
+                ReportedValue::new(ValueKind::Collection, header).collection == Some(expected)
+            }
             Some(ExpectedValue::Deleted) => value.is_none() && !event.is_expired,
             Some(ExpectedValue::Expired) => value.is_none() && event.is_expired,
             None => false,
@@ -204,7 +210,7 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
         Action::Add(_) | Action::BoundedAdd { .. } => {
             Some(ExpectedValue::Value(result.count.to_string().into()))
         }
-        Action::UpdateSet(update) => update.add.into_iter().next().map(ExpectedValue::Contains),
+        Action::UpdateSet(_) => Some(ExpectedValue::SetOfLength(result.elements.into())),
         Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. } => {
             deleted
         }

@@ -84,7 +84,7 @@ class Condition:
 
 @dataclass(frozen=True)
 class Collection:
-    """A hash, list, set or sorted set that Redis commands created. See `Keyspace.elements`."""
+    """A hash, list, set or sorted set in a strong keyspace. See `Keyspace.elements`."""
 
     type: str
     """One of "hash", "list", "set" and "zset"."""

@@ -42,6 +42,8 @@ async function readKey(keyspace, key) {
     }
   }
   if (response.status === 404 && (await response.clone().json()).code === "not_found") return { receipt: {}, values: [] };
+  // A set that is too large for one response, or is not text, must be read in pages.
+  if (response.status === 409 && (await response.clone().json()).code === "wrong_value") return { receipt: {}, collection: { type: "set", length: 0 }, path };
   // Siblings are returned with the status 300.
   if (!response.ok && response.status !== 300) throw await toApiError(response);
   const body = await response.json();

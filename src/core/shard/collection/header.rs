@@ -6,7 +6,7 @@ use crate::listing::KeyRange;
 use crate::shard::procedure::rows::{COLLECTION_ID_BYTES, Value, collection_id_bytes};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::stored::ValueKind;
-use crate::types::{Expiry, Key};
+use crate::types::{Expiry, Key, Revision};
 
 /// The data structure that a collection holds. The discriminants are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,8 +25,9 @@ names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "z
 
 /// Identifies a collection independently of its key. IDs are never reused.
 ///
-/// An ID is the creation time in Unix milliseconds followed by 64 random bits, so it stays unique
-/// when a backup is restored into another shard.
+/// An ID is the creation time in Unix milliseconds followed by 64 random bits. The state machine has
+/// no source of randomness, so it uses the revision and the index of the creating operation. A
+/// restore assigns new IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CollectionId(pub [u8; CollectionId::BYTES]);
 
@@ -49,6 +50,16 @@ impl CollectionId {
     pub fn from_parts(time_ms: u64, random: u64) -> CollectionId {
         let time_ms = u128::from(time_ms & (u64::MAX >> 1));
         CollectionId((time_ms << 64 | u128::from(random)).to_be_bytes())
+    }
+
+    /// Returns the ID of the set that operation `op_index` of the entry with `revision` creates.
+    pub(crate) fn for_operation(revision: Revision, op_index: usize) -> CollectionId {
+        CollectionId::from_parts(revision.0, op_index as u64)
+    }
+
+    /// Returns whether this is the ID [for an operation](Self::for_operation) with `revision`.
+    pub(crate) fn is_created_at(self, revision: Revision) -> bool {
+        self.0.starts_with(&revision.0.to_be_bytes())
     }
 
     /// Returns the ID in a value of the given kind, or `None` if the value is not a header.
@@ -161,7 +172,11 @@ pub struct CollectionHeader {
 impl CollectionHeader {
     /// Creates the header of an empty collection with a new ID.
     pub fn new(collection_type: CollectionType, transaction: &mut ShardTransaction<'_>) -> Self {
-        let id = CollectionId::generate(transaction);
+        CollectionHeader::with_id(collection_type, CollectionId::generate(transaction))
+    }
+
+    /// Creates the header of an empty collection. `id` must never have been used.
+    pub(crate) fn with_id(collection_type: CollectionType, id: CollectionId) -> Self {
         CollectionHeader { collection_type, id, len: 0, state: Bytes::new(), expires_at: None }
     }
 

@@ -88,7 +88,11 @@ impl MapEntry {
         row.into()
     }
 
-    fn decode(mut row: Bytes) -> Result<MapEntry, CollectionError> {
+    /// Decodes the value of an entry's row.
+    ///
+    /// # Errors
+    /// Fails if the row is malformed.
+    pub fn decode(mut row: Bytes) -> Result<MapEntry, CollectionError> {
         match (row.try_get_u64_le(), row.try_get_u32_le()) {
             (Ok(sequence), Ok(member_bytes)) if member_bytes as usize <= row.len() => {
                 let mut member = row.split_to(member_bytes as usize);
@@ -130,7 +134,11 @@ impl Map {
     pub fn new(transaction: &mut ShardTransaction<'_>, collection_type: CollectionType) -> Map {
         let header = CollectionHeader::new(collection_type, transaction);
         let rng = transaction.rng();
-        let seed = u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64());
+        Map::with_seed(header, u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()))
+    }
+
+    /// Creates an empty map with the hash key `seed`, which must be unpredictable.
+    pub(crate) fn with_seed(header: CollectionHeader, seed: u128) -> Map {
         Map { owner_state: Bytes::new(), header, seed, next_sequence: 0, removals: 0 }
     }
 
@@ -268,9 +276,8 @@ impl Map {
         transaction.check_value_size(member.len().max(value.len()))?;
         let key = self.entry_key(member);
         let Some(previous) = self.read_entry(transaction, &key)? else {
-            transaction.put_element(key, MapEntry::encode(self.next_sequence, member, value))?;
-            self.next_sequence += 1;
-            self.header.len += 1;
+            transaction.put_element(key, self.encode_next_entry(member, value))?;
+            self.count_insertion();
             return Ok(None);
         };
         if previous.member != member {
@@ -295,10 +302,27 @@ impl Map {
         let entry = self.read_entry(transaction, &key)?.filter(|entry| entry.member == member);
         if entry.is_some() {
             transaction.delete_element(key)?;
-            self.header.len -= 1;
-            self.removals += 1;
+            self.count_removal();
         }
         Ok(entry.map(|entry| entry.value))
+    }
+
+    /// Returns the value of the row for a member that is not in the map. The caller writes the row,
+    /// and then calls [`count_insertion`](Self::count_insertion).
+    pub(crate) fn encode_next_entry(&self, member: &[u8], value: &[u8]) -> Bytes {
+        MapEntry::encode(self.next_sequence, member, value)
+    }
+
+    /// Updates the header after the row of a new member has been written.
+    pub(crate) fn count_insertion(&mut self) {
+        self.next_sequence += 1;
+        self.header.len += 1;
+    }
+
+    /// Updates the header after the row of a member has been deleted.
+    pub(crate) fn count_removal(&mut self) {
+        self.header.len = self.header.len.saturating_sub(1);
+        self.removals += 1;
     }
 
     /// Iterates over the entries in the order of their digests.
@@ -525,7 +549,8 @@ impl Map {
         transaction.get_element(key)?.map(MapEntry::decode).transpose()
     }
 
-    fn entry_key(&self, member: &[u8]) -> Key {
+    /// Returns the key of a member's row.
+    pub(crate) fn entry_key(&self, member: &[u8]) -> Key {
         self.id().element_key(&[ENTRY_TAG, &self.digest(member)])
     }
 

@@ -1,41 +1,23 @@
-//! Read access to a set in either of its two formats.
-//!
-//! A set is normally a [`Map`] with empty values. The gRPC and HTTP APIs create
-//! [inline sets](ValueKind::InlineSet), which procedures read as they are and convert to a map on
-//! the first write.
-
-use std::collections::BTreeSet;
+//! Read access to a set, which is a [`Map`] with empty values.
 
 use bytes::Bytes;
 
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
 use crate::shard::collection::map::{MAX_SMALL_MAP_LEN, Map, MapEntry};
-use crate::shard::collection::reader::ReadBudget;
 use crate::shard::procedure::rows::Value;
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::shard::stored::ValueKind;
-use crate::shard::value::decode_set_elements;
 use crate::types::{Expiry, Key};
 
-/// A stored set.
-#[derive(Clone, Debug)]
-pub enum Set {
-    /// A set that is stored as one value.
-    Inline {
-        /// The members.
-        members: BTreeSet<Bytes>,
-        /// The expiry time of the set.
-        expires_at: Option<Expiry>,
-    },
-    /// A set with one row for each member.
-    Map(Map),
-}
+/// The maximum number of members of a set that a get returns. A larger set is read in pages.
+pub const MAX_INLINE_MEMBERS: usize = 10_000;
 
-impl Default for Set {
-    /// Returns an empty set.
-    fn default() -> Set {
-        Set::Inline { members: BTreeSet::new(), expires_at: None }
-    }
+/// The maximum total size of the members of a set that a get returns.
+pub const MAX_INLINE_BYTES: usize = 1 << 20;
+
+/// The set at a key. The default is the empty set, which a missing key stands for.
+#[derive(Clone, Debug, Default)]
+pub struct Set {
+    map: Option<Map>,
 }
 
 impl Set {
@@ -44,42 +26,21 @@ impl Set {
     /// # Errors
     /// Fails if the value is not a set.
     pub fn from_value(value: &Value) -> Result<Set, CollectionError> {
-        if value.kind == ValueKind::InlineSet {
-            let members = decode_set_elements(&value.bytes);
-            let members = members.map(|member| Bytes::from(member.into_owned())).collect();
-            return Ok(Set::Inline { members, expires_at: value.expires_at });
-        }
-        Map::from_header(CollectionHeader::expect_type(value, CollectionType::Set)?).map(Set::Map)
+        let header = CollectionHeader::expect_type(value, CollectionType::Set)?;
+        Ok(Set { map: Some(Map::from_header(header)?) })
     }
 
-    /// Opens the set at `key`, if there is one. Requires the read permission.
+    /// Opens the set at `key`. Requires the read permission.
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<Set>, CollectionError> {
-        transaction.get(key)?.as_ref().map(Set::from_value).transpose()
-    }
-
-    /// Like [`load`](Self::load), but requires the write permission instead.
-    ///
-    /// # Errors
-    /// Fails if the key is not accessible, or holds another type.
-    pub fn load_for_write(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<Set>, CollectionError> {
-        transaction.get_for_write(key)?.as_ref().map(Set::from_value).transpose()
+    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Set, CollectionError> {
+        Ok(Set { map: Map::load(transaction, key, CollectionType::Set)? })
     }
 
     /// Returns the number of members.
     pub fn len(&self) -> u64 {
-        match self {
-            Set::Inline { members, .. } => members.len() as u64,
-            Set::Map(map) => map.len(),
-        }
+        self.map.as_ref().map_or(0, Map::len)
     }
 
     /// Returns whether the set has no members.
@@ -89,20 +50,7 @@ impl Set {
 
     /// Returns the expiry time, or `None` if the set has no TTL.
     pub fn expires_at(&self) -> Option<Expiry> {
-        match self {
-            Set::Inline { expires_at, .. } => *expires_at,
-            Set::Map(map) => map.to_header().expires_at,
-        }
-    }
-
-    /// Charges the members that this value holds in memory to `budget`. A caller that keeps many
-    /// sets open must do so for each.
-    ///
-    /// # Errors
-    /// Fails if the budget is exceeded.
-    pub fn charge_loaded_members(&self, budget: &mut ReadBudget) -> Result<(), CollectionError> {
-        let Set::Inline { members, .. } = self else { return Ok(()) };
-        members.iter().try_for_each(|member| budget.charge(member.len()))
+        self.map.as_ref()?.to_header().expires_at
     }
 
     /// Returns whether the set contains `member`.
@@ -114,13 +62,12 @@ impl Set {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
     ) -> Result<bool, CollectionError> {
-        match self {
-            Set::Inline { members, .. } => {
-                transaction.charge_work(member.len())?;
-                Ok(members.contains(member))
-            }
-            Set::Map(map) => Ok(map.get(transaction, member)?.is_some()),
-        }
+        let Some(map) = &self.map else {
+            // A command can look up every member of a large set in thousands of empty ones.
+            transaction.charge_work(member.len())?;
+            return Ok(false);
+        };
+        Ok(map.get(transaction, member)?.is_some())
     }
 
     /// Iterates over the members in no particular order.
@@ -128,9 +75,9 @@ impl Set {
         &'t self,
         transaction: &'t ShardTransaction<'_>,
     ) -> Box<dyn Iterator<Item = Result<Bytes, CollectionError>> + 't> {
-        match self {
-            Set::Inline { members, .. } => Box::new(members.iter().cloned().map(Ok)),
-            Set::Map(map) => Box::new(map.iter(transaction).map(|entry| Ok(entry?.member))),
+        match &self.map {
+            None => Box::new(std::iter::empty()),
+            Some(map) => Box::new(map.iter(transaction).map(|entry| Ok(entry?.member))),
         }
     }
 
@@ -142,10 +89,8 @@ impl Set {
         &self,
         transaction: &ShardTransaction<'_>,
     ) -> Result<Vec<Bytes>, CollectionError> {
-        let mut members: Vec<Bytes> = match self {
-            Set::Inline { members, .. } => members.iter().cloned().collect(),
-            Set::Map(map) => map.entries(transaction)?.into_iter().map(into_member).collect(),
-        };
+        let Some(map) = &self.map else { return Ok(Vec::new()) };
+        let mut members = into_members(map.entries(transaction)?);
         sort_small_integer_set(&mut members);
         Ok(members)
     }
@@ -159,16 +104,10 @@ impl Set {
         transaction: &mut ShardTransaction<'_>,
         count: u64,
     ) -> Result<Vec<Bytes>, CollectionError> {
-        if let Set::Map(map) = self
-            && count < map.len()
-        {
-            return Ok(map.sample(transaction, count)?.into_iter().map(into_member).collect());
+        match &self.map {
+            Some(map) if count < map.len() => map.sample(transaction, count).map(into_members),
+            _ => self.members(transaction),
         }
-        let mut members = self.members(transaction)?;
-        while members.len() as u64 > count {
-            members.swap_remove(transaction.rng().random_below(members.len() as u64) as usize);
-        }
-        Ok(members)
     }
 
     /// Returns `count` independent random members, or none if the set is empty.
@@ -180,32 +119,8 @@ impl Set {
         transaction: &mut ShardTransaction<'_>,
         count: u64,
     ) -> Result<Vec<Bytes>, CollectionError> {
-        if let Set::Map(map) = self {
-            let entries = map.sample_with_repeats(transaction, count)?;
-            return Ok(entries.into_iter().map(into_member).collect());
-        }
-        let members = self.members(transaction)?;
-        if members.is_empty() {
-            return Ok(members);
-        }
-        let budget = ReadBudget::new(transaction);
-        budget.check_count(count)?;
-        let indexes = (0..count).map(|_| transaction.rng().random_below(self.len()) as usize);
-        budget.collect(indexes.map(|index| Ok(members[index].clone())), Bytes::len)
-    }
-
-    /// Returns the set as a map that can be modified. An inline set is converted, so the caller
-    /// must store the map.
-    ///
-    /// # Errors
-    /// Fails if the rows cannot be written.
-    pub fn into_map(self, transaction: &mut ShardTransaction<'_>) -> Result<Map, CollectionError> {
-        match self {
-            Set::Map(map) => Ok(map),
-            Set::Inline { members, expires_at } => {
-                Set::build_map(transaction, &members, expires_at)
-            }
-        }
+        let Some(map) = &self.map else { return Ok(Vec::new()) };
+        map.sample_with_repeats(transaction, count).map(into_members)
     }
 
     /// Writes the rows of a new set, and returns its map, which the caller must store.
@@ -226,8 +141,22 @@ impl Set {
     }
 }
 
-fn into_member(entry: MapEntry) -> Bytes {
-    entry.member
+/// Returns the members of `entries`.
+pub fn into_members(entries: Vec<MapEntry>) -> Vec<Bytes> {
+    entries.into_iter().map(|entry| entry.member).collect()
+}
+
+/// Encodes all members of a set as an [inline set](crate::shard::stored::ValueKind::InlineSet).
+/// Returns `None` if they exceed the limits of a get, or if one of them is not UTF-8.
+pub fn encode_inline_set(members: &[Bytes]) -> Option<Bytes> {
+    let bytes: usize = members.iter().map(Bytes::len).sum();
+    if members.len() > MAX_INLINE_MEMBERS || bytes > MAX_INLINE_BYTES {
+        return None;
+    }
+    let texts = members.iter().map(|member| str::from_utf8(member).ok());
+    let mut texts: Vec<&str> = texts.collect::<Option<_>>()?;
+    texts.sort_unstable();
+    serde_json::to_vec(&texts).ok().map(Bytes::from)
 }
 
 /// Sorts `members` by value if there are few of them and all are decimal integers. Applications
@@ -238,5 +167,23 @@ pub fn sort_small_integer_set(members: &mut [Bytes]) {
         && members.iter().all(|member| parse(member).is_some())
     {
         members.sort_by_cached_key(parse);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inline_set_is_sorted_text_within_the_limits() {
+        let members = ["b", "\"", "a"].map(Bytes::from);
+        assert_eq!(encode_inline_set(&members).unwrap(), r#"["\"","a","b"]"#);
+        assert_eq!(encode_inline_set(&[Bytes::from_static(b"\xff")]), None);
+        for (excess, fits) in [(0, true), (1, false)] {
+            let many = vec![Bytes::new(); MAX_INLINE_MEMBERS + excess];
+            let large = [Bytes::from(vec![b'x'; MAX_INLINE_BYTES + excess])];
+            assert_eq!(encode_inline_set(&many).is_some(), fits);
+            assert_eq!(encode_inline_set(&large).is_some(), fits);
+        }
     }
 }

@@ -24,7 +24,7 @@ impl From<&CollectionHeader> for CollectionSummary {
 /// bytes of a header are never mistaken for user data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportedValue {
-    /// The bytes of a string or an inline set.
+    /// The bytes of a string, or the JSON array of a set that was read.
     pub bytes: Option<Bytes>,
     /// The summary of a collection.
     pub collection: Option<CollectionSummary>,

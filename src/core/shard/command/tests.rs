@@ -42,8 +42,8 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
             by,
             bounds: IntegerBounds { min, max }
         }),
-        (any_set_elements(), any_set_elements())
-            .prop_map(|(add, remove)| Action::UpdateSet(SetUpdate { add, remove })),
+        (any_set_elements(), any_set_elements(), any::<u128>())
+            .prop_map(|(add, remove, seed)| Action::UpdateSet(SetUpdate { add, remove, seed })),
         any::<Option<u64>>().prop_map(|expiry| Action::SetExpiry(expiry.map(Expiry))),
         any::<u64>().prop_map(Action::SetTtl),
     ];
@@ -252,7 +252,8 @@ fn command_encoding_is_stable() {
         &[1, 3, 0, 0, 0],
         &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
         &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 2],
-        &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 11, 0, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 11],
+        &[0; 16 + 4 + 4],
     ];
     assert_eq!(command.encode(), expected.concat());
 }

@@ -30,7 +30,7 @@ use std::fmt;
 
 pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution};
 pub use self::plan::{PreparedParts, TransactionPlan};
-pub(super) use self::table::{KeyLock, PreparedTransaction};
+pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};
 pub use self::table::{PendingTransaction, TransactionRole, TransactionTable};
 use crate::types::{Revision, Timestamp};
 

@@ -63,18 +63,29 @@ pub(in crate::shard) struct PreparedTransaction {
     pub(in crate::shard) home: PartitionId,
     pub(in crate::shard) locks: BTreeMap<Key, KeyLock>,
     /// The values and tombstones to write if the transaction commits.
-    pub(in crate::shard) writes: Vec<(Key, StoredValue)>,
+    pub(in crate::shard) writes: Vec<PreparedWrite>,
+}
+
+/// The row of a key or of a set's member that a prepared transaction writes. The lock on a set's key
+/// also covers its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::shard) struct PreparedWrite {
+    pub(in crate::shard) keyspace: KeyspaceId,
+    pub(in crate::shard) key: Key,
+    pub(in crate::shard) stored: StoredValue,
 }
 
 impl PreparedTransaction {
     /// Returns the size of the values that the transaction writes.
     pub(in crate::shard) fn value_bytes(&self) -> usize {
-        self.writes.iter().filter_map(|(_, stored)| stored.value.as_ref()).map(|v| v.len()).sum()
+        let values = self.writes.iter().filter_map(|write| write.stored.value.as_ref());
+        values.map(|value| value.len()).sum()
     }
 
     fn memory_bytes(&self) -> usize {
         let locks = self.locks.keys().map(|key| key.as_bytes().len() + LOCK_OVERHEAD_BYTES);
-        self.value_bytes() + locks.sum::<usize>()
+        let members = self.writes.iter().filter(|write| write.keyspace == KeyspaceId::ELEMENTS);
+        self.value_bytes() + locks.sum::<usize>() + members.count() * size_of::<PreparedWrite>()
     }
 }
 
@@ -452,7 +463,8 @@ fn put_prepared(prepared: &PreparedTransaction, out: &mut Vec<u8>) {
         // The value had not expired when it was locked, so 0 cannot be its expiry time.
         out.put_u64_le(lock.expires_at.map_or(0, |expiry| expiry.0));
     });
-    put_list(prepared.writes.iter(), out, |(key, stored), out| {
+    put_list(prepared.writes.iter(), out, |PreparedWrite { keyspace, key, stored }, out| {
+        out.put_u32_le(keyspace.0);
         put_bytes(key.as_bytes(), out);
         put_stored_value(stored, out);
     });
@@ -466,7 +478,10 @@ fn read_prepared(reader: &mut Reader<'_>) -> Result<PreparedTransaction, DecodeE
         let expires_at = Some(Expiry(reader.read_u64()?)).filter(|expiry| expiry.0 != 0);
         Ok((key, KeyLock { is_exclusive, expires_at }))
     })?;
-    let writes = reader
-        .read_list(|reader| Ok((Key::new(reader.read_slice()?), read_stored_value(reader)?)))?;
+    let writes = reader.read_list(|reader| {
+        let keyspace = KeyspaceId(reader.read_u32()?);
+        let key = Key::new(reader.read_slice()?);
+        Ok(PreparedWrite { keyspace, key, stored: read_stored_value(reader)? })
+    })?;
     Ok(PreparedTransaction { home, locks, writes })
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use crate::plant;
 use crate::shard::collection::header::CollectionId;
-use crate::shard::digest::StateDigest;
 use crate::shard::procedure::rows::{Table, Value, WriteSet};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::row_source::RowSource;
@@ -37,10 +36,7 @@ pub(super) fn plan_writes<R: RowSource>(
                 ReplacedValue { collection, ..replaced }
             }
             (Table::Elements, None) if before.value.is_none() => continue,
-            (Table::Elements, _) => {
-                let digest = StateDigest::of_value_in(keyspace, key, &before);
-                ReplacedValue { digest, has_value: before.value.is_some(), collection: None }
-            }
+            (Table::Elements, _) => ReplacedValue::of_element(key, &before),
         };
         let record = next_value(&before, value, revision, time_ms).to_record();
         planned.push((Row { keyspace, key: key.clone(), record }, replaced));

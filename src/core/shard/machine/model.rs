@@ -4,18 +4,19 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::*;
 use crate::listing::KeyRange;
 use crate::shard::apply_batch::ApplyBatch;
-use crate::shard::command::{SESSION_WINDOW, SessionTag};
+use crate::shard::collection::header::{CollectionHeader, CollectionType};
+use crate::shard::collection::map::MapEntry;
+use crate::shard::command::{SESSION_WINDOW, SessionTag, SetUpdate};
 use crate::shard::integer::Comparison;
 use crate::shard::range_delete::RangeBatch;
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
 use crate::shard::sessions::SESSION_OVERHEAD_BYTES;
-use crate::shard::stored::ValueKind;
 use crate::types::{ClientId, Expiry, Record, Term};
 use crate::version::lww;
 
@@ -60,6 +61,14 @@ impl RowTable {
             key: key.clone(),
             record: record.clone(),
         })
+    }
+
+    /// Returns the members in the element rows of a set.
+    pub(super) fn members(&self, id: CollectionId) -> BTreeSet<Bytes> {
+        let rows = self.rows().filter(|row| row.keyspace == KeyspaceId::ELEMENTS);
+        let rows = rows.filter(|row| CollectionId::of_element_key(&row.key) == Some(id));
+        let entries = rows.filter_map(|row| StoredValue::from_record(&row.record).unwrap().value);
+        entries.map(|entry| MapEntry::decode(entry).unwrap().member).collect()
     }
 
     /// Restores a state machine from the rows, as a replica does at startup.
@@ -129,8 +138,9 @@ pub(super) struct ModelValue {
     content: ValueContent,
 }
 
-/// The content of a value. The elements are its bytes, whether it is a set, and its expiry time.
-type ValueContent = (Vec<u8>, bool, Option<Expiry>);
+/// The content of a value. The elements are its bytes, its members if it is a set, and its expiry
+/// time. The bytes of a set are its header.
+type ValueContent = (Vec<u8>, Option<BTreeSet<Bytes>>, Option<Expiry>);
 
 impl ModelValue {
     fn is_expired(&self, now: Revision) -> bool {
@@ -145,8 +155,9 @@ pub(super) fn live_user_values(table: &RowTable) -> ModelValues {
     let user_rows = table.rows().filter(|row| !row.keyspace.is_internal());
     let values = user_rows.filter_map(|row| {
         let stored = StoredValue::from_record(&row.record).unwrap();
-        let StoredValue { created, modified, value, kind, expires_at } = stored;
-        let content = (value?.to_vec(), kind == ValueKind::InlineSet, expires_at);
+        let members = stored.set_header().map(|header| table.members(header.id));
+        let StoredValue { created, modified, value, expires_at, .. } = stored;
+        let content = (value?.to_vec(), members, expires_at);
         Some(((row.keyspace, row.key), ModelValue { created, modified, content }))
     });
     values.filter(|(_, value)| !value.is_expired(now)).collect()
@@ -395,18 +406,20 @@ impl ReferenceModel {
         };
         if !is_allowed.map_err(|problem| WriteRejection::WrongValue { op_index, problem })? {
             let current = current.map(|ModelValue { created, modified, content }| {
-                let (bytes, is_set, expires_at) = content;
-                let kind = value_kind(is_set);
+                let (bytes, members, expires_at) = content;
+                let kind = value_kind(members.is_some());
                 StoredValue { created, modified, value: Some(bytes.into()), kind, expires_at }
             });
             return Err(WriteRejection::ConditionFailed { op_index, current });
         }
         let content = current.as_ref().map(|value| value.content.clone());
-        let (after, count, elements) = action_outcome(&op.action, content.clone())
+        let new_id = CollectionId::from_parts(self.revision.0, op_index as u64);
+        let (after, count, elements) = action_outcome(&op.action, content.clone(), new_id)
             .map_err(|problem| WriteRejection::WrongValue { op_index, problem })?;
         let is_read_only = matches!(op.action, Action::Check(_) | Action::Read);
         let bytes = after.as_ref().map_or(0, |(bytes, ..)| bytes.len() as u64);
-        if bytes > max_bytes && !is_read_only && !matches!(op.action, Action::SetExpiry(_)) {
+        let is_unlimited = matches!(op.action, Action::SetExpiry(_) | Action::UpdateSet(_));
+        if bytes > max_bytes && !is_read_only && !is_unlimited {
             return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
         }
         let is_unchanged_set = matches!(op.action, Action::UpdateSet(_)) && count == 0;
@@ -432,7 +445,7 @@ impl ReferenceModel {
             created: after.map(|value| value.created),
             value_bytes: after.map_or(0, |value| value.content.0.len() as u64),
             previous: content.filter(|_| returns_value).map(|(bytes, ..)| bytes.into()),
-            kind: value_kind(reported.is_some_and(|value| value.content.1)),
+            kind: value_kind(reported.is_some_and(|value| value.content.1.is_some())),
             count,
             elements,
             expires_at: after.and_then(|value| value.content.2),
@@ -441,7 +454,7 @@ impl ReferenceModel {
 }
 
 fn value_kind(is_set: bool) -> ValueKind {
-    if is_set { ValueKind::InlineSet } else { ValueKind::String }
+    if is_set { ValueKind::Collection } else { ValueKind::String }
 }
 
 /// Replaces a TTL that counts from `start_ms` with the equivalent expiry time.
@@ -452,57 +465,73 @@ fn resolve_ttl(op: &TxnOp, start_ms: u64) -> TxnOp {
 
 /// Computes the effect of `action` on a key, assuming that the action's condition holds. Returns
 /// the key's new content, followed by the values of the `count` and `elements` fields of the
-/// `TxnOpResult`.
+/// `TxnOpResult`. A new set gets the ID `new_id`.
 fn action_outcome(
     action: &Action,
     current: Option<ValueContent>,
+    new_id: CollectionId,
 ) -> Result<(Option<ValueContent>, i64, u32), ValueError> {
-    let is_set = current.as_ref().is_some_and(|(_, is_set, _)| *is_set);
+    let is_set = current.as_ref().is_some_and(|(_, members, _)| members.is_some());
     let expiry = current.as_ref().and_then(|(.., expiry)| *expiry);
     let bytes = current.as_ref().map(|(bytes, ..)| bytes.clone());
     let content = match action {
-        Action::Append(_) | Action::GetAndSet(_) | Action::Add(_) if is_set => {
-            return Err(ValueError::IsSet);
+        Action::Append(_) | Action::GetAndSet(_) | Action::GetAndDelete | Action::Add(_)
+            if is_set =>
+        {
+            return Err(ValueError::IsCollection);
         }
-        Action::Put(value) | Action::GetAndSet(value) => Some((value.to_vec(), false, None)),
-        Action::Replace(value) => Some((value.to_vec(), false, expiry)),
+        Action::Put(value) | Action::GetAndSet(value) => Some((value.to_vec(), None, None)),
+        Action::Replace(value) => Some((value.to_vec(), None, expiry)),
         Action::Delete | Action::GetAndDelete => None,
         Action::Append(suffix) => {
-            Some(([bytes.unwrap_or_default(), suffix.to_vec()].concat(), false, expiry))
+            Some(([bytes.unwrap_or_default(), suffix.to_vec()].concat(), None, expiry))
         }
         Action::CompareAndSet { new_value, .. } => {
-            new_value.as_ref().map(|value| (value.to_vec(), false, None))
+            new_value.as_ref().map(|value| (value.to_vec(), None, None))
         }
         Action::Check(_) | Action::Read => current,
-        Action::SetExpiry(expiry) => current.map(|(bytes, is_set, _)| (bytes, is_set, *expiry)),
+        Action::SetExpiry(expiry) => current.map(|(bytes, members, _)| (bytes, members, *expiry)),
         Action::SetTtl(_) => unreachable!("TTLs are resolved to expiry times first"),
         Action::Add(delta) | Action::BoundedAdd { by: delta, .. } => {
             let digits = bytes.map_or("0".to_owned(), |raw| String::from_utf8(raw).unwrap());
             let number: i64 = digits.parse().map_err(|_| ValueError::NotAnInteger)?;
             let sum = number.checked_add(*delta).ok_or(ValueError::Overflow)?;
-            return Ok((Some((sum.to_string().into_bytes(), false, expiry)), sum, 0));
+            return Ok((Some((sum.to_string().into_bytes(), None, expiry)), sum, 0));
         }
         Action::UpdateSet(_) if bytes.is_some() && !is_set => return Err(ValueError::NotASet),
-        Action::UpdateSet(update) => {
-            let text = |element: &Bytes| String::from_utf8(element.to_vec()).unwrap();
-            let before: BTreeSet<String> =
-                bytes.map(|array| serde_json::from_slice(&array).unwrap()).unwrap_or_default();
-            let removed: BTreeSet<String> = update.remove.iter().map(text).collect();
-            let mut after: BTreeSet<String> = before.difference(&removed).cloned().collect();
-            after.extend(update.add.iter().map(text));
-            let count = before.symmetric_difference(&after).count() as i64;
-            let array = serde_json::to_vec(&after).unwrap();
-            let content = (!after.is_empty()).then_some((array, true, expiry));
-            return Ok((content, count, after.len() as u32));
-        }
+        Action::UpdateSet(update) => return Ok(set_outcome(update, current, new_id)),
     };
     Ok((content, 0, 0))
+}
+
+/// Like [`action_outcome`], for an update of a set or of a missing key.
+fn set_outcome(
+    update: &SetUpdate,
+    current: Option<ValueContent>,
+    new_id: CollectionId,
+) -> (Option<ValueContent>, i64, u32) {
+    let (bytes, members, expiry) = current.unwrap_or_default();
+    let before = members.unwrap_or_default();
+    let after = &(&before - &update.remove) | &update.add;
+    let added = after.difference(&before).count() as u64;
+    let removed = before.difference(&after).count() as u64;
+    let mut header = CollectionHeader::decode(bytes.into(), None).unwrap_or_else(|| {
+        let state = [update.seed.to_le_bytes(), [0; 16]].concat().into();
+        CollectionHeader { state, ..CollectionHeader::with_id(CollectionType::Set, new_id) }
+    });
+    let seed = header.state.get_u128_le().to_le_bytes();
+    let insertions = (header.state.get_u64_le() + added).to_le_bytes();
+    let removals = (header.state.get_u64_le() + removed).to_le_bytes();
+    header.state = [&seed[..], &insertions[..], &removals[..]].concat().into();
+    header.len = after.len() as u64;
+    let content = (header.to_value().bytes.to_vec(), Some(after), expiry);
+    ((header.len > 0).then_some(content), (added + removed) as i64, header.len as u32)
 }
 
 fn integer_value(value: Option<&ModelValue>) -> Result<i64, ValueError> {
     match value.map(|value| &value.content) {
         None => Ok(0),
-        Some((_, true, _)) => Err(ValueError::IsSet),
+        Some((_, Some(_), _)) => Err(ValueError::IsCollection),
         Some((bytes, ..)) => {
             String::from_utf8_lossy(bytes).parse().map_err(|_| ValueError::NotAnInteger)
         }
@@ -528,6 +557,9 @@ fn condition_holds(
         Precondition::UnmodifiedSince(revision) => changed <= *revision,
         Precondition::Present => value.is_some(),
         Precondition::Revision(revision) => value.is_some_and(|value| value.modified == *revision),
+        Precondition::Value(_) if value.is_some_and(|value| value.content.1.is_some()) => {
+            return Err(ValueError::IsCollection);
+        }
         Precondition::Value(bytes) => value.is_some_and(|value| value.content.0 == *bytes),
     })
 }

@@ -44,7 +44,11 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
 
 fn any_set_update() -> impl Strategy<Value = SetUpdate> {
     let elements = || btree_set(select(&["", "x"][..]).prop_map(Bytes::from), 0..3);
-    (elements(), elements()).prop_map(|(add, remove)| SetUpdate { add, remove })
+    (elements(), elements(), any::<u128>()).prop_map(|(add, remove, seed)| SetUpdate {
+        add,
+        remove,
+        seed,
+    })
 }
 
 fn any_txn_op() -> impl Strategy<Value = TxnOp> {

@@ -14,7 +14,7 @@ use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::{Command, TxnOp};
 use crate::shard::cross_shard::{
     CrossShardCommand, CrossShardReply, KeyLock, MAX_CROSS_SHARD_BYTES, Participant,
-    PreparedTransaction, Resolution, TransactionId,
+    PreparedTransaction, PreparedWrite, Resolution, TransactionId,
 };
 use crate::shard::machine::{ApplyOutcome, StateMachine};
 use crate::shard::rejection::WriteRejection;
@@ -22,7 +22,7 @@ use crate::shard::replaced::ReplacedValue;
 use crate::shard::reply::{CommandReply, TxnOpResult};
 use crate::shard::row_source::RowSource;
 use crate::shard::stored::StoredValue;
-use crate::types::{PartitionId, Revision, Row};
+use crate::types::{KeyspaceId, PartitionId, Revision, Row};
 
 /// The execution of one [`CrossShardCommand`].
 pub(super) struct TwoPhaseStep<'a, R> {
@@ -95,7 +95,8 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             self.machine.start_execution(self.command, ops, self.revision, self.time_ms, self.rows);
         let reply = execution.run(ops, |row, _| {
             let stored = StoredValue::from_record(&row.record);
-            writes.push((row.key, stored.expect("invariant: the state machine's rows are valid")));
+            let stored = stored.expect("invariant: the state machine's rows are valid");
+            writes.push(PreparedWrite { keyspace: row.keyspace, key: row.key, stored });
         })?;
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
         let mut locks = BTreeMap::new();
@@ -183,11 +184,14 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
     }
 
     fn resolve(&mut self, resolutions: &[Resolution]) -> Result<(), R::Error> {
-        let keyspace = self.machine.keyspace;
         let mut replaced = BTreeMap::new();
-        for key in self.machine.keys_written_by(resolutions) {
-            let stored = self.rows.stored_value(keyspace, key)?.unwrap_or_default();
-            replaced.insert(key.clone(), ReplacedValue::new(key, &stored));
+        for (keyspace, key) in self.machine.keys_written_by(resolutions) {
+            let stored = self.rows.stored_value(keyspace, &key)?.unwrap_or_default();
+            let value = match keyspace == KeyspaceId::ELEMENTS {
+                true => ReplacedValue::of_element(&key, &stored),
+                false => ReplacedValue::new(&key, &stored),
+            };
+            replaced.insert((keyspace, key), value);
         }
         let revision = self.revision;
         for resolution in resolutions {
@@ -195,11 +199,11 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             let prepared =
                 self.machine.transactions.release(resolution.id, revision, &mut self.changed);
             let Some(prepared) = prepared.filter(|_| is_committed) else { continue };
-            for (key, stored) in prepared.writes {
+            for PreparedWrite { keyspace, key, stored } in prepared.writes {
                 // The writes take effect now, so they get this revision and not that of the prepare.
                 let record = StoredValue { modified: revision, ..stored }.to_record();
                 // Several transactions that read the same expired value each write its tombstone.
-                let replaced = replaced.remove(&key).unwrap_or_default();
+                let replaced = replaced.remove(&(keyspace, key.clone())).unwrap_or_default();
                 let row = Row { keyspace, key, record };
                 self.machine.add_changed_row(row, replaced, &mut self.changed);
             }

@@ -156,12 +156,20 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
             consistency,
         },
     );
+    let read_set = (bytes_strategy(), any::<[u8; 16]>(), consistency_strategy()).prop_map(
+        |(key, id, consistency)| GroupRequest::ReadSet {
+            key: Key::from(key),
+            id: coterie_core::shard::collection::header::CollectionId(id),
+            consistency,
+        },
+    );
     let request = prop_oneof![
         bytes_strategy().prop_map(GroupRequest::Propose),
         Just(GroupRequest::Digests),
         call_strategy().prop_map(|call| GroupRequest::Call(Box::new(call))),
         session_tag_strategy().prop_map(|tag| GroupRequest::CancelCall(Box::new(tag))),
         read,
+        read_set,
         list,
         watch::watch_request_strategy()
     ];

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie_core::message::{GroupResponse, ListPage};
+use coterie_core::message::GroupResponse;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::ApplyBatch;
@@ -13,11 +13,14 @@ use coterie_storage::store::Store;
 
 use crate::context::observer::AppliedEntry;
 use crate::raft::batch::AppliedChanges;
-use crate::raft::fetch::{FetchRequest, FetchedData, KeysToFetch, RowFetch, read_page};
+use crate::raft::fetch::{
+    FetchRequest, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
+};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::overlay::GroupRows;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
 use crate::raft::range_fetch::RangeToFetch;
+use crate::raft::set_read::inline_members;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
 
@@ -92,10 +95,6 @@ impl GroupReplica {
                     }
                 }
                 Err(GroupError::NeedsPrefetch) => {
-                    // Discard the rows fetched earlier, and fetch them again together with the
-                    // missing ones. Otherwise the command might never have all of its rows in
-                    // memory at the same time.
-                    self.fetches.clear_fetched_rows();
                     self.start_fetching_rows(store, effects);
                     break;
                 }
@@ -145,12 +144,18 @@ impl GroupReplica {
 
     /// Starts fetching the rows that the next commands need.
     fn start_fetching_rows(&mut self, store: &Store, effects: &mut StepEffects) {
+        // The rows that a set update needs depend on a header, which may be among the fetched rows.
+        let rows = self.row_view(store);
+        let entries = self.backlog.entries.iter().take(MAX_PREFETCH_ENTRIES);
+        let needed: Vec<_> = entries.map(|entry| self.machine.keys_read_by(entry, &rows)).collect();
+        // Discard the rows fetched earlier, and fetch them again together with the missing ones.
+        // Otherwise the command might never have all of its rows in memory at the same time.
+        self.fetches.clear_fetched_rows();
         let rows = self.row_view(store);
         let mut seen = BTreeSet::new();
         let mut missing = KeysToFetch::default();
-        for (index, entry) in self.backlog.entries.iter().take(MAX_PREFETCH_ENTRIES).enumerate() {
-            let keys =
-                self.machine.keys_read_by(entry).into_iter().filter(|key| seen.insert(key.clone()));
+        for (index, keys) in needed.into_iter().enumerate() {
+            let keys = keys.into_iter().filter(|key| seen.insert(key.clone()));
             // Skip corrupt rows here. The error surfaces when the command is applied.
             let keys = keys
                 .filter(|(keyspace, key)| matches!(rows.try_read_record(*keyspace, key), Ok(None)));
@@ -277,12 +282,12 @@ impl GroupReplica {
             FetchedData::Feed(start, requester, page) => {
                 Some((requester, self.finish_feed_read(start, page)))
             }
-            FetchedData::Read(start, read, page) => {
+            FetchedData::Read(start, read, fetched) => {
                 // Transactions that were prepared during the fetch are concurrent with the read.
                 // They block it only if a value that they have locked has expired since.
                 let is_blocked = self.is_read_blocked(&read, Revision::default());
                 if self.fetches.finish_fetch(start) && !self.installing && !is_blocked {
-                    Some(self.complete_read(read, page))
+                    Some(self.complete_read(read, fetched))
                 } else {
                     // The fetched rows may also be inconsistent because a snapshot was or is being
                     // installed. Queue the read again.
@@ -306,17 +311,19 @@ impl GroupReplica {
     fn complete_read(
         &mut self,
         read: PendingRead,
-        page: Result<ListPage, GroupError>,
+        fetched: Result<FetchedRead, GroupError>,
     ) -> (Requester, GroupResult) {
         let PendingRead { keyspace, target, requester } = read;
         let applied = self.machine.applied_state();
-        let response = page.and_then(|mut page| match &target {
+        let response = fetched.and_then(|FetchedRead { record, page }| match &target {
             ReadTarget::Key(key) => {
-                let stored = page.rows.pop().map(|(_, record)| record);
-                Ok(build_point_read_response(
-                    self.overlay.get(keyspace, key).cloned().or(stored),
-                    applied,
-                ))
+                let record = self.overlay.get(keyspace, key).cloned().or(record);
+                Ok(build_point_read_response(record, applied))
+            }
+            ReadTarget::Set(key, id) => {
+                let record = self.overlay.get(keyspace, key).cloned().or(record);
+                let inline = |record| inline_members(record, *id, page, &self.overlay, self.id);
+                Ok(build_point_read_response(record.map(inline).transpose()?, applied))
             }
             ReadTarget::Range(range) => {
                 Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied.time_ms)?)
@@ -384,6 +391,7 @@ fn try_serve_read(
                 applied,
             ))
         }
+        ReadTarget::Set(..) => Err(GroupError::NeedsPrefetch),
         ReadTarget::Range(_) if rows.store.is_dirty() => Err(GroupError::NeedsPrefetch),
         ReadTarget::Range(range) => {
             let page = read_page(rows.store, rows.group.location_of(read.keyspace), range)?;

@@ -277,7 +277,7 @@ class Keyspace:
             remaining -= len(page.rows)
 
     async def elements(self, key: Key) -> AsyncIterator[Element]:
-        """Yields the elements of a hash, list, set or sorted set that Redis commands created.
+        """Yields the elements of a hash, list, set or sorted set in a strong keyspace.
 
         A list is in order from front to back, and the other types are in no particular order. Pages
         are fetched as needed, and together they are not a snapshot. The iteration ends early if the

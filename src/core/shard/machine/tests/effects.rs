@@ -12,7 +12,6 @@ use crate::shard::command::{RequestFingerprint, SetUpdate};
 use crate::shard::cross_shard::TransactionId;
 use crate::shard::machine::properties::scan_next_row;
 use crate::shard::procedure::rows::{Table, Value, WriteSet};
-use crate::shard::stored::ValueKind;
 use crate::shard::verification::RowCondition;
 use crate::types::{Expiry, PartitionId};
 
@@ -183,7 +182,6 @@ fn actions_on_the_content_of_a_header_are_rejected() {
         Action::GetAndSet(bytes("v")),
         Action::GetAndDelete,
         Action::Add(1),
-        Action::UpdateSet(SetUpdate::default()),
         compare_and_set_action(Precondition::Value(header(1, None).unwrap().bytes), None),
     ] {
         let command = write_command(20, vec![txn_op("k", action)]);
@@ -192,6 +190,9 @@ fn actions_on_the_content_of_a_header_are_rejected() {
         let reply = replica_with_collection().apply_command(&command);
         assert_eq!(reply, CommandReply::Rejected(expected), "{command:?}");
     }
+    let update = write_command(20, vec![txn_op("k", Action::UpdateSet(SetUpdate::default()))]);
+    let expected = WriteRejection::WrongValue { op_index: 0, problem: ValueError::NotASet };
+    assert_eq!(replica_with_collection().apply_command(&update), CommandReply::Rejected(expected));
 }
 
 fn call_tag(client: u64, sequence: u64, input: &str) -> SessionTag {

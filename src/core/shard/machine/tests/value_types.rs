@@ -1,15 +1,21 @@
 //! Tests of integers, sets and expiring values.
 
+use std::collections::BTreeSet;
+
 use super::*;
+use crate::shard::collection::set::{Set, encode_inline_set};
 use crate::shard::command::SetUpdate;
+use crate::shard::cross_shard::TransactionId;
 use crate::shard::integer::{Comparison, IntegerBounds};
-use crate::shard::stored::ValueKind;
-use crate::shard::value::decode_set_elements;
-use crate::types::Expiry;
+use crate::shard::machine::properties::scan_next_row;
+use crate::shard::procedure::memory::MemoryShard;
+use crate::shard::procedure::rows::{Table, Value, WriteSet};
+use crate::shard::verification::RowCondition;
+use crate::types::{Expiry, PartitionId};
 
 fn update_set_action(add: &[&str], remove: &[&str]) -> Action {
     let [add, remove] = [add, remove].map(|all| all.iter().map(|element| bytes(element)).collect());
-    Action::UpdateSet(SetUpdate { add, remove })
+    Action::UpdateSet(SetUpdate { add, remove, seed: 7 })
 }
 
 /// Applies one action to the key "k". Returns the action's result, or an error if the action cannot
@@ -33,6 +39,14 @@ fn current_value(replica: &InMemoryReplica) -> Option<String> {
     Some(String::from_utf8(value.to_vec()).unwrap())
 }
 
+/// Returns the members of the set at "k" as a JSON array.
+fn current_members(replica: &InMemoryReplica) -> Option<Bytes> {
+    let header = read_from_replica(replica, "k")?.set_header()?;
+    let members = Vec::from_iter(replica.table.members(header.id));
+    assert_eq!(members.len() as u64, header.len);
+    encode_inline_set(&members)
+}
+
 #[test]
 fn integer_and_set_updates_are_applied() {
     let mut replica = new_replica();
@@ -54,17 +68,13 @@ fn integer_and_set_updates_are_applied() {
     ];
     for (add, remove, count, value) in cases {
         let outcome = apply_action(&mut replica, 1, update_set_action(add, remove)).unwrap();
-        assert_eq!(
-            (outcome.count, outcome.kind, current_value(&replica).as_deref()),
-            (count, ValueKind::InlineSet, Some(value))
-        );
-        assert_eq!(
-            decode_set_elements(&read_from_replica(&replica, "k").unwrap().value.unwrap()).len(),
-            outcome.elements as usize
-        );
+        assert_eq!((outcome.count, outcome.kind), (count, ValueKind::Collection));
+        assert_eq!(current_members(&replica), Some(bytes(value)));
+        assert_eq!(outcome.elements as usize, value.split(',').count());
     }
+    let header = read_from_replica(&replica, "k").unwrap().value;
     let outcome = apply_action(&mut replica, 1, Action::Read).unwrap();
-    assert_eq!((outcome.kind, outcome.previous), (ValueKind::InlineSet, Some(bytes(r#"["c"]"#))));
+    assert_eq!((outcome.kind, outcome.previous), (ValueKind::Collection, header));
     assert_eq!(
         apply_action(&mut replica, 1, update_set_action(&[], &["c"])).unwrap().created,
         None
@@ -77,8 +87,9 @@ fn unchanged_set_keeps_its_revision() {
     let mut replica = new_replica();
     replica.apply_command(&write_command(10, vec![txn_op("k", update_set_action(&["a"], &[]))]));
     let original = read_from_replica(&replica, "k");
-    let outcome =
-        TxnOpResult { kind: ValueKind::InlineSet, elements: 1, ..txn_op_result(true, Some(10), 5) };
+    let header_bytes = original.clone().unwrap().value.unwrap().len() as u64;
+    let result = txn_op_result(true, Some(10), header_bytes);
+    let outcome = TxnOpResult { kind: ValueKind::Collection, elements: 1, ..result };
     for action in [
         update_set_action(&["a"], &[]),
         update_set_action(&[], &["b"]),
@@ -134,16 +145,17 @@ fn action_on_wrong_type_is_rejected() {
     let set = || update_set_action(&["a"], &[]);
     let is_positive = || Action::Check(Precondition::Compare(Comparison::GreaterThan, 0));
     let cases = [
-        (set(), Action::Add(1), ValueError::IsSet),
-        (set(), Action::Append(bytes("a")), ValueError::IsSet),
-        (set(), Action::GetAndSet(bytes("a")), ValueError::IsSet),
+        (set(), Action::Add(1), ValueError::IsCollection),
+        (set(), Action::Append(bytes("a")), ValueError::IsCollection),
+        (set(), Action::GetAndSet(bytes("a")), ValueError::IsCollection),
+        (set(), Action::GetAndDelete, ValueError::IsCollection),
         (text("[]"), set(), ValueError::NotASet),
         (text(""), Action::Add(1), ValueError::NotAnInteger),
         (text("+1"), Action::Add(1), ValueError::NotAnInteger),
         (text("01"), Action::Add(1), ValueError::NotAnInteger),
         (text("1 "), Action::Add(1), ValueError::NotAnInteger),
-        (set(), bounded_add(1, Some(0), None), ValueError::IsSet),
-        (set(), is_positive(), ValueError::IsSet),
+        (set(), bounded_add(1, Some(0), None), ValueError::IsCollection),
+        (set(), is_positive(), ValueError::IsCollection),
         (text("01"), bounded_add(1, Some(0), None), ValueError::NotAnInteger),
         (text("01"), is_positive(), ValueError::NotAnInteger),
         (text("1"), bounded_add(i64::MAX, Some(0), None), ValueError::Overflow),
@@ -173,18 +185,85 @@ fn action_on_wrong_type_is_rejected() {
     }
 }
 
+/// Returns the IDs of the collections that have element rows, and of those that are marked as garbage.
+fn collections_with_rows(replica: &InMemoryReplica) -> [BTreeSet<CollectionId>; 2] {
+    [CollectionId::of_element_key, CollectionId::of_garbage_key].map(|id_of| {
+        let rows = replica.table.rows().filter(|row| row.keyspace == KeyspaceId::ELEMENTS);
+        rows.filter_map(|row| id_of(&row.key)).collect()
+    })
+}
+
 #[test]
-fn total_size_of_sets_in_one_transaction_is_limited() {
-    let element = "x".repeat(1 << 20);
-    let is_rejected = |count| {
-        let ops = vec![txn_op("k", update_set_action(&[&element], &[])); count];
-        let command = Command { max_value_bytes: u32::MAX, ..write_command(1, ops) };
-        matches!(
-            new_replica().apply_command(&command),
-            CommandReply::Rejected(WriteRejection::ValueTooLarge { .. })
-        )
-    };
-    assert!(!is_rejected(27) && is_rejected(28));
+fn set_that_a_transaction_discards_leaves_no_unmarked_rows() {
+    let mut replica = new_replica();
+    apply_action(&mut replica, 1, update_set_action(&["a"], &[])).unwrap();
+    let first = read_from_replica(&replica, "k").unwrap().collection_id().unwrap();
+    let actions = [
+        update_set_action(&[], &["a"]),
+        update_set_action(&["b"], &[]),
+        Action::Delete,
+        update_set_action(&["c", "d"], &[]),
+        update_set_action(&["e"], &["c"]),
+    ];
+    replica.apply_command(&write_command(2, actions.map(|action| txn_op("k", action)).into()));
+    assert_eq!(current_members(&replica), Some(bytes(r#"["d","e"]"#)));
+    let last = read_from_replica(&replica, "k").unwrap().collection_id().unwrap();
+    let expected = [BTreeSet::from([first, last]), BTreeSet::from([first])];
+    assert_eq!(collections_with_rows(&replica), expected);
+}
+
+#[test]
+fn set_updates_and_procedures_share_one_set() {
+    let key = Key::from("k");
+    let mut replica = new_replica();
+    let mut shard = MemoryShard::default();
+    let created = shard.transact(|transaction| {
+        let mut map = Set::build_map(transaction, &[bytes("a"), bytes("b")], None).unwrap();
+        map.store(transaction, &key).unwrap();
+        transaction.writes().clone()
+    });
+    let effects = Operation::Effects { writes: created.unwrap(), reply: None };
+    replica.apply_command(&command_at(1, effects));
+    let result = apply_action(&mut replica, 2, update_set_action(&["b", "c"], &["a"])).unwrap();
+    assert_eq!((result.count, result.elements), (2, 2));
+
+    let mut writes = WriteSet::default();
+    for row in replica.table.rows() {
+        let table = match row.keyspace {
+            KEYSPACE => Table::Keys,
+            KeyspaceId::ELEMENTS => Table::Elements,
+            _ => continue,
+        };
+        let StoredValue { value, kind, expires_at, .. } =
+            StoredValue::from_record(&row.record).unwrap();
+        writes.insert(table, row.key, value.map(|bytes| Value { bytes, kind, expires_at }));
+    }
+    shard.apply(&writes);
+    let read = shard.transact(|transaction| {
+        let set = Set::load(transaction, &key).unwrap();
+        assert_eq!(set.contains(transaction, b"c"), Ok(true));
+        set.members(transaction).unwrap()
+    });
+    assert_eq!(read.unwrap(), ["b", "c"]);
+}
+
+#[test]
+fn prepared_set_update_takes_effect_only_if_it_commits() {
+    for (committed, members) in [(Some(Revision(20)), r#"["b","c"]"#), (None, r#"["a","b"]"#)] {
+        let mut replica = new_replica();
+        apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
+        let id = TransactionId { started: Timestamp(15), nonce: 1 };
+        let ops = vec![txn_op("k", update_set_action(&["c"], &["a"]))].into();
+        let prepare = CrossShardCommand::Prepare { id, home: PartitionId(1), ops };
+        replica.apply_command(&command_at(20, Operation::CrossShard(Box::new(prepare))));
+        assert_eq!(current_members(&replica), Some(bytes(r#"["a","b"]"#)));
+        replica.machine = replica.table.restore_state_machine(SessionLimits::default());
+        let resolve = CrossShardCommand::Resolve(vec![Resolution { id, committed }]);
+        replica.apply_command(&command_at(30, Operation::CrossShard(Box::new(resolve))));
+        assert_eq!(current_members(&replica), Some(bytes(members)));
+        while !scan_next_row(&mut replica) {}
+        assert_eq!(replica.machine.verification().condition(), RowCondition::Intact);
+    }
 }
 
 fn timestamp_at_ms(ms: u64) -> u64 {
@@ -322,32 +401,30 @@ fn updates_keep_expiry_and_overwrites_clear_it() {
     );
 }
 
-/// The actions returned by `into_recreating_actions` reproduce a stored value, including its type
-/// and expiry, even if the key already holds a different value.
+/// The steps returned by `into_recreating_steps` reproduce a backed-up value, including its expiry,
+/// even if the key already holds a different value. An inline set becomes a collection.
 #[test]
-fn into_actions_recreates_stored_value() {
-    let set = |replica: &mut InMemoryReplica| {
-        apply_action(replica, timestamp_at_ms(1), update_set_action(&["a", "b"], &[])).unwrap()
-    };
-    let mut expiring = replica_with_expiring_value();
-    let mut with_set = new_replica();
-    set(&mut with_set);
-    apply_action(&mut with_set, timestamp_at_ms(1), Action::SetExpiry(Some(Expiry(9)))).unwrap();
-    apply_action(&mut expiring, timestamp_at_ms(5), Action::Append(bytes("0"))).unwrap();
-    for from in [&expiring, &with_set] {
-        let original = read_from_replica(from, "k").unwrap();
-        let mut other = new_replica();
-        set(&mut other);
-        let ops = original
-            .clone()
-            .into_recreating_actions()
-            .into_iter()
-            .map(|action| txn_op("k", action));
-        other.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
-        let copied = read_from_replica(&other, "k").unwrap();
-        assert_eq!(
-            (copied.value, copied.kind, copied.expires_at),
-            (original.value, original.kind, original.expires_at)
-        );
+fn recreating_steps_reproduce_a_backed_up_value() {
+    let members: Vec<_> = (0..2500).map(|number| Bytes::from(number.to_string())).collect();
+    let array = encode_inline_set(&members);
+    for (kind, value, step_count) in
+        [(ValueKind::String, Some(bytes("10")), 1), (ValueKind::InlineSet, array, 3)]
+    {
+        let expires_at = Some(Expiry(9));
+        let original = StoredValue { value, kind, expires_at, ..StoredValue::default() };
+        let mut replica = new_replica();
+        apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
+        let steps = original.clone().into_recreating_steps();
+        assert_eq!(steps.len(), step_count);
+        for actions in steps {
+            let ops = actions.into_iter().map(|action| txn_op("k", action));
+            replica.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
+            assert_eq!(read_from_replica(&replica, "k").unwrap().expires_at, expires_at);
+        }
+        let copied = match kind {
+            ValueKind::String => current_value(&replica).map(Bytes::from),
+            _ => current_members(&replica),
+        };
+        assert_eq!(copied, original.value);
     }
 }

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
-use coterie_core::shard::command::{Action, Command, Operation, Precondition, TxnOp};
+use coterie_core::shard::collection::header::CollectionHeader;
+use coterie_core::shard::command::{Action, Command, Operation, Precondition, SetUpdate, TxnOp};
 use coterie_core::shard::expiry::ExpiryScanEvent;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
@@ -243,6 +244,58 @@ fn range_delete_sees_stored_and_recently_applied_rows() {
     let remaining: Vec<_> = keys.filter(|key| replica.stored_value(key).is_some()).collect();
     assert_eq!(remaining, ["a", "c"]);
     assert_eq!(replica.group.machine.applied_state().digest.rows, 2);
+}
+
+fn set_action(add: &'static str, remove: &'static str) -> Action {
+    let add = [Bytes::from(add)].into();
+    Action::UpdateSet(SetUpdate { add, remove: [Bytes::from(remove)].into(), seed: 7 })
+}
+
+/// Returns a replica in which the set "s" has the members "a" and "b", and reading it needs a fetch.
+fn replica_with_flushed_set() -> (TestReplica, ReadTarget) {
+    let mut replica = TestReplica::new();
+    replica.propose_transaction(&[("s", set_action("a", "x")), ("s", set_action("b", "x"))]);
+    replica.step_and_write_changes();
+    let header = CollectionHeader::decode(replica.stored_value("s").unwrap(), None).unwrap();
+    replica.flush_memtable();
+    (replica, ReadTarget::Set(Key::from("s"), header.id))
+}
+
+fn run_all_fetches(replica: &mut TestReplica) -> usize {
+    let mut rounds = 0;
+    while !replica.fetches.is_empty() {
+        let fetched = replica.run_fetches();
+        replica.deliver_fetches(fetched);
+        rounds += 1;
+        assert!(rounds < 10, "the command never has all of its rows");
+    }
+    rounds
+}
+
+#[test]
+fn set_update_fetches_its_members_and_a_read_in_flight_sees_it() {
+    let (mut replica, target) = replica_with_flushed_set();
+    replica.start_read(target);
+    let read = replica.run_fetches();
+    replica.propose_transaction(&[("s", set_action("c", "a"))]);
+    replica.step_until_idle();
+    assert_eq!(run_all_fetches(&mut replica), 2, "one fetch for the header, one for the members");
+    replica.write_changes_to_store();
+    let response = replica.deliver_fetches(read).remove(0);
+    assert_eq!(response_key_values(response), [(String::new(), Bytes::from(r#"["b","c"]"#))]);
+}
+
+#[test]
+fn read_of_a_replaced_set_returns_the_new_header() {
+    let (mut replica, target) = replica_with_flushed_set();
+    replica.start_read(target);
+    let read = replica.run_fetches();
+    replica.propose_transaction(&[("s", Action::Delete), ("s", set_action("c", "x"))]);
+    replica.step_until_idle();
+    run_all_fetches(&mut replica);
+    let response = replica.deliver_fetches(read).remove(0);
+    let header = replica.stored_value("s").unwrap();
+    assert_eq!(response_key_values(response), [(String::new(), header)]);
 }
 
 #[test]

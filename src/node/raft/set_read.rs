@@ -1,0 +1,95 @@
+//! Reads all members of a set, as of a single revision.
+//!
+//! The stored rows are read on the blocking pool while the group applies further entries. The
+//! overlay keeps the rows of those entries, so merging it into the stored rows gives the members
+//! that match the set's current header.
+
+use std::collections::BTreeMap;
+
+use coterie_core::listing::{Direction, ListRange};
+use coterie_core::message::ListPage;
+use coterie_core::shard::collection::header::CollectionId;
+use coterie_core::shard::collection::map::MapEntry;
+use coterie_core::shard::collection::set::{
+    MAX_INLINE_BYTES, MAX_INLINE_MEMBERS, encode_inline_set,
+};
+use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record};
+use coterie_storage::store::Store;
+
+use crate::raft::overlay::RowOverlay;
+use crate::replica::group_rows::GroupError;
+use crate::replica::value_budget::ValueBudget;
+
+/// The maximum number of rows that are read from the store at a time.
+const PAGE_ROWS: u32 = 256;
+
+/// The size at which a page that is read from the store ends.
+const PAGE_BYTES: u32 = 256 << 10;
+
+/// An upper bound on the size of the rows of a set that a get can return.
+const MAX_ROWS_BYTES: usize = MAX_INLINE_BYTES + MAX_INLINE_MEMBERS * ROW_OVERHEAD_BYTES;
+
+/// Reads the stored rows of the set `id`, without tombstones. If the set is too large for a get,
+/// the page ends before the last row. Blocks on the disk.
+pub(super) fn read_member_rows(
+    store: &Store,
+    group: GroupId,
+    id: CollectionId,
+    values: &ValueBudget,
+) -> Result<ListPage, GroupError> {
+    let mut range = ListRange {
+        keys: id.element_range(),
+        max_rows: PAGE_ROWS,
+        max_bytes: PAGE_BYTES,
+        ..ListRange::default()
+    };
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    loop {
+        let page = store.list_monotonic(group.location_of(KeyspaceId::ELEMENTS), &range)?;
+        for (key, record) in page.rows {
+            let Some(value) = &record.value else { continue };
+            bytes += value.len();
+            rows.push((key, values.track_record(record)?));
+        }
+        match page.reached {
+            Some(reached) if bytes <= MAX_ROWS_BYTES => {
+                range.keys = range.keys.after(&reached, Direction::Forward);
+            }
+            reached => return Ok(ListPage { rows, reached }),
+        }
+    }
+}
+
+/// Replaces the header in `record`, which is the key's current record, with the set's members.
+/// `stored` is the result of [`read_member_rows`].
+///
+/// Returns `record` unchanged if it is not the header of the set `id`, or if a get cannot return the
+/// members.
+pub(super) fn inline_members(
+    record: Record,
+    id: CollectionId,
+    stored: ListPage,
+    overlay: &RowOverlay,
+    group: GroupId,
+) -> Result<Record, GroupError> {
+    let value = StoredValue::from_record(&record)?;
+    let header = value.set_header().filter(|header| header.id == id && stored.reached.is_none());
+    let Some(header) = header else { return Ok(record) };
+    let keys = id.element_range();
+    let mut rows: BTreeMap<&Key, &Record> =
+        stored.rows.iter().map(|(key, record)| (key, record)).collect();
+    rows.extend(overlay.rows_in(KeyspaceId::ELEMENTS, &keys));
+    let mut members = Vec::with_capacity(rows.len());
+    for row in rows.into_values() {
+        let entry = StoredValue::from_record(row)?.value.and_then(|row| MapEntry::decode(row).ok());
+        members.extend(entry.map(|entry| entry.member));
+    }
+    if members.len() as u64 != header.len {
+        let detail = format!("a set has {} of its {} members", members.len(), header.len);
+        return Err(GroupError::Rows { group, detail });
+    }
+    let Some(array) = encode_inline_set(&members) else { return Ok(record) };
+    Ok(StoredValue { value: Some(array), kind: ValueKind::InlineSet, ..value }.to_record())
+}
