@@ -133,8 +133,7 @@ impl Map {
     /// Creates an empty map with a new ID.
     pub fn new(transaction: &mut ShardTransaction<'_>, collection_type: CollectionType) -> Map {
         let header = CollectionHeader::new(collection_type, transaction);
-        let rng = transaction.rng();
-        Map::with_seed(header, u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()))
+        Map::with_seed(header, transaction.next_secret())
     }
 
     /// Creates an empty map with the hash key `seed`, which must be unpredictable.
@@ -686,6 +685,19 @@ mod tests {
             5
         );
         assert!(shard.rows_read.get() < 2 * MIN_REMOVALS_BEFORE_MOVE);
+    }
+
+    /// Row keys are readable on an encrypted disk, and the ID in them reveals the state of the call's
+    /// generator. With the seed, the digests would confirm guessed members.
+    #[test]
+    fn seed_is_not_drawn_from_the_generator_of_ids() {
+        let call = |transaction: &mut ShardTransaction<'_>| {
+            let mut revealed = transaction.rng().clone();
+            let seed = Map::new(transaction, CollectionType::Set).seed;
+            let halves = [seed as u64, (seed >> 64) as u64];
+            assert!((0..8).all(|_| !halves.contains(&revealed.next_u64())));
+        };
+        MemoryShard::default().transact(call).unwrap();
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::shard::procedure::growth::{RowChange, adds_data};
 use crate::shard::procedure::rows::{
     Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
-use crate::types::Key;
+use crate::types::{Key, Sha256};
 
 /// A transaction compares the time with its deadline after the work of reading this many rows.
 const DEADLINE_CHECK_ROWS: usize = 1024;
@@ -194,6 +194,21 @@ impl UndoRecord {
     }
 }
 
+/// Derives independent random numbers from a seed without revealing it.
+struct SecretGenerator {
+    seed: u64,
+    count: u64,
+}
+
+impl SecretGenerator {
+    fn next_secret(&mut self) -> u128 {
+        self.count += 1;
+        let input = u128::from(self.seed) << 64 | u128::from(self.count);
+        let hash = Sha256::digest(&input.to_le_bytes());
+        u128::from_le_bytes(std::array::from_fn(|index| hash.0[index]))
+    }
+}
+
 /// One call's view of a shard. Reads see the call's own writes, and do not see expired values.
 ///
 /// The methods for keys check the caller's permissions. The methods for elements do not, because
@@ -201,6 +216,7 @@ impl UndoRecord {
 pub struct ShardTransaction<'a> {
     rows: &'a dyn ShardRows,
     environment: &'a dyn CallEnvironment,
+    secrets: SecretGenerator,
     rng: SplitMix64,
     writes: WriteSet,
     undo_log: Vec<UndoRecord>,
@@ -218,10 +234,13 @@ pub struct ShardTransaction<'a> {
 impl<'a> ShardTransaction<'a> {
     /// Starts a transaction. `seed` must be unpredictable and differ between calls.
     pub fn new(rows: &'a dyn ShardRows, environment: &'a dyn CallEnvironment, seed: u64) -> Self {
+        let mut secrets = SecretGenerator { seed, count: 0 };
+        let rng = SplitMix64(secrets.next_secret() as u64);
         ShardTransaction {
             rows,
             environment,
-            rng: SplitMix64(seed),
+            secrets,
+            rng,
             writes: WriteSet::default(),
             undo_log: Vec::new(),
             undo_bytes: 0,
@@ -271,7 +290,13 @@ impl<'a> ShardTransaction<'a> {
         self.environment
     }
 
-    /// Returns the call's random number generator.
+    /// Returns a random number that cannot be derived from any other random number of the call.
+    pub fn next_secret(&mut self) -> u128 {
+        self.secrets.next_secret()
+    }
+
+    /// Returns the call's random number generator. One of its numbers reveals all others, so
+    /// secrets must come from [`next_secret`](Self::next_secret).
     pub fn rng(&mut self) -> &mut SplitMix64 {
         &mut self.rng
     }
