@@ -7,6 +7,8 @@
 //! named there. A request whose execution certainly did not start is retried until the deadline. A
 //! request that may have started is retried only if it is idempotent: a read, or a command that
 //! belongs to a client session, which lets the group detect duplicates.
+//!
+//! [`LeaderSearch`] makes the attempts, and [`crate::raft::retry`] has the loop.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::peers::calls::PeerCalls;
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::telemetry::Metrics;
 use crate::topology::TopologyCell;
 
@@ -40,18 +43,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 /// The caller keeps no reference to an encoded command, so a local leader can fill in the time
 /// without copying the command.
 pub(crate) type RequestBuilder<'a> = &'a (dyn Fn() -> GroupRequest + Sync);
-
-/// The response to a group request, and what is known about earlier attempts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct GroupCallResult {
-    /// The response to the last attempt.
-    pub(crate) response: GroupResponse,
-    /// Whether an earlier attempt may have been started. If so, a rejection of the last attempt
-    /// does not prove that the request had no effect.
-    pub(crate) earlier_attempt_in_doubt: bool,
-    /// The total time spent on all attempts, in milliseconds.
-    pub(crate) waited_ms: u64,
-}
 
 /// Sends requests to Raft groups, and serves those that peers forward to this node.
 pub(crate) struct GroupClient {
@@ -75,59 +66,19 @@ pub(crate) struct GroupRoute {
     pub(crate) relay: bool,
 }
 
-/// The state of the search for a group's leader across the attempts of one request.
-struct LeaderSearch {
-    group: GroupId,
-    /// Nodes that reported having no replica of the group.
-    non_replicas: BTreeSet<NodeId>,
-    /// The presumed leader, if any.
-    leader_hint: Option<NodeId>,
-    attempts: usize,
-}
-
 impl GroupClient {
-    /// Sends a request to the group's leader, retrying until the deadline. An `idempotent` request
-    /// is retried even if an earlier attempt may have started executing.
+    /// Sends a request that needs only one message to the group's leader.
     ///
     /// # Errors
-    /// Returns [`RequestError::OutcomeUnknown`] if an attempt timed out or the connection to its
-    /// target was lost. The request may then have taken effect, or may still do so. Returns
-    /// [`RequestError::Unfinished`] if the leader had no memory for the response to a write. After
-    /// any other error, the request was not started.
+    /// Like [`RetryState::send`].
     pub(crate) async fn send(
         &self,
         group: GroupId,
         request: RequestBuilder<'_>,
         deadline: Moment,
         idempotent: bool,
-    ) -> Result<GroupCallResult, RequestError> {
-        let started = self.env.now();
-        let result = self.send_with_retries(group, request, deadline, idempotent).await;
-        let waited_ms = self.env.now().since(started).as_millis() as u64;
-        match result {
-            Ok((response, in_doubt)) => {
-                Ok(GroupCallResult { response, earlier_attempt_in_doubt: in_doubt, waited_ms })
-            }
-            Err(ForwardRejection::Unknown) => Err(RequestError::OutcomeUnknown {
-                group: self.gateway.group_name(group),
-                waited_ms,
-            }),
-            Err(rejection @ ForwardRejection::ResponseDropped) => Err(RequestError::Unfinished {
-                reason: format!("the request may have been applied, but {rejection}"),
-            }),
-            Err(ForwardRejection::Overloaded) => Err(RequestError::GroupOverloaded {
-                group: self.gateway.group_name(group),
-                max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
-                max_queued_requests: MAX_QUEUED_REQUESTS,
-            }),
-            Err(ForwardRejection::DiskFull) => {
-                Err(RequestError::ShardDiskFull { shard: self.gateway.group_name(group) })
-            }
-            Err(rejection) => Err(RequestError::NoLeader {
-                group: self.gateway.group_name(group),
-                reason: self.no_leader_reason(group, rejection),
-            }),
-        }
+    ) -> Result<GroupResponse, RequestError> {
+        RetryState::new(self, group, deadline).send(request, idempotent).await
     }
 
     /// Explains why no leader was found, given the rejection of the last attempt.
@@ -145,89 +96,6 @@ impl GroupClient {
         }
     }
 
-    /// Sends a request to the group's leader, retrying until the deadline. Returns the response,
-    /// and whether an earlier attempt may have been started.
-    ///
-    /// On failure, returns the last rejection, or [`ForwardRejection::Unknown`] if any attempt may
-    /// have been started.
-    async fn send_with_retries(
-        &self,
-        group: GroupId,
-        request: RequestBuilder<'_>,
-        deadline: Moment,
-        idempotent: bool,
-    ) -> Result<(GroupResponse, bool), ForwardRejection> {
-        let mut unsent = Some(request());
-        // Any replica can serve a stale read.
-        let is_stale_read = matches!(
-            unsent,
-            Some(
-                GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
-                    | GroupRequest::ReadSet { consistency: Consistency::Stale { .. }, .. }
-                    | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
-            )
-        );
-        // Ignore the cached leader if that node is down. A request for an unreachable leader is
-        // relayed through another node, and relayed responses do not name the real leader. The
-        // stale cache entry would therefore never be corrected, and every request would take the
-        // extra hop.
-        let is_up =
-            |node: &NodeId| self.is_reachable(*node) || self.topology.load().up.contains(node);
-        let mut known_leader = self.gateway.known_leader_of(group);
-        let leader_hint = known_leader.filter(|leader| !is_stale_read && is_up(leader));
-        let mut search =
-            LeaderSearch { group, non_replicas: BTreeSet::new(), leader_hint, attempts: 0 };
-        let mut last_rejection = ForwardRejection::NotLeader { leader: None };
-        let mut any_in_doubt = false;
-        loop {
-            let route = self.next_route(&search);
-            if let Some(route) = route {
-                search.attempts += 1;
-                search.leader_hint =
-                    if route.relay { search.leader_hint } else { Some(route.node) };
-                let request = unsent.take().unwrap_or_else(request);
-                match self.send_once(route, group, request, deadline).await {
-                    Ok(response) => {
-                        if !is_stale_read && search.leader_hint != known_leader {
-                            self.gateway.record_leader_hint(group, search.leader_hint);
-                        }
-                        return Ok((response, any_in_doubt));
-                    }
-                    Err(rejection) => last_rejection = rejection,
-                }
-            }
-            // Once any attempt has an unknown outcome, the request may have taken effect, so every
-            // later failure must also be reported as unknown. A rejection that says so itself is
-            // kept, because it may name the cause.
-            let in_doubt = last_rejection.may_have_taken_effect();
-            any_in_doubt |= in_doubt;
-            let failure =
-                if any_in_doubt && !in_doubt { ForwardRejection::Unknown } else { last_rejection };
-            if matches!(last_rejection, ForwardRejection::Overloaded | ForwardRejection::DiskFull)
-                || in_doubt && !idempotent
-                || self.gateway.is_group_dropped(group)
-            {
-                return Err(failure);
-            }
-            if !self.on_rejection(&mut search, route.map(|route| route.node), last_rejection) {
-                search.leader_hint =
-                    self.back_off(group, known_leader, deadline).await.or(search.leader_hint);
-            }
-            // A node without a replica may have been about to start one, as in a new keyspace. Try
-            // it again once it is named as the leader, or once no other node is left.
-            if route.is_none() {
-                search.non_replicas.clear();
-            } else if let Some(leader) = search.leader_hint {
-                search.non_replicas.remove(&leader);
-            }
-            // Stop waiting for a leader when the node shuts down.
-            if self.env.now() >= deadline || self.tasks.stop_signal().is_stop_requested() {
-                return Err(failure);
-            }
-            known_leader = self.gateway.known_leader_of(group);
-        }
-    }
-
     /// Waits for the retry delay, and then returns `None`. If the group gets a leader other than
     /// `known_leader` during the wait, returns that leader immediately.
     async fn back_off(
@@ -239,32 +107,6 @@ impl GroupClient {
         tokio::select! { biased;
             leader = self.gateway.wait_for_new_leader(group, known_leader) => Some(leader),
             () = self.env.sleep_until((self.env.now() + RETRY_BACKOFF).min(deadline)) => None,
-        }
-    }
-
-    /// Updates the search for the group's leader after an attempt was rejected. Returns whether to
-    /// retry immediately instead of backing off.
-    fn on_rejection(
-        &self,
-        search: &mut LeaderSearch,
-        target: Option<NodeId>,
-        rejection: ForwardRejection,
-    ) -> bool {
-        search.leader_hint = None;
-        match (rejection, target) {
-            (ForwardRejection::NotLeader { leader: Some(leader) }, Some(target))
-                if target != leader =>
-            {
-                search.leader_hint = Some(leader);
-                // Back off every fourth attempt, so that two nodes that name each other as the
-                // leader cannot cause a busy loop.
-                !search.attempts.is_multiple_of(4)
-            }
-            (ForwardRejection::NotReplica, Some(target)) if target != self.local_id => {
-                search.non_replicas.insert(target);
-                false
-            }
-            _ => false,
         }
     }
 
@@ -309,24 +151,6 @@ impl GroupClient {
                 Ok(())
             }
         }
-    }
-
-    /// Chooses the target of the next attempt: the presumed leader if there is one, and otherwise
-    /// each candidate in turn, starting with this node. If the presumed leader is unreachable, the
-    /// route goes to another node, which relays the request. Returns `None` if no candidate is
-    /// usable.
-    fn next_route(&self, search: &LeaderSearch) -> Option<GroupRoute> {
-        let usable =
-            |node: &NodeId| !search.non_replicas.contains(node) && self.is_reachable(*node);
-        if let Some(node) = search.leader_hint.filter(usable) {
-            return Some(GroupRoute { node, relay: false });
-        }
-        let relay = search.leader_hint.is_some_and(|leader| !self.is_reachable(leader));
-        let candidates = self.candidate_nodes(search.group);
-        let start = search.attempts % candidates.len().max(1);
-        let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
-        let node = rotation.find(|node| usable(node) && !(relay && *node == self.local_id))?;
-        Some(GroupRoute { node, relay })
     }
 
     /// Returns whether a response from `node` can arrive. A removed node may stay connected, but its
@@ -388,5 +212,170 @@ impl GroupClient {
             // The request may or may not have taken effect.
             _ => Err(ForwardRejection::Unknown),
         }
+    }
+}
+
+/// Delivers one message to a group's leader, and tracks the leader across the attempts.
+pub(super) struct LeaderSearch<'a> {
+    request: RequestBuilder<'a>,
+    /// The message for the first attempt.
+    unsent: Option<GroupRequest>,
+    idempotent: bool,
+    /// Whether the message is a stale read, which any replica can serve.
+    is_stale_read: bool,
+    /// The leader that the gateway knew of when the current attempt started.
+    known_leader: Option<NodeId>,
+    /// The presumed leader, if any.
+    leader_hint: Option<NodeId>,
+    /// Nodes that reported having no replica of the group.
+    non_replicas: BTreeSet<NodeId>,
+    attempts: usize,
+    last_rejection: ForwardRejection,
+}
+
+impl<'a> LeaderSearch<'a> {
+    pub(super) fn new(
+        client: &GroupClient,
+        group: GroupId,
+        request: RequestBuilder<'a>,
+        idempotent: bool,
+    ) -> Self {
+        let first = request();
+        let is_stale_read = matches!(
+            first,
+            GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
+                | GroupRequest::ReadSet { consistency: Consistency::Stale { .. }, .. }
+                | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
+        );
+        // Ignore the cached leader if that node is down. A request for an unreachable leader is
+        // relayed through another node, and relayed responses do not name the real leader. The
+        // stale cache entry would therefore never be corrected, and every request would take the
+        // extra hop.
+        let is_up =
+            |node: &NodeId| client.is_reachable(*node) || client.topology.load().up.contains(node);
+        let known_leader = client.gateway.known_leader_of(group);
+        LeaderSearch {
+            request,
+            unsent: Some(first),
+            idempotent,
+            is_stale_read,
+            known_leader,
+            leader_hint: known_leader.filter(|leader| !is_stale_read && is_up(leader)),
+            non_replicas: BTreeSet::new(),
+            attempts: 0,
+            last_rejection: ForwardRejection::NotLeader { leader: None },
+        }
+    }
+
+    /// Chooses the target of the next attempt: the presumed leader if there is one, and otherwise
+    /// each candidate in turn, starting with this node. If the presumed leader is unreachable, the
+    /// route goes to another node, which relays the request. Returns `None` if no candidate is
+    /// usable.
+    fn next_route(&self, client: &GroupClient, group: GroupId) -> Option<GroupRoute> {
+        let usable =
+            |node: &NodeId| !self.non_replicas.contains(node) && client.is_reachable(*node);
+        if let Some(node) = self.leader_hint.filter(usable) {
+            return Some(GroupRoute { node, relay: false });
+        }
+        let relay = self.leader_hint.is_some_and(|leader| !client.is_reachable(leader));
+        let candidates = client.candidate_nodes(group);
+        let start = self.attempts % candidates.len().max(1);
+        let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
+        let node = rotation.find(|node| usable(node) && !(relay && *node == client.local_id))?;
+        Some(GroupRoute { node, relay })
+    }
+
+    /// Updates the search after `target` has rejected an attempt. Returns whether to retry
+    /// immediately instead of backing off.
+    fn on_rejection(&mut self, target: Option<NodeId>, local_id: NodeId) -> bool {
+        self.leader_hint = None;
+        match (self.last_rejection, target) {
+            (ForwardRejection::NotLeader { leader: Some(leader) }, Some(target))
+                if target != leader =>
+            {
+                self.leader_hint = Some(leader);
+                // Back off every fourth attempt, so that two nodes that name each other as the
+                // leader cannot cause a busy loop.
+                !self.attempts.is_multiple_of(4)
+            }
+            (ForwardRejection::NotReplica, Some(target)) if target != local_id => {
+                self.non_replicas.insert(target);
+                false
+            }
+            _ => false,
+        }
+    }
+
+    /// Converts the last rejection to an error.
+    fn last_error(&self, retries: &RetryState<'_>) -> RequestError {
+        let RetryState { client, group, .. } = *retries;
+        match self.last_rejection {
+            ForwardRejection::Unknown => retries.unknown_outcome_error(),
+            rejection @ ForwardRejection::ResponseDropped => RequestError::Unfinished {
+                reason: format!("the request may have been applied, but {rejection}"),
+            },
+            ForwardRejection::Overloaded => RequestError::GroupOverloaded {
+                group: client.gateway.group_name(group),
+                max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
+                max_queued_requests: MAX_QUEUED_REQUESTS,
+            },
+            ForwardRejection::DiskFull => {
+                RequestError::ShardDiskFull { shard: client.gateway.group_name(group) }
+            }
+            rejection => RequestError::NoLeader {
+                group: client.gateway.group_name(group),
+                reason: client.no_leader_reason(group, rejection),
+            },
+        }
+    }
+}
+
+impl RetriedRequest for LeaderSearch<'_> {
+    type Output = GroupResponse;
+
+    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<GroupResponse> {
+        let RetryState { client, group, deadline, .. } = *retries;
+        let route = self.next_route(client, group);
+        if let Some(route) = route {
+            self.attempts += 1;
+            self.leader_hint = if route.relay { self.leader_hint } else { Some(route.node) };
+            let request = self.unsent.take().unwrap_or_else(self.request);
+            match client.send_once(route, group, request, deadline).await {
+                Ok(response) => {
+                    if !self.is_stale_read && self.leader_hint != self.known_leader {
+                        client.gateway.record_leader_hint(group, self.leader_hint);
+                    }
+                    return Ok(Attempt::Done(response));
+                }
+                Err(rejection) => self.last_rejection = rejection,
+            }
+        }
+        let may_have_taken_effect = self.last_rejection.may_have_taken_effect();
+        if may_have_taken_effect {
+            retries.record_unknown_outcome();
+        }
+        if matches!(self.last_rejection, ForwardRejection::Overloaded | ForwardRejection::DiskFull)
+            || may_have_taken_effect && !self.idempotent
+            || client.gateway.is_group_dropped(group)
+        {
+            return Err(self.last_error(retries));
+        }
+        if !self.on_rejection(route.map(|route| route.node), client.local_id) {
+            let new_leader = client.back_off(group, self.known_leader, deadline).await;
+            self.leader_hint = new_leader.or(self.leader_hint);
+        }
+        // A node without a replica may have been about to start one, as in a new keyspace. Try it
+        // again once it is named as the leader, or once no other node is left.
+        if route.is_none() {
+            self.non_replicas.clear();
+        } else if let Some(leader) = self.leader_hint {
+            self.non_replicas.remove(&leader);
+        }
+        // Stop waiting for a leader when the node shuts down.
+        if client.env.now() >= deadline || client.tasks.stop_signal().is_stop_requested() {
+            return Err(self.last_error(retries));
+        }
+        self.known_leader = client.gateway.known_leader_of(group);
+        Ok(Attempt::Retry)
     }
 }

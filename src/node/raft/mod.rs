@@ -45,6 +45,7 @@ mod reduced_housekeeping;
 mod removal;
 mod replica_reports;
 pub mod report;
+pub(crate) mod retry;
 mod sessions;
 mod set_read;
 mod shrinks;

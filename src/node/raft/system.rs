@@ -13,8 +13,9 @@ use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::raft::client::{GroupCallResult, GroupClient};
+use crate::raft::client::GroupClient;
 use crate::raft::machine::SystemStateMachine;
+use crate::raft::retry::RetryState;
 
 /// Timeout for a proposal to the system group.
 pub(crate) const SYSTEM_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,7 +81,7 @@ impl SystemClient {
         let network_delay = 4 * self.client.topology.distances().max_round_trip();
         let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT + network_delay;
         let result = self.client.send(GroupId::SYSTEM, &group_request, deadline, true).await;
-        let GroupResponse::Read { record, .. } = result.ok()?.response else { return None };
+        let GroupResponse::Read { record, .. } = result.ok()? else { return None };
         SystemStateMachine::decode_system_state(record.as_ref()).ok()?
     }
 
@@ -96,14 +97,13 @@ impl SystemClient {
     ) -> Result<SystemReply, RequestError> {
         let request = SystemRequest { request_id: self.client.env.random(), command };
         let group_request = || GroupRequest::Propose(request.encode().into());
-        let group = GroupId::SYSTEM;
         let deadline = self.client.env.now() + timeout;
-        let GroupCallResult { response, waited_ms, .. } =
-            self.client.send(group, &group_request, deadline, true).await?;
+        let mut retries = RetryState::new(&self.client, GroupId::SYSTEM, deadline);
+        let response = retries.send(&group_request, true).await?;
         // If the reply cannot be decoded, the outcome is unknown: a leader that runs a newer
         // version may have applied the command and replied in a format that this node does not
         // know.
-        let unknown = || RequestError::OutcomeUnknown { group: group.to_string(), waited_ms };
+        let unknown = || retries.unknown_outcome_error();
         let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
         let outcome: Result<SystemReply, SystemRejection> =
             serde_json::from_slice(&reply).map_err(|_| unknown())?;

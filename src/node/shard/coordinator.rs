@@ -8,7 +8,7 @@ use std::time::Duration;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::{
-    Guarantee, Operation, Outcome, Receipt, Reply, Request, RequestError, RequestOptions,
+    Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
@@ -34,8 +34,9 @@ use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Record, R
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
-use crate::raft::client::{GroupCallResult, GroupClient, RequestBuilder};
-use crate::shard::transactions::{ConflictBackoff, TransactionCoordinator};
+use crate::raft::client::{GroupClient, RequestBuilder};
+use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::shard::transactions::TransactionCoordinator;
 
 /// Maximum size of the keys and values that one transaction may write. They must fit into a single
 /// message between nodes.
@@ -233,15 +234,17 @@ impl StrongKeyspaceCoordinator<'_> {
 
     /// Proposes a write, whose operations are applied atomically, and builds the reply.
     async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
-        let PreparedWrite { group, ref command, is_single, is_single_key, .. } = *write;
+        let PreparedWrite { group, ref command, deadline, is_single, is_single_key, .. } = *write;
         if write.spans_shards {
             return Box::pin(self.write_across_shards(write)).await;
         }
-        let (revision, results) = self.propose_write(write).await.map_err(|error| match error {
+        let idempotent = command.session.is_some();
+        let result = propose_write(self.client, group, command, deadline, idempotent).await;
+        let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
                 RequestError::WrongValue { operation_index: None, problem }
             }
-            error => add_violated_bound(error, command),
+            error => add_violated_bound(self.explain_write_error(group, error), command),
         })?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
@@ -254,31 +257,6 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
-    /// Proposes a write to one shard. Proposes it again while a transaction locks one of its keys.
-    async fn propose_write(
-        &self,
-        write: &PreparedWrite,
-    ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
-        let PreparedWrite { group, ref command, deadline, .. } = *write;
-        let mut backoff = None;
-        let mut in_doubt = false;
-        loop {
-            let result = self.propose(group, command, deadline, command.session.is_some()).await;
-            let mut result = result.map_err(|error| self.unknown_if(in_doubt, write, error))?;
-            in_doubt |= result.earlier_attempt_in_doubt;
-            result.earlier_attempt_in_doubt = in_doubt;
-            match decode_write_result(|| self.group_name(group), &result) {
-                Err(RequestError::Conflict) => {}
-                result => return result,
-            }
-            let backoff =
-                backoff.get_or_insert_with(|| ConflictBackoff::new(self.client, deadline));
-            if !Box::pin(backoff.wait()).await {
-                return Err(self.unknown_if(in_doubt, write, RequestError::Conflict));
-            }
-        }
-    }
-
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
     /// because each shard assigns its own.
     async fn write_across_shards(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
@@ -287,44 +265,12 @@ impl StrongKeyspaceCoordinator<'_> {
             TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
         let mut coordinator =
             TransactionCoordinator::new(self.client, self.clock, group, command, plan, deadline);
-        let results = match coordinator.run().await {
-            Ok(Ok(results)) => results,
-            // The session has cached any other rejection, so no earlier attempt can commit.
-            Ok(Err(rejection @ (WriteRejection::Session(_) | WriteRejection::Conflict))) => {
-                let error = to_request_error(rejection);
-                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
-            }
-            Ok(Err(rejection)) => {
-                return Err(add_violated_bound(to_request_error(rejection), command));
-            }
-            Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
-            Err(error) => {
-                let error = self.dropped_keyspace_error(group).unwrap_or(error);
-                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
-            }
-        };
+        let result = coordinator.run().await;
+        let results = result
+            .map_err(|error| self.explain_write_error(group, error))?
+            .map_err(|rejection| add_violated_bound(to_request_error(rejection), command))?;
         let receipt = self.build_receipt(group, None, Consistency::Linearizable);
         Ok(Reply { results, receipt, ..Reply::default() })
-    }
-
-    /// Returns `error`, which states that the write had no effect, unless an earlier attempt of the
-    /// write may have been applied.
-    fn unknown_if(
-        &self,
-        in_doubt: bool,
-        write: &PreparedWrite,
-        error: RequestError,
-    ) -> RequestError {
-        if !in_doubt || error.outcome() == Outcome::Unknown {
-            return error;
-        }
-        let reason = format!(
-            "the write may have been applied: shard {} did not respond to one attempt, and a \
-             retry failed with the code {}",
-            self.group_name(write.group),
-            error.code()
-        );
-        RequestError::Unfinished { reason }
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
@@ -480,7 +426,9 @@ impl StrongKeyspaceCoordinator<'_> {
         deadline: Moment,
     ) -> Result<(), RequestError> {
         let command = self.build_write_command(operations, None);
-        self.propose(group, &command, deadline, true).await.map(drop)
+        let request = || GroupRequest::Propose(command.encode());
+        let result = self.client.send(group, &request, deadline, true).await;
+        result.map(drop).map_err(|error| self.explain_write_error(group, error))
     }
 
     /// Returns the consistency level that a read requests. Fails if a stale read also has a causal
@@ -550,20 +498,15 @@ impl StrongKeyspaceCoordinator<'_> {
     ) -> Result<(u32, Option<Key>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
         let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
-        let mut backoff = ConflictBackoff::new(self.client, deadline);
-        loop {
-            // A duplicate of the command could delete keys that were written in between.
-            let result = self.propose(group, &command, deadline, false).await?;
-            if let GroupResponse::Proposed(reply) = &result.response
-                && let Ok(GroupReply::RangeDeleted { deleted, reached }) = GroupReply::decode(reply)
-            {
-                return Ok((deleted, reached));
-            }
-            match decode_write_result(|| self.group_name(group), &result) {
-                Err(RequestError::Conflict) if backoff.wait().await => {}
-                Err(error) => return Err(error),
-                Ok(_) => return Err(unknown_response_error(self.group_name(group))),
-            }
+        // A duplicate of the command could delete keys that were written in between.
+        let mut proposal = Proposal { command: &command, idempotent: false };
+        let mut retries = RetryState::new(self.client, group, deadline);
+        retries.limit_conflict_retries();
+        let result = retries.run(&mut proposal).await;
+        match result.map_err(|error| self.explain_write_error(group, error))? {
+            Ok(GroupReply::RangeDeleted { deleted, reached }) => Ok((deleted, reached)),
+            Ok(_) => Err(retries.unknown_outcome_error()),
+            Err(rejection) => Err(to_request_error(rejection)),
         }
     }
 
@@ -595,27 +538,25 @@ impl StrongKeyspaceCoordinator<'_> {
     ) -> Result<Revision, RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
         let command = self.build_write_command(TxnOps::new(), None);
-        let result = self.propose(group, &command, self.request_deadline(options), true).await?;
-        Ok(decode_write_result(|| self.group_name(group), &result)?.0)
+        let deadline = self.request_deadline(options);
+        let result = propose_write(self.client, group, &command, deadline, true).await;
+        Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
     }
 
-    /// Sends a command to the leader of a shard, like [`GroupClient::send`]. If the keyspace is
-    /// dropped before the command can take effect, fails with [`RequestError::UnknownKeyspace`].
-    async fn propose(
-        &self,
-        group: GroupId,
-        command: &Command,
-        deadline: Moment,
-        idempotent: bool,
-    ) -> Result<GroupCallResult, RequestError> {
-        let request = || GroupRequest::Propose(command.encode());
-        self.client.send(group, &request, deadline, idempotent).await.map_err(|error| match error {
+    /// Adapts the error of a write to `group` if the keyspace has been dropped in the meantime. A
+    /// write that no leader has accepted then fails with [`RequestError::UnknownKeyspace`].
+    fn explain_write_error(&self, group: GroupId, error: RequestError) -> RequestError {
+        match error {
             RequestError::OutcomeUnknown { waited_ms, .. } => {
                 RequestError::OutcomeUnknown { group: self.group_name(group), waited_ms }
             }
-            error @ RequestError::Unfinished { .. } => error,
-            error => self.dropped_keyspace_error(group).unwrap_or(error),
-        })
+            RequestError::NoLeader { .. }
+            | RequestError::GroupOverloaded { .. }
+            | RequestError::ShardDiskFull { .. } => {
+                self.dropped_keyspace_error(group).unwrap_or(error)
+            }
+            error => error,
+        }
     }
 
     /// Sends a read to a shard, like [`GroupClient::send`]. If the keyspace is dropped, fails with
@@ -626,10 +567,8 @@ impl StrongKeyspaceCoordinator<'_> {
         request: RequestBuilder<'_>,
         deadline: Moment,
     ) -> Result<GroupResponse, RequestError> {
-        match self.client.send(group, request, deadline, true).await {
-            Ok(result) => Ok(result.response),
-            Err(error) => Err(self.dropped_keyspace_error(group).unwrap_or(error)),
-        }
+        let result = self.client.send(group, request, deadline, true).await;
+        result.map_err(|error| self.dropped_keyspace_error(group).unwrap_or(error))
     }
 
     /// Returns the error for a request to `group` if the keyspace has been dropped.
@@ -680,9 +619,8 @@ pub(crate) async fn reset_group_time(
     group: GroupId,
     deadline: Moment,
 ) -> Result<bool, RequestError> {
-    let request = || GroupRequest::Propose(Command::new(ResetTime).encode());
-    let call_result = client.send(group, &request, deadline, true).await?;
-    let (_, results) = decode_write_result(|| client.gateway.group_name(group), &call_result)?;
+    let command = Command::new(ResetTime);
+    let (_, results) = propose_write(client, group, &command, deadline, true).await?;
     Ok(results.first().is_some_and(|result| result.count > 0))
 }
 
@@ -693,34 +631,50 @@ pub(crate) async fn raise_group_revision(
     floor: Revision,
     deadline: Moment,
 ) -> Result<(), RequestError> {
-    let request = || GroupRequest::Propose(Command::new(RaiseRevision { floor }).encode());
-    let call_result = client.send(group, &request, deadline, true).await?;
-    decode_write_result(|| client.gateway.group_name(group), &call_result).map(drop)
+    let command = Command::new(RaiseRevision { floor });
+    propose_write(client, group, &command, deadline, true).await.map(drop)
 }
 
-/// Decodes the group's response to a write into its revision and results.
-fn decode_write_result(
-    group_name: impl Fn() -> String,
-    call_result: &GroupCallResult,
+/// Proposes a write to one shard, and returns its revision and results.
+async fn propose_write(
+    client: &GroupClient,
+    group: GroupId,
+    command: &Command,
+    deadline: Moment,
+    idempotent: bool,
 ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
-    let unknown =
-        || RequestError::OutcomeUnknown { group: group_name(), waited_ms: call_result.waited_ms };
-    // If this node cannot decode the response, it cannot know whether the write took effect, so the
-    // outcome is unknown.
-    let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
-    match GroupReply::decode(reply).map_err(|_| unknown())? {
+    let mut retries = RetryState::new(client, group, deadline);
+    let result = retries.run(&mut Proposal { command, idempotent }).await?;
+    match result.map_err(to_request_error)? {
         GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
-        GroupReply::RangeDeleted { .. } | GroupReply::Called { .. } => Err(unknown()),
-        // The group rejected the client's session, but an earlier attempt of this write may have
-        // been applied before the session expired. The outcome is therefore unknown.
-        GroupReply::Rejected(WriteRejection::Session(_))
-            if call_result.earlier_attempt_in_doubt =>
-        {
-            Err(unknown())
-        }
-        GroupReply::Rejected(rejection) => Err(to_request_error(rejection)),
-        GroupReply::CrossShard(_) => Err(unknown()),
+        _ => Err(retries.unknown_outcome_error()),
     }
+}
+
+/// A command for one shard. It is proposed again while a transaction locks one of its keys.
+struct Proposal<'a> {
+    command: &'a Command,
+    idempotent: bool,
+}
+
+impl RetriedRequest for Proposal<'_> {
+    type Output = Result<GroupReply, WriteRejection>;
+
+    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Self::Output> {
+        let request = || GroupRequest::Propose(self.command.encode());
+        let response = retries.send(&request, self.idempotent).await?;
+        classify_write(decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?)
+    }
+}
+
+/// Decodes the group's response to a command. Returns `None` if this node cannot decode it, and so
+/// cannot know whether the command took effect.
+fn decode_reply(response: &GroupResponse) -> Option<Result<GroupReply, WriteRejection>> {
+    let GroupResponse::Proposed(reply) = response else { return None };
+    Some(match GroupReply::decode(reply).ok()? {
+        GroupReply::Rejected(rejection) => Err(rejection),
+        reply => Ok(reply),
+    })
 }
 
 /// Returns whether any operation of a transaction wrote its key. If so, the transaction's revision
@@ -795,24 +749,15 @@ mod tests {
         (Key::from(key), action)
     }
 
-    /// If an earlier attempt of a write may have been applied, a session rejection must be reported
-    /// as an unknown outcome. If it were reported as a definite failure, the client would open a
-    /// new session and resend the write. The write could then be applied twice.
     #[test]
-    fn session_error_after_retry_has_unknown_outcome() {
-        let proposed = |reply: &GroupReply| GroupResponse::Proposed(reply.encode());
-        let outcome = |response: GroupResponse, earlier_attempt_in_doubt: bool| {
-            let call_result = GroupCallResult { response, earlier_attempt_in_doubt, waited_ms: 5 };
-            decode_write_result(String::new, &call_result).map_err(|error| error.outcome())
-        };
+    fn undecodable_response_is_neither_a_result_nor_a_rejection() {
+        let decode = |reply: &GroupReply| decode_reply(&GroupResponse::Proposed(reply.encode()));
         let session = SessionError::Unknown { sequence: 3, usable_start_ms: 7 };
-        let rejected = GroupReply::Rejected(WriteRejection::Session(session));
-        assert_eq!(outcome(proposed(&rejected), false), Err(Outcome::Failed));
-        assert_eq!(outcome(proposed(&rejected), true), Err(Outcome::Unknown));
-        let result = GroupReply::Written { revision: Revision(7), results: Default::default() };
-        assert_eq!(outcome(proposed(&result), true), Ok((Revision(7), Vec::new())));
-        let garbled = GroupResponse::Proposed(Bytes::from_static(b"?"));
-        assert_eq!(outcome(garbled, false), Err(Outcome::Unknown));
+        let rejection = WriteRejection::Session(session);
+        assert_eq!(decode(&GroupReply::Rejected(rejection.clone())), Some(Err(rejection)));
+        let written = GroupReply::Written { revision: Revision(7), results: Default::default() };
+        assert_eq!(decode(&written), Some(Ok(written)));
+        assert_eq!(decode_reply(&GroupResponse::Proposed(Bytes::from_static(b"?"))), None);
     }
 
     #[test]

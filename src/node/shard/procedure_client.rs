@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
-use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, GroupRequest, GroupResponse, Message};
 use coterie_core::shard::command::SessionTag;
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use crate::context::clock::Clock;
 use crate::peers::pending::RequestKind;
 use crate::raft::client::GroupClient;
-use crate::shard::transactions::ConflictBackoff;
+use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 
 /// The maximum number of idle sessions that a node keeps for one shard.
 const MAX_IDLE_SESSIONS: usize = 4096;
@@ -138,113 +138,16 @@ impl ProcedureClient {
     /// Any [`RequestError`]. Its outcome indicates whether the call may have taken effect.
     pub(crate) async fn call(&self, call: ShardCall) -> Result<CallReply, RequestError> {
         let started = self.client.env.now();
-        let mut lease = call.has_session.then(|| self.lease_session(&call, started));
-        let mut is_in_doubt = false;
-        let result = self.call_with_retries(&call, started, &mut lease, &mut is_in_doubt).await;
-        match result {
-            Err(error) if is_in_doubt && error.outcome() != Outcome::Unknown => {
-                let reason = format!(
-                    "the request may have been applied: shard {} did not respond to one attempt, \
-                     and a retry failed with the code {}",
-                    self.client.gateway.group_name(call.group),
-                    error.code()
-                );
-                Err(RequestError::Unfinished { reason })
-            }
-            result => result,
-        }
-    }
-
-    /// Sends the call until it is executed or fails. Sets `is_in_doubt` if an attempt that got no
-    /// response may take effect.
-    async fn call_with_retries(
-        &self,
-        call: &ShardCall,
-        started: Moment,
-        lease: &mut Option<SessionLease<'_>>,
-        is_in_doubt: &mut bool,
-    ) -> Result<CallReply, RequestError> {
-        let env = &*self.client.env;
-        let wait_until = started + call.max_wait;
-        let mut deadline = wait_until + call.timeout;
-        let mut may_extend_deadline = call.has_session;
-        let mut backoff = None;
-        let mut renewals = 0;
-        loop {
-            let session = lease.as_ref().map(|lease| lease.session.tag);
-            let is_retry = AtomicBool::new(*is_in_doubt);
-            let request = || {
-                let now = env.now();
-                GroupRequest::Call(Box::new(Call {
-                    procedure: call.procedure,
-                    input: call.input.clone(),
-                    permissions: call.permissions.clone(),
-                    session,
-                    is_retry: is_retry.swap(true, Ordering::Relaxed),
-                    max_wait: wait_until.since(now),
-                    time_left: deadline.since(now),
-                }))
-            };
-            let result = match self.client.send(call.group, &request, deadline, true).await {
-                // This node was stalled while the call was in flight, and had no chance to retry it.
-                // The shard may have a reply that would otherwise be lost, such as a popped element.
-                Err(RequestError::OutcomeUnknown { .. })
-                    if may_extend_deadline && env.now() > deadline + STALL_THRESHOLD =>
-                {
-                    may_extend_deadline = false;
-                    deadline = env.now() + call.timeout;
-                    *is_in_doubt = true;
-                    continue;
-                }
-                result => result?,
-            };
-            *is_in_doubt |= result.earlier_attempt_in_doubt && call.has_session;
-            let GroupResponse::Called(response) = result.response else {
-                let group = self.client.gateway.group_name(call.group);
-                return Err(RequestError::OutcomeUnknown { group, waited_ms: result.waited_ms });
-            };
-            match response {
-                CallResponse::Replied { reply, denied, is_logged } => {
-                    if let Some(lease) = lease {
-                        lease.may_be_parked = false;
-                        if is_logged {
-                            lease.session.refreshed = started;
-                        }
-                    }
-                    return Ok(CallReply { reply, denied });
-                }
-                CallResponse::Locked => {
-                    let backoff =
-                        backoff.get_or_insert_with(|| ConflictBackoff::new(&self.client, deadline));
-                    if !Box::pin(backoff.wait()).await {
-                        return Err(RequestError::Conflict);
-                    }
-                }
-                CallResponse::SessionRejected(error) => {
-                    if let Some(lease) = lease {
-                        lease.session = self.new_session(error.usable_start_ms(), started);
-                    }
-                    // A new session could not recognize an earlier attempt that has taken effect.
-                    renewals += 1;
-                    if *is_in_doubt || renewals > MAX_SESSION_RENEWALS {
-                        return Err(RequestError::Session(error));
-                    }
-                }
-                CallResponse::ReplyDiscarded => {
-                    let reason = "the request was applied, but its reply was lost with the leader \
-                                  and was too large to be replicated";
-                    return Err(RequestError::Unfinished { reason: reason.to_owned() });
-                }
-                CallResponse::Failed => {
-                    let reason = format!(
-                        "the leader of shard {} could not execute the request, which had no \
-                         effect; see its server log for details",
-                        self.client.gateway.group_name(call.group)
-                    );
-                    return Err(RequestError::Rejected { reason });
-                }
-            }
-        }
+        let deadline = started + call.max_wait + call.timeout;
+        let mut request = CallInFlight {
+            owner: self,
+            call: &call,
+            started,
+            lease: call.has_session.then(|| self.lease_session(&call, started)),
+            may_extend_deadline: call.has_session,
+            renewals: 0,
+        };
+        RetryState::new(&self.client, call.group, deadline).run(&mut request).await
     }
 
     fn lease_session(&self, call: &ShardCall, now: Moment) -> SessionLease<'_> {
@@ -284,5 +187,104 @@ impl ProcedureClient {
         };
         let transport = &self.client.calls.transport;
         let _lost = transport.send(leader, TrafficClass::Client, Message::Forward(forward));
+    }
+}
+
+/// The state of one call across its attempts.
+struct CallInFlight<'a> {
+    owner: &'a ProcedureClient,
+    call: &'a ShardCall,
+    started: Moment,
+    lease: Option<SessionLease<'a>>,
+    may_extend_deadline: bool,
+    /// The number of times that the shard has rejected the call's session.
+    renewals: usize,
+}
+
+impl CallInFlight<'_> {
+    fn on_response(
+        &mut self,
+        response: CallResponse,
+        retries: &RetryState<'_>,
+    ) -> AttemptResult<CallReply> {
+        match response {
+            CallResponse::Replied { reply, denied, is_logged } => {
+                if let Some(lease) = &mut self.lease {
+                    lease.may_be_parked = false;
+                    if is_logged {
+                        lease.session.refreshed = self.started;
+                    }
+                }
+                Ok(Attempt::Done(CallReply { reply, denied }))
+            }
+            CallResponse::Locked => Ok(Attempt::Conflict),
+            CallResponse::SessionRejected(error) => {
+                if let Some(lease) = &mut self.lease {
+                    lease.session = self.owner.new_session(error.usable_start_ms(), self.started);
+                }
+                // A new session could not recognize an earlier attempt that has taken effect.
+                self.renewals += 1;
+                if retries.is_in_doubt() || self.renewals > MAX_SESSION_RENEWALS {
+                    return Err(RequestError::Session(error));
+                }
+                Ok(Attempt::Retry)
+            }
+            CallResponse::ReplyDiscarded => {
+                let reason = "the request was applied, but its reply was lost with the leader and \
+                              was too large to be replicated";
+                Err(RequestError::Unfinished { reason: reason.to_owned() })
+            }
+            CallResponse::Failed => {
+                let reason = format!(
+                    "the leader of shard {} could not execute the request, which had no effect; \
+                     see its server log for details",
+                    retries.client.gateway.group_name(retries.group)
+                );
+                Err(RequestError::Rejected { reason })
+            }
+        }
+    }
+}
+
+impl RetriedRequest for CallInFlight<'_> {
+    type Output = CallReply;
+
+    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<CallReply> {
+        let RetryState { client, deadline, .. } = *retries;
+        let call = self.call;
+        let wait_until = self.started + call.max_wait;
+        let session = self.lease.as_ref().map(|lease| lease.session.tag);
+        let is_retry = AtomicBool::new(retries.is_in_doubt());
+        let request = || {
+            let now = client.env.now();
+            GroupRequest::Call(Box::new(Call {
+                procedure: call.procedure,
+                input: call.input.clone(),
+                permissions: call.permissions.clone(),
+                session,
+                is_retry: is_retry.swap(true, Ordering::Relaxed),
+                max_wait: wait_until.since(now),
+                time_left: deadline.since(now),
+            }))
+        };
+        let result = match call.has_session {
+            true => retries.send(&request, true).await,
+            // The call changes nothing, so a lost response does not put later attempts in doubt.
+            false => client.send(call.group, &request, deadline, true).await,
+        };
+        match result {
+            Ok(GroupResponse::Called(response)) => self.on_response(response, retries),
+            Ok(_) => Err(retries.unknown_outcome_error()),
+            // This node was stalled while the call was in flight, and had no chance to retry it.
+            // The shard may have a reply that would otherwise be lost, such as a popped element.
+            Err(RequestError::OutcomeUnknown { .. })
+                if self.may_extend_deadline && client.env.now() > deadline + STALL_THRESHOLD =>
+            {
+                self.may_extend_deadline = false;
+                retries.deadline = client.env.now() + call.timeout;
+                Ok(Attempt::Retry)
+            }
+            Err(error) => Err(error),
+        }
     }
 }

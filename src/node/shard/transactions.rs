@@ -18,47 +18,14 @@ use coterie_core::shard::cross_shard::{
 };
 use coterie_core::shard::reply::{CommandReply, TxnOpResult};
 use coterie_core::types::{GroupId, Moment, PartitionId, Timestamp};
-use coterie_primitives::backoff::BackoffPolicy;
 use futures_util::future::join_all;
 
 use crate::context::clock::Clock;
 use crate::raft::client::GroupClient;
-
-/// The delay before a request that met a lock is attempted again.
-const CONFLICT_BACKOFF: BackoffPolicy =
-    BackoffPolicy::new(Duration::from_millis(2), Duration::from_millis(100));
+use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
 
 /// The timeout of a command that no client waits for.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Paces the attempts of a request that conflicts with transactions.
-pub(crate) struct ConflictBackoff<'a> {
-    client: &'a GroupClient,
-    attempts: u32,
-    /// No attempt starts after this time. It is half-way to the deadline, because an attempt that
-    /// is interrupted by the deadline has an unknown outcome.
-    last_start: Moment,
-}
-
-impl<'a> ConflictBackoff<'a> {
-    pub(crate) fn new(client: &'a GroupClient, deadline: Moment) -> Self {
-        let now = client.env.now();
-        ConflictBackoff { client, attempts: 0, last_start: now + deadline.since(now) / 2 }
-    }
-
-    /// Waits before the next attempt. Returns `false` immediately if there is no time for one.
-    pub(crate) async fn wait(&mut self) -> bool {
-        let env = &self.client.env;
-        self.client.metrics.transaction_conflicts.inc();
-        let start = env.now() + CONFLICT_BACKOFF.jittered_delay(self.attempts, env.random());
-        self.attempts += 1;
-        if start > self.last_start {
-            return false;
-        }
-        env.sleep_until(start).await;
-        true
-    }
-}
 
 /// The results of a transaction's operations, or the reason why it changed nothing.
 type TransactionResult = Result<Vec<TxnOpResult>, WriteRejection>;
@@ -72,7 +39,6 @@ pub(crate) struct TransactionCoordinator<'a> {
     command: &'a Command,
     plan: TransactionPlan<'a>,
     deadline: Moment,
-    is_in_doubt: bool,
 }
 
 impl<'a> TransactionCoordinator<'a> {
@@ -85,30 +51,24 @@ impl<'a> TransactionCoordinator<'a> {
         deadline: Moment,
     ) -> Self {
         debug_assert_eq!(home.shard, plan.home(), "invariant: the first key's shard decides");
-        TransactionCoordinator { client, clock, home, command, plan, deadline, is_in_doubt: false }
-    }
-
-    /// Returns whether a commit got no response, so that the transaction may have been applied even
-    /// if a later attempt failed.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.is_in_doubt
+        TransactionCoordinator { client, clock, home, command, plan, deadline }
     }
 
     /// Attempts the transaction until it meets no conflict or runs out of time.
     ///
     /// # Errors
-    /// Fails if a shard cannot be reached. The error's outcome describes the last attempt.
+    /// Like [`RetryState::run`].
     pub(crate) async fn run(&mut self) -> Result<TransactionResult, RequestError> {
-        let mut backoff = ConflictBackoff::new(self.client, self.deadline);
-        loop {
-            let result = self.attempt().await?;
-            if result != Err(WriteRejection::Conflict) || !backoff.wait().await {
-                return Ok(result);
-            }
-        }
+        let mut retries = RetryState::new(self.client, self.home, self.deadline);
+        retries.limit_conflict_retries();
+        retries.run(self).await
     }
 
-    async fn attempt(&mut self) -> Result<TransactionResult, RequestError> {
+    /// Runs the protocol once, with a new transaction ID.
+    async fn prepare_and_commit(
+        &self,
+        retries: &mut RetryState<'_>,
+    ) -> Result<TransactionResult, RequestError> {
         let id = self.new_transaction_id();
         let prepares = self.plan.participants().map(|shard| self.prepare(id, shard));
         let replies: Result<Vec<_>, _> = join_all(prepares).await.into_iter().collect();
@@ -117,8 +77,8 @@ impl<'a> TransactionCoordinator<'a> {
             self.resolve_in_background(id, &[]);
         }
         match prepared {
-            Ok(Ok(prepared)) => self.commit(id, prepared).await,
-            Ok(Err(rejection)) => self.reject(rejection).await,
+            Ok(Ok(prepared)) => self.commit(retries, id, prepared).await,
+            Ok(Err(rejection)) => self.reject(retries, rejection).await,
             Err(error @ RequestError::ShardDiskFull { .. }) => {
                 self.find_earlier_results().await.map(Ok).ok_or(error)
             }
@@ -131,8 +91,10 @@ impl<'a> TransactionCoordinator<'a> {
     async fn find_earlier_results(&self) -> Option<Vec<TxnOpResult>> {
         self.command.session?;
         let lookup = self.command_for(CrossShardCommand::Reject(WriteRejection::Conflict));
-        match propose(self.client, self.home, &lookup, self.deadline, true).await {
-            Ok((CommandReply::Written { results, .. }, _)) => Some(results.into_vec()),
+        // The lookup changes nothing, so a lost response does not put the request in doubt.
+        let mut retries = RetryState::new(self.client, self.home, self.deadline);
+        match propose(&mut retries, &lookup, true).await {
+            Ok(CommandReply::Written { results, .. }) => Some(results.into_vec()),
             _ => None,
         }
     }
@@ -150,8 +112,9 @@ impl<'a> TransactionCoordinator<'a> {
     ) -> Result<CommandReply, RequestError> {
         let group = GroupId::new(self.home.keyspace, shard);
         let command = Command { session: None, ..self.command_for(self.plan.prepare(id, shard)) };
-        match propose(self.client, group, &command, self.deadline, false).await {
-            Ok((reply, _)) => Ok(reply),
+        let mut retries = RetryState::new(self.client, group, self.deadline);
+        match propose(&mut retries, &command, false).await {
+            Ok(reply) => Ok(reply),
             // The attempt will not commit, so it has no effect whether or not it was prepared.
             Err(error) if error.outcome() == Outcome::Unknown => Err(RequestError::NoLeader {
                 group: self.client.gateway.group_name(group),
@@ -163,11 +126,12 @@ impl<'a> TransactionCoordinator<'a> {
     }
 
     async fn commit(
-        &mut self,
+        &self,
+        retries: &mut RetryState<'_>,
         id: TransactionId,
         prepared: PreparedParts,
     ) -> Result<TransactionResult, RequestError> {
-        let reply = match self.send_to_home(self.plan.commit(id, &prepared)).await {
+        let reply = match self.send_to_home(retries, self.plan.commit(id, &prepared)).await {
             Ok(reply) => reply,
             Err(error) => {
                 // If the outcome is unknown, the participants must get it from the home shard.
@@ -208,26 +172,24 @@ impl<'a> TransactionCoordinator<'a> {
     /// Handles a participant's rejection. With a session, it is final only once the home shard has
     /// confirmed that no earlier attempt of the request has committed.
     async fn reject(
-        &mut self,
+        &self,
+        retries: &mut RetryState<'_>,
         rejection: WriteRejection,
     ) -> Result<TransactionResult, RequestError> {
         if self.command.session.is_none() || rejection == WriteRejection::Conflict {
             return Ok(Err(rejection));
         }
-        let reply = self.send_to_home(CrossShardCommand::Reject(rejection)).await?;
+        let reply = self.send_to_home(retries, CrossShardCommand::Reject(rejection)).await?;
         self.to_result(reply)
     }
 
     async fn send_to_home(
-        &mut self,
+        &self,
+        retries: &mut RetryState<'_>,
         step: CrossShardCommand,
     ) -> Result<CommandReply, RequestError> {
         let command = self.command_for(step);
-        let has_session = command.session.is_some();
-        let (reply, is_in_doubt) =
-            propose(self.client, self.home, &command, self.deadline, has_session).await?;
-        self.is_in_doubt |= is_in_doubt;
-        Ok(reply)
+        propose(retries, &command, command.session.is_some()).await
     }
 
     fn to_result(&self, reply: CommandReply) -> Result<TransactionResult, RequestError> {
@@ -269,6 +231,14 @@ impl<'a> TransactionCoordinator<'a> {
     }
 }
 
+impl RetriedRequest for TransactionCoordinator<'_> {
+    type Output = TransactionResult;
+
+    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<TransactionResult> {
+        classify_write(self.prepare_and_commit(retries).await?)
+    }
+}
+
 /// Sends a command that has no session and is safe to repeat.
 ///
 /// # Errors
@@ -280,29 +250,24 @@ pub(crate) async fn send_step(
 ) -> Result<CommandReply, RequestError> {
     let command = Command::new(Operation::CrossShard(Box::new(step)));
     let deadline = client.env.now() + BACKGROUND_TIMEOUT;
-    match propose(client, group, &command, deadline, true).await? {
-        (CommandReply::Rejected(_), _) => Err(unexpected_reply_error(client, group)),
-        (reply, _) => Ok(reply),
+    match propose(&mut RetryState::new(client, group, deadline), &command, true).await? {
+        CommandReply::Rejected(_) => Err(unexpected_reply_error(client, group)),
+        reply => Ok(reply),
     }
 }
 
-/// Sends a command like [`GroupClient::send`]. Returns its reply, and whether an earlier attempt
-/// may have been applied.
+/// Sends a command with [`RetryState::send`], and returns its reply.
 async fn propose(
-    client: &GroupClient,
-    group: GroupId,
+    retries: &mut RetryState<'_>,
     command: &Command,
-    deadline: Moment,
     idempotent: bool,
-) -> Result<(CommandReply, bool), RequestError> {
+) -> Result<CommandReply, RequestError> {
     let request = || GroupRequest::Propose(command.encode());
-    let result = client.send(group, &request, deadline, idempotent).await?;
-    let reply = match &result.response {
-        GroupResponse::Proposed(reply) => CommandReply::decode(reply).ok(),
+    let reply = match retries.send(&request, idempotent).await? {
+        GroupResponse::Proposed(reply) => CommandReply::decode(&reply).ok(),
         _ => None,
     };
-    let reply = reply.ok_or_else(|| unexpected_reply_error(client, group))?;
-    Ok((reply, result.earlier_attempt_in_doubt))
+    reply.ok_or_else(|| unexpected_reply_error(retries.client, retries.group))
 }
 
 pub(crate) fn unexpected_reply_error(client: &GroupClient, group: GroupId) -> RequestError {
