@@ -33,6 +33,7 @@ use crate::raft::disk_reserve::is_shard_full;
 use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
+use crate::raft::housekeeping::has_garbage_to_reclaim;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::timers::duration_to_ticks;
@@ -267,10 +268,7 @@ impl RaftDriver {
     /// Starts to remove the elements of deleted collections in the groups that this node leads.
     /// A full batch is followed by the next one without waiting for housekeeping.
     pub(super) fn start_reclaiming_garbage(&mut self) {
-        let has_garbage = |group: &GroupReplica| {
-            group.raft.is_leader() && group.garbage_count() > 0 && !group.installing
-        };
-        for id in self.host.group_ids_matching(has_garbage) {
+        for id in self.host.group_ids_matching(has_garbage_to_reclaim) {
             self.reclaim_garbage(id);
         }
     }

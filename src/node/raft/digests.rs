@@ -114,7 +114,7 @@ impl RaftDriver {
             VerifyEvent::ApproveShrink(generation) => {
                 if let Some(group) = self.host.groups.get_mut(&id) {
                     group.approve_shrink(generation);
-                    self.idle_rounds.reset();
+                    self.host.request_full_housekeeping();
                 }
             }
         }

@@ -39,7 +39,9 @@ use crate::raft::disk_reserve::check_disk_space;
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
-use crate::raft::idle_rounds::IdleRounds;
+use crate::raft::housekeeping::{
+    HousekeepingPacer, leads_transactions, needs_expiry_scan, needs_leader,
+};
 use crate::raft::leadership::{
     AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns,
 };
@@ -125,7 +127,7 @@ pub(crate) struct RaftDriver {
     /// The next WAL batch is held back until this time, so that more entries can join it.
     batch_deadline: Option<Moment>,
     next_housekeeping: u64,
-    pub(super) idle_rounds: IdleRounds,
+    pub(super) housekeeping: HousekeepingPacer,
     /// The next tick at which node heartbeats need attention. Only the first driver uses it.
     pub(super) liveness_deadline: u64,
     /// The nodes whose connection has closed and is not known to be open again.
@@ -165,7 +167,7 @@ impl RaftDriver {
             group_commit: GroupCommitPacer::default(),
             batch_deadline: None,
             next_housekeeping: 0,
-            idle_rounds: IdleRounds::default(),
+            housekeeping: HousekeepingPacer::default(),
             liveness_deadline: 0,
             disconnected: BTreeSet::new(),
         }
@@ -246,9 +248,7 @@ impl RaftDriver {
         let now = self.current_tick();
         self.host.tick(now);
         if now >= self.next_housekeeping {
-            if !self.run_reduced_housekeeping() {
-                self.run_housekeeping();
-            }
+            self.run_housekeeping();
             // Count the interval from the end of the round, so that slow rounds leave time for
             // other work.
             self.next_housekeeping = self.current_tick() + HOUSEKEEPING_TICKS;
@@ -309,7 +309,7 @@ impl RaftDriver {
             }
             DriverEvent::SystemStateFetched(state) => self.adopt_fetched_state(state),
             DriverEvent::SystemStateChanged => {
-                self.idle_rounds.reset();
+                self.host.request_full_housekeeping();
                 if let Some(state) = self.latest_system_state() {
                     self.create_keyspaces_and_start_replicas(&state);
                 }
@@ -546,13 +546,17 @@ impl RaftDriver {
         let count = |predicate: fn(&GroupReplica) -> bool| {
             groups.values().filter(|group| predicate(group)).count()
         };
-        let leaderless = self.host.group_ids_matching(|group| group.raft.leader().is_none());
+        let time = self.deps.local.clock.confirmed_time();
+        let now_ms = time.map_or(0, |time| time.reached_ms);
+        let leaderless = self.host.group_ids_matching(needs_leader);
         let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
         let watches = &self.host.watches;
         let sessions = || groups.values().filter_map(GroupReplica::session_usage);
-        let led = groups.values().filter(|group| group.raft.is_leader());
-        let transactions: Vec<_> =
-            led.filter_map(|group| group.machine.pending_transactions()).collect();
+        let transactions: Vec<_> = groups
+            .values()
+            .filter(|group| leads_transactions(group))
+            .filter_map(|group| group.machine.pending_transactions())
+            .collect();
         let has_transactions = !transactions.is_empty();
         let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
         let calls = groups.values().filter_map(|group| group.calls.as_ref());
@@ -588,17 +592,13 @@ impl RaftDriver {
         let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
         let leads_system =
             system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
-        let time = self.deps.local.clock.confirmed_time();
-        let now_ms = time.map_or(0, |time| time.reached_ms);
         let time_ahead = self.host.group_ids_matching(|group| {
             let applied = group.machine.applied_state();
             group.raft.is_leader()
                 && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
         });
-        let needs_expiry_scan = self.host.group_ids_matching(|group| {
-            let is_led = group.id != GroupId::SYSTEM && group.raft.is_leader() && !group.installing;
-            is_led && group.expiry_index.needs_scan(group.time_after_advancing_to(now_ms))
-        });
+        let needs_expiry_scan =
+            self.host.group_ids_matching(|group| needs_expiry_scan(group, now_ms));
         let behind = self.lagging_followers();
         *self.gateway.inbox(self.index).stats.write() = GroupStats {
             leaderless_long,

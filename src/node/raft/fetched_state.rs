@@ -54,7 +54,7 @@ impl RaftDriver {
         let row = Row { keyspace, key: Key::from(FETCHED_STATE_KEY), record };
         self.host.queue_wal_records(vec![WalRecord::Rows(vec![(partition, row)])]);
         self.fetched_revision = Some(state.revision());
-        self.idle_rounds.reset();
+        self.host.request_full_housekeeping();
         self.switch_to_system_state(state);
     }
 }

@@ -118,6 +118,8 @@ pub(crate) struct GroupHost {
     /// Error responses that have not been sent yet. They are for the requests that were pending
     /// when their group stopped.
     stopped_responses: Vec<(Requester, GroupResult)>,
+    /// Whether an event since the last housekeeping round needs full rounds to follow it up.
+    is_full_housekeeping_requested: bool,
 }
 
 impl GroupHost {
@@ -158,6 +160,7 @@ impl GroupHost {
             up_nodes: BTreeSet::new(),
             newly_stopped: Vec::new(),
             stopped_responses: Vec::new(),
+            is_full_housekeeping_requested: false,
         }
     }
 
@@ -648,6 +651,16 @@ impl GroupHost {
                 self.next_batch.records.extend(group.compact_log(retention, up));
             }
         }
+    }
+
+    /// Makes the next housekeeping rounds run all tasks, even if the groups are quiet.
+    pub(super) fn request_full_housekeeping(&mut self) {
+        self.is_full_housekeeping_requested = true;
+    }
+
+    /// Returns and clears the request for full housekeeping rounds.
+    pub(super) fn take_housekeeping_request(&mut self) -> bool {
+        std::mem::take(&mut self.is_full_housekeeping_requested)
     }
 
     /// Frees the capacity that a burst of requests has left in the groups' queues.

@@ -209,7 +209,7 @@ impl RaftDriver {
     }
 
     fn try_transfer_leadership(&mut self, group: GroupId, node: NodeId) -> bool {
-        self.idle_rounds.reset();
+        self.host.request_full_housekeeping();
         let result = self.transfer_leadership(group, node, false);
         if let Err(RequestError::NoLeader { reason, .. } | RequestError::Rejected { reason }) =
             &result

@@ -52,7 +52,7 @@ impl RaftDriver {
         let proposals = led
             .into_iter()
             .flat_map(|(id, usage)| std::iter::repeat_n(id, expiry.commands_needed(usage)));
-        self.idle_rounds.reset();
+        self.host.request_full_housekeeping();
         for id in proposals.take(self.share_of_limit(MAX_COMMANDS_PER_ROUND)) {
             self.propose_without_waiting(id, command.clone());
         }
