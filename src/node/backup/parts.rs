@@ -9,7 +9,7 @@
 //! is backdated (see [`backdate_record`]).
 //!
 //! **Strong keyspaces** have one part per shard. The shard's leader reads it as a consistent
-//! snapshot (see `raft::outgoing`). A row that changed while the backup ran
+//! snapshot (see `raft::copies`). A row that changed while the backup ran
 //! can appear in the files more than once, and the last entry must win. A restore therefore writes
 //! the rows in file order, using transactions. The snapshot includes the element rows of
 //! collections, in chunks of their own. The `collections` module restores those.
@@ -54,7 +54,7 @@ use crate::config::Limits;
 use crate::context::env::run_blocking;
 use crate::quorum::rule::level_for_backups;
 use crate::raft::client::GroupRoute;
-use crate::raft::outgoing::KeyspaceCopyHandle;
+use crate::raft::copies::KeyspaceCopyHandle;
 use crate::shard::coordinator::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
 };

@@ -4,7 +4,7 @@
 //! heartbeats and client requests, so a driver has one [`SendWindow`] for each node. The followers on
 //! that node take turns in the order of their requests.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use coterie_core::raft::ArchiveRead;
@@ -12,13 +12,13 @@ use coterie_core::raft::entry::LogSlice;
 use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 
-use crate::raft::driver::RaftDriver;
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::host::GroupHost;
 
 /// The reads of one driver for the followers on one node.
 #[derive(Default)]
-pub(super) struct ArchiveReads {
+struct ArchiveReads {
     /// The reads that wait for the window. The Raft core has at most one for each follower.
     waiting: VecDeque<(GroupId, ArchiveRead)>,
     /// The number of reads in progress.
@@ -48,17 +48,12 @@ pub(crate) struct ArchiveJob {
 
 impl ArchiveReads {
     /// Queues a read that the Raft core of `group` has requested.
-    pub(super) fn push(&mut self, group: GroupId, read: ArchiveRead) {
+    fn push(&mut self, group: GroupId, read: ArchiveRead) {
         self.waiting.push_back((group, read));
     }
 
     /// Adds as many queued reads to `jobs` as the window allows. `node` is the followers' node.
-    pub(super) fn start_jobs(
-        &mut self,
-        host: &GroupHost,
-        node: NodeId,
-        jobs: &mut Vec<ArchiveJob>,
-    ) {
+    fn start_jobs(&mut self, host: &GroupHost, node: NodeId, jobs: &mut Vec<ArchiveJob>) {
         self.release_finished_appends(host);
         while self.in_flight() < self.window.size()
             && let Some((id, read)) = self.waiting.pop_front()
@@ -77,7 +72,7 @@ impl ArchiveReads {
     }
 
     /// Records that a read has completed, and that its entries are sent at tick `now`.
-    pub(super) fn on_job_finished(&mut self, job: &ArchiveJob, now: u64) {
+    fn on_job_finished(&mut self, job: &ArchiveJob, now: u64) {
         self.reading -= 1;
         self.unacknowledged.extend(job.slice.as_ref().map(|slice| SentAppend {
             group: job.group,
@@ -108,30 +103,41 @@ impl ArchiveReads {
     }
 
     /// Returns the number of reads in progress and unacknowledged appends.
-    pub(super) fn in_flight(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.reading + self.unacknowledged.len()
     }
 }
 
-impl RaftDriver {
+/// Runs the archive reads of one driver.
+pub(super) struct ArchiveReader {
+    deps: Arc<RaftDriverDependencies>,
+    /// The reads, by the node of the followers that need the entries.
+    by_node: BTreeMap<NodeId, ArchiveReads>,
+}
+
+impl ArchiveReader {
+    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> ArchiveReader {
+        ArchiveReader { deps: Arc::clone(deps), by_node: BTreeMap::new() }
+    }
+
     /// Queues a read that the Raft core of `group` has requested.
-    pub(super) fn queue_archive_read(&mut self, group: GroupId, read: ArchiveRead) {
-        if let Some(node) = self.host.group(group).and_then(|group| group.node_of(read.to)) {
-            self.archive_reads.entry(node).or_default().push(group, read);
+    pub(super) fn queue_read(&mut self, host: &GroupHost, group: GroupId, read: ArchiveRead) {
+        if let Some(node) = host.group(group).and_then(|group| group.node_of(read.to)) {
+            self.by_node.entry(node).or_default().push(group, read);
         }
     }
 
     /// Starts as many of the queued reads as the windows allow.
-    pub(super) fn start_archive_reads(&mut self) {
+    pub(super) fn start_reads(&mut self, host: &GroupHost) {
         let mut jobs = Vec::new();
-        self.archive_reads.retain(|node, reads| {
-            reads.start_jobs(&self.host, *node, &mut jobs);
+        self.by_node.retain(|node, reads| {
+            reads.start_jobs(host, *node, &mut jobs);
             reads.in_flight() > 0
         });
         for mut job in jobs {
             let committer = Arc::clone(&self.deps.local.committer);
             let now_ms = self.deps.local.env.wall_ms();
-            self.spawn_disk_read(move |_| {
+            self.deps.spawn_disk_read(move |_| {
                 let logs = &committer.group_logs;
                 job.slice = committer.archive.read(logs, job.group, job.replica, job.read, now_ms);
                 DriverEvent::ArchiveRead(Box::new(job))
@@ -140,14 +146,14 @@ impl RaftDriver {
     }
 
     /// Passes the result of a read to the Raft core, which sends the entries or requests a snapshot.
-    pub(super) fn on_archive_read(&mut self, job: ArchiveJob) {
-        if let Some(reads) = self.archive_reads.get_mut(&job.node) {
-            reads.on_job_finished(&job, self.host.now);
+    pub(super) fn on_read_finished(&mut self, host: &mut GroupHost, job: ArchiveJob) {
+        if let Some(reads) = self.by_node.get_mut(&job.node) {
+            reads.on_job_finished(&job, host.now);
         }
         let ArchiveJob { group, replica, read, slice, .. } = job;
         let entries = slice.as_ref().map_or(0, |slice| slice.entries.len());
         self.deps.local.metrics.group_archive_entries_read.inc_by(entries as u64);
-        if let Some(group) = self.host.group_mut(group).filter(|group| group.replica == replica) {
+        if let Some(group) = host.group_mut(group).filter(|group| group.replica == replica) {
             group.raft.on_archive_read(read, slice);
         }
     }

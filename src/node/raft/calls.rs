@@ -29,10 +29,11 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, Row, Term};
 
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::disk_reserve::is_shard_full;
-use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
+use crate::raft::host::GroupHost;
 use crate::raft::housekeeping::has_garbage_to_reclaim;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
@@ -222,11 +223,17 @@ struct AppendedTurn {
     has_more_garbage: bool,
 }
 
-impl RaftDriver {
+/// Runs the turns of one driver's groups. Their state is in each group's [`LeaderCalls`].
+pub(super) struct CallRunner<'a> {
+    pub(super) deps: &'a RaftDriverDependencies,
+    pub(super) host: &'a mut GroupHost,
+}
+
+impl CallRunner<'_> {
     /// Does the work that is due for a group's calls, after which none is due.
     pub(super) fn advance_calls(&mut self, id: GroupId) {
         let now = self.host.now;
-        let state = self.latest_system_state();
+        let state = self.host.system.latest(&self.deps.gateway);
         let partitioning =
             state.and_then(|state| state.keyspace(id.keyspace)?.shard_partitioning());
         let Some(group) = self.host.group_mut(id) else { return };
@@ -234,11 +241,11 @@ impl RaftDriver {
         let Some(partitioning) = partitioning.filter(|_| calls.is_current(&group.raft)) else {
             let rejection = ForwardRejection::NotLeader { leader: group.leader_node() };
             let failed = group.calls.take().into_iter().flat_map(|calls| calls.fail_all(rejection));
-            return self.send_responses(failed);
+            return self.deps.send_responses(failed);
         };
         calls.scheduler.tick(now);
-        if let Some(job) = group.start_turn(&self.deps, partitioning, now) {
-            let gateway = Arc::clone(&self.gateway);
+        if let Some(job) = group.start_turn(self.deps, partitioning, now) {
+            let gateway = Arc::clone(&self.deps.gateway);
             self.deps.turns.spawn(job, move |turn| {
                 // If the driver has exited, the result is no longer needed.
                 let _gone = gateway.try_push_event(DriverEvent::TurnFinished(Box::new(turn)));
@@ -248,7 +255,7 @@ impl RaftDriver {
         if group.calls_holding_proposals().is_none() {
             group.append_held_proposals(&mut responses);
         }
-        self.send_responses(responses);
+        self.deps.send_responses(responses);
     }
 
     /// Appends the entries of a turn, unless the turn must be discarded.
@@ -257,7 +264,7 @@ impl RaftDriver {
         let mut responses = Vec::new();
         let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);
         let result = group.and_then(|group| group.finish_turn(turn, &mut responses));
-        self.send_responses(responses);
+        self.deps.send_responses(responses);
         match result {
             None => _ = self.deps.local.metrics.turns_discarded.inc(),
             Some(AppendedTurn { has_more_garbage: true }) => self.reclaim_garbage(id),

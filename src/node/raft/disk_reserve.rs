@@ -12,7 +12,7 @@ use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
 use coterie_core::types::NodeId;
 
-use crate::raft::driver::RaftDriverDependencies;
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::machine::GroupStateMachine;
 

@@ -13,48 +13,44 @@
 //! The driver of the system group also performs the work that is needed only once per node.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::system::SystemState;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{GroupRequest, Message, ReplicaRejection};
+use coterie_core::message::{GroupMessage, GroupRequest, Message, ReplicaRejection};
 use coterie_core::raft::message::Body;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
-use coterie_core::shard::tombstones::WatermarkScheduler;
 use coterie_core::time::clock_skew::ConfirmedTime;
-use coterie_core::types::{GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
-use coterie_net::transport::Transport;
-use coterie_storage::store::Store;
+use coterie_core::types::{GroupId, Moment, NodeId};
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
 
-use crate::context::blocking_reads::BlockingReadLimiter;
-use crate::context::env::run_blocking;
-use crate::context::tasks::{NodeTasks, StopSignal};
-use crate::raft::archive::ArchiveReads;
+use crate::context::tasks::StopSignal;
+use crate::raft::archive::ArchiveReader;
+use crate::raft::calls::CallRunner;
+use crate::raft::copies::KeyspaceCopies;
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::disk_reserve::check_disk_space;
-use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
+use crate::raft::frozen::on_rollback_evidence;
+use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
-use crate::raft::housekeeping::{
-    HousekeepingPacer, leads_transactions, needs_expiry_scan, needs_leader,
-};
-use crate::raft::leadership::{
-    AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns,
-};
-use crate::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
-use crate::raft::pending::{GroupResult, Requester};
-use crate::raft::report::{GroupStats, LeaderlessTracker};
+use crate::raft::housekeeping::{HousekeepingPacer, Round};
+use crate::raft::leadership::LeaderBalancer;
+use crate::raft::lifecycle::ReplicaLifecycle;
+use crate::raft::maintenance::ShardMaintenance;
+use crate::raft::membership;
+use crate::raft::quiet::PeerMonitor;
+use crate::raft::recovery::ForcedRecovery;
+use crate::raft::replica_reports::ReplicaReporter;
+use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::TICK_US;
-use crate::raft::turn_job::TurnRunner;
-use crate::replica::LocalNode;
+use crate::raft::verification::on_verify_event;
 use crate::replica::committer::ReplyTo;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 use crate::telemetry::Condition;
-use crate::topology::TopologyCell;
 
 /// Delay before retrying a batch that failed because the disk was full.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -66,59 +62,23 @@ const HOUSEKEEPING_TICKS: u64 = 10;
 /// iteration of the driver loop to the next.
 const MAX_RETAINED_ITEMS: usize = 512;
 
-/// The node components that a driver uses.
-#[derive(Clone)]
-pub(crate) struct RaftDriverDependencies {
-    pub(crate) local_id: NodeId,
-    pub(crate) incarnation: Incarnation,
-    pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
-    pub(crate) turns: Arc<TurnRunner>,
-    pub(crate) tasks: Arc<NodeTasks>,
-}
-
 /// Owns a subset of the node's Raft groups and performs their I/O.
+///
+/// The driver itself runs the loop and writes the WAL batches. Every other job belongs to a part
+/// that has its own state, and that borrows the groups while the driver calls it.
 pub(crate) struct RaftDriver {
-    pub(super) deps: RaftDriverDependencies,
-    pub(super) gateway: Arc<RaftGateway>,
-    pub(super) index: usize,
-    pub(super) host: GroupHost,
-    pub(super) outgoing_snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
-    /// The reads of the log archive, by the node of the followers that need the entries.
-    pub(super) archive_reads: BTreeMap<NodeId, ArchiveReads>,
-    /// The keyspace copies in progress, by copy ID. In a keyspace copy, a task (a backup, for
-    /// example) copies a group's rows, and the driver tracks which rows change in the meantime.
-    pub(super) copies: BTreeMap<u64, KeyspaceCopyTracker>,
-    /// The schedulers of the groups that have tombstones above their watermark.
-    pub(super) watermark_schedulers: BTreeMap<GroupId, WatermarkScheduler>,
-    /// The latest applied system state, if it has not been made durable yet.
-    pub(super) pending_system: Option<Arc<SystemState>>,
-    /// The system state that the WAL batch in flight will make durable. It is taken from
-    /// `pending_system` when the batch is submitted.
-    pub(super) system_in_flight: Option<Arc<SystemState>>,
-    /// The revision of the last system state that was fetched from another member. The states of
-    /// the local replica are ignored until they are newer.
-    pub(super) fetched_revision: Option<u64>,
-    /// Keyspaces whose drop record has been queued for the WAL.
-    pub(super) dropping_keyspaces: BTreeSet<KeyspaceId>,
-    /// The groups that have rows in the store but no running replica, or `None` until the store has
-    /// been searched for them.
-    pub(super) orphaned_groups: Option<BTreeSet<GroupId>>,
-    /// Whether an assigned replica could not start yet, so that housekeeping must try again.
-    pub(super) has_deferred_start: bool,
-    /// For each node, the number of consecutive housekeeping runs of this driver in which the node
-    /// was up.
-    pub(super) rounds_up: BTreeMap<NodeId, u32>,
-    /// The number of consecutive housekeeping runs in which this node's disk was stalled.
-    pub(super) rounds_stalled: u32,
-    pub(super) transfer_cooldowns: TransferCooldowns,
-    pub(super) leaderless: LeaderlessTracker,
-    /// Whether an operator has requested forced recovery of the system group from this node.
-    pub(super) system_recovery_requested: bool,
-    /// This driver's current contribution to each of the node-wide gauges.
-    gauge_contributions: [u64; 13],
+    deps: Arc<RaftDriverDependencies>,
+    host: GroupHost,
+    lifecycle: ReplicaLifecycle,
+    recovery: ForcedRecovery,
+    snapshots: Snapshots,
+    copies: KeyspaceCopies,
+    archive: ArchiveReader,
+    balancer: LeaderBalancer,
+    maintenance: ShardMaintenance,
+    peers: PeerMonitor,
+    reporter: ReplicaReporter,
+    housekeeping: HousekeepingPacer,
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
@@ -127,61 +87,43 @@ pub(crate) struct RaftDriver {
     /// The next WAL batch is held back until this time, so that more entries can join it.
     batch_deadline: Option<Moment>,
     next_housekeeping: u64,
-    pub(super) housekeeping: HousekeepingPacer,
-    /// The next tick at which node heartbeats need attention. Only the first driver uses it.
-    pub(super) liveness_deadline: u64,
-    /// The nodes whose connection has closed and is not known to be open again.
-    pub(super) disconnected: BTreeSet<NodeId>,
 }
 
 impl RaftDriver {
-    pub(crate) fn new(
-        deps: RaftDriverDependencies,
-        gateway: Arc<RaftGateway>,
-        index: usize,
-        host: GroupHost,
-    ) -> RaftDriver {
+    pub(super) fn new(deps: RaftDriverDependencies, host: GroupHost) -> RaftDriver {
+        let deps = Arc::new(deps);
         RaftDriver {
-            deps,
-            gateway,
-            index,
             host,
-            outgoing_snapshots: BTreeMap::new(),
-            archive_reads: BTreeMap::new(),
-            copies: BTreeMap::new(),
-            watermark_schedulers: BTreeMap::new(),
-            pending_system: None,
-            system_in_flight: None,
-            fetched_revision: None,
-            dropping_keyspaces: BTreeSet::new(),
-            orphaned_groups: None,
-            has_deferred_start: false,
-            rounds_up: BTreeMap::new(),
-            rounds_stalled: 0,
-            transfer_cooldowns: TransferCooldowns::default(),
-            leaderless: LeaderlessTracker::default(),
-            system_recovery_requested: false,
-            gauge_contributions: [0; 13],
+            lifecycle: ReplicaLifecycle::new(&deps),
+            recovery: ForcedRecovery::new(&deps),
+            snapshots: Snapshots::new(&deps),
+            copies: KeyspaceCopies::new(&deps),
+            archive: ArchiveReader::new(&deps),
+            balancer: LeaderBalancer::new(&deps),
+            maintenance: ShardMaintenance::new(&deps),
+            peers: PeerMonitor::new(&deps),
+            reporter: ReplicaReporter::new(&deps),
+            housekeeping: HousekeepingPacer::default(),
             pending_wal_write: None,
             retry_at: None,
             group_commit: GroupCommitPacer::default(),
             batch_deadline: None,
             next_housekeeping: 0,
-            housekeeping: HousekeepingPacer::default(),
-            liveness_deadline: 0,
-            disconnected: BTreeSet::new(),
+            deps,
         }
     }
 
-    /// Returns whether `group` belongs to this driver, even if this node has no replica of
-    /// the group.
-    pub(super) fn owns_group(&self, group: GroupId) -> bool {
-        driver_index_of(group, self.gateway.driver_count()) == self.index
-    }
-
-    /// Returns this driver's share of a node-wide limit, rounded up.
-    pub(super) fn share_of_limit(&self, max: usize) -> usize {
-        max.div_ceil(self.gateway.driver_count())
+    /// Starts the assigned replicas that have no Raft log yet, and finishes the work that a crash
+    /// has interrupted. Call this once, before [`RaftDriver::run`].
+    pub(super) fn start_replicas(&mut self) {
+        let host = &mut self.host;
+        if self.deps.owns_group(GroupId::SYSTEM) {
+            self.recovery.resume_system_group_recovery(host, &mut self.lifecycle);
+        }
+        if let Some(state) = self.deps.gateway.durable_system_state() {
+            self.lifecycle.create_keyspaces_and_start_replicas(host, &state);
+            self.lifecycle.delete_orphaned_rows(host, &state);
+        }
     }
 
     /// Runs the driver loop until the node stops or the WAL fails. The driver exits on a WAL
@@ -193,19 +135,19 @@ impl RaftDriver {
             // Take the events before reading the clock. In the opposite order, the process could
             // pause between the two steps, and the driver would then handle new events with an
             // outdated time.
-            events = self.gateway.inbox(self.index).take_events(events);
+            events = self.deps.gateway.inbox(self.deps.index).take_events(events);
             self.tick();
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
             self.on_events(&mut events);
             // This comes after the events, so that a peer whose heartbeat has been waiting in the
             // inbox does not count as silent.
-            self.tick_liveness();
+            self.peers.tick(&self.host);
             while self.host.has_work() {
                 self.host.step_pending_groups(&self.deps.local.store, &mut effects);
                 self.execute_effects(&mut effects);
             }
-            self.start_archive_reads();
+            self.archive.start_reads(&self.host);
             self.submit_wal_batch();
             // An overloaded driver always finds work without waiting. It must still yield, or it
             // would starve the tasks that send and receive its messages.
@@ -226,7 +168,8 @@ impl RaftDriver {
             .deadline_for_writing_applied_changes()
             .filter(|_| self.batch_deadline.is_none());
         let next = [self.host.timers.earliest_deadline(), changes_deadline].into_iter().flatten();
-        let next = next.fold(self.next_housekeeping.min(self.next_liveness_tick()), u64::min);
+        let next =
+            next.fold(self.next_housekeeping.min(self.peers.next_tick(&self.host)), u64::min);
         let tick_at = Moment(next.saturating_mul(TICK_US));
         let wake_at = [self.retry_at, self.batch_deadline].into_iter().flatten();
         let wake_at = wake_at.fold(tick_at, Moment::min);
@@ -238,7 +181,7 @@ impl RaftDriver {
                 // only when the node stops.
                 self.on_wal_batch_written(result.unwrap_or(Err(ReplicaRejection::NotServing)));
             }
-            () = self.gateway.inbox(self.index).wake.notified() => {}
+            () = self.deps.gateway.inbox(self.deps.index).wake.notified() => {}
             () = self.deps.local.env.sleep_until(wake_at) => {}
         }
     }
@@ -253,6 +196,39 @@ impl RaftDriver {
             // other work.
             self.next_housekeeping = self.current_tick() + HOUSEKEEPING_TICKS;
         }
+    }
+
+    /// Runs one round of periodic maintenance. See [`crate::raft::housekeeping`].
+    fn run_housekeeping(&mut self) {
+        let RaftDriver { deps, host, lifecycle, snapshots, copies, balancer, .. } = self;
+        let is_copying = snapshots.is_sending_any() || copies.is_copying_any();
+        let round = self.housekeeping.plan_round(deps, host, is_copying);
+        if let Round::ExpiryOnly { groups, now_ms } = round {
+            return self.maintenance.propose_expiry(host, groups, now_ms);
+        }
+        snapshots.advance_outgoing_snapshots(host);
+        copies.prune(host);
+        host.divide_log_budget(&deps.topology.load().up);
+        host.shrink_request_queues();
+        snapshots.request_snapshots_for_damaged_replicas(host);
+        let Some(state) = host.system.latest(&deps.gateway) else {
+            balancer.transfer_leadership_from_replicas_awaiting_snapshot(host, snapshots);
+            return self.reporter.update_stats(host, snapshots);
+        };
+        lifecycle.retry_deferred_starts(host, &state);
+        self.recovery.advance_forced_recoveries(host, lifecycle, &state);
+        host.track_shrinks(&state);
+        membership::apply_distances_to_groups(deps, host, &state);
+        membership::reconcile_memberships(deps, host, &state);
+        balancer.transfer_leadership_from_replicas_awaiting_snapshot(host, snapshots);
+        balancer.balance_leaders(host, snapshots, &state);
+        membership::propose_group_moves(deps, host, &state);
+        membership::report_completed_group_moves(deps, host, &state);
+        lifecycle.delete_orphaned_rows(host, &state);
+        lifecycle.drop_removed_replicas(host, &state);
+        self.maintenance.run(host, copies);
+        lifecycle.remove_dropped_keyspaces(host);
+        self.reporter.update_stats(host, snapshots);
     }
 
     fn current_tick(&self) -> u64 {
@@ -271,87 +247,94 @@ impl RaftDriver {
 
     /// Handles one event. `time` caches the confirmed time for [`RaftDriver::stamp_request`].
     fn on_event(&mut self, event: DriverEvent, time: &OnceCell<Option<ConfirmedTime>>) {
+        let RaftDriver { deps, host, lifecycle, snapshots, balancer, .. } = self;
         match event {
-            DriverEvent::Message(from, message) => {
-                // The leader is transferring leadership to this node. Start a cooldown, so that the
-                // leader balancer does not move the leadership again right away.
-                if let Body::TimeoutNow { manual } = message.message.body {
-                    let cooldown =
-                        if manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
-                    self.transfer_cooldowns.start(message.group, self.host.now, cooldown);
-                }
-                self.replace_frozen_replica(&message);
-                let group = message.group;
-                if !self.host.on_message(from, message) {
-                    let description = format!("a Raft message for group {group}");
-                    self.deps.local.health.record_protocol_violation(from, &description);
-                }
-                self.repeat_disconnect_hint(group, from);
-            }
-            DriverEvent::Snapshot(from, chunk) => self.on_snapshot_chunk(from, chunk),
-            DriverEvent::SnapshotReply(reply) => self.on_chunk_reply(&reply),
+            DriverEvent::Message(from, message) => self.on_message(from, message),
+            DriverEvent::Snapshot(from, chunk) => snapshots.on_snapshot_chunk(host, from, chunk),
+            DriverEvent::SnapshotReply(reply) => snapshots.on_chunk_reply(host, &reply),
             DriverEvent::Request(group, request, requester) => {
-                let request = check_disk_space(&self.deps, self.host.group(group), &request)
+                let request = check_disk_space(deps, host.group(group), &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {
                     Ok(request) => self.host.handle_request(group, request, requester),
                     Err(rejection) => Some((requester, Err(rejection))),
                 };
-                self.send_responses(response);
+                self.deps.send_responses(response);
             }
-            DriverEvent::Disconnected(node) => self.on_disconnected(node),
-            DriverEvent::NodeHeartbeat(from, heartbeat) => self.on_node_heartbeat(from, *heartbeat),
-            DriverEvent::GroupsAffected(groups) => self.on_groups_affected(groups),
+            DriverEvent::Disconnected(node) => self.peers.on_disconnected(host, node),
+            DriverEvent::NodeHeartbeat(from, heartbeat) => {
+                self.peers.on_node_heartbeat(host, from, *heartbeat)
+            }
+            DriverEvent::GroupsAffected(groups) => {
+                host.quiet.affected.extend(groups);
+                host.schedule_affected_groups();
+            }
             // The new replica of the system group starts empty and receives its state in a snapshot
             // from the leader.
             DriverEvent::StartSystemReplica(replica) => {
-                self.start_replica(GroupId::SYSTEM, replica, &BTreeMap::new())
+                lifecycle.start_replica(host, GroupId::SYSTEM, replica, &BTreeMap::new())
             }
-            DriverEvent::SystemStateFetched(state) => self.adopt_fetched_state(state),
+            DriverEvent::SystemStateFetched(state) => lifecycle.adopt_fetched_state(host, state),
             DriverEvent::SystemStateChanged => {
-                self.host.request_full_housekeeping();
-                if let Some(state) = self.latest_system_state() {
-                    self.create_keyspaces_and_start_replicas(&state);
+                host.request_full_housekeeping();
+                if let Some(state) = host.system.latest(&deps.gateway) {
+                    lifecycle.create_keyspaces_and_start_replicas(host, &state);
                 }
             }
-            DriverEvent::Fetched(fetched) => {
-                let response = self.host.on_fetch_completed(*fetched);
-                self.send_responses(response);
-            }
-            DriverEvent::ArchiveRead(job) => self.on_archive_read(*job),
-            DriverEvent::TurnFinished(turn) => self.on_turn_finished(*turn),
+            DriverEvent::Fetched(fetched) => deps.send_responses(host.on_fetch_completed(*fetched)),
+            DriverEvent::ArchiveRead(job) => self.archive.on_read_finished(host, *job),
+            DriverEvent::TurnFinished(turn) => CallRunner { deps, host }.on_turn_finished(*turn),
             DriverEvent::SnapshotRows(key, transfer, rows) => {
-                self.on_snapshot_rows(key, transfer, rows)
+                snapshots.on_snapshot_rows(host, balancer, key, transfer, rows)
             }
-            DriverEvent::RecoverSystem => self.system_recovery_requested = true,
+            DriverEvent::RecoverSystem => self.recovery.request_system_recovery(),
             // In the arms below, ignore a failure to send the reply: the requester may be gone.
             DriverEvent::StartCopy(group, keyspace, reply) => {
-                _ = reply.send(self.start_keyspace_copy(group, keyspace));
+                _ = reply.send(self.copies.start(host, group, keyspace));
             }
             DriverEvent::TakeChanges(group, copy, reply) => {
-                _ = reply.send(self.take_keyspace_copy_changes(group, copy));
+                _ = reply.send(self.copies.take_changes(host, balancer, snapshots, group, copy));
             }
             DriverEvent::Transfer(group, to, reply) => {
-                _ = reply.send(self.transfer_leadership(group, to, true))
+                _ = reply.send(balancer.transfer_leadership(host, snapshots, group, to, true))
             }
-            DriverEvent::Drain(reply) => _ = reply.send(self.drain_leadership()),
+            DriverEvent::Drain(reply) => _ = reply.send(balancer.drain_leadership(host, snapshots)),
             DriverEvent::ExpiryScan(group, search_event) => {
-                if let Some(group) = self.host.groups.get_mut(&group) {
+                if let Some(group) = host.groups.get_mut(&group) {
                     group.expiry_index.on_scan_event(search_event);
                 }
             }
-            DriverEvent::Verify(group, event) => self.on_verify_event(group, event),
-            DriverEvent::Summarize(reply) => _ = reply.send(self.host.replica_summaries()),
+            DriverEvent::Verify(group, event) => {
+                on_verify_event(deps, host, balancer, snapshots, group, event)
+            }
+            DriverEvent::Summarize(reply) => _ = reply.send(host.replica_summaries()),
             DriverEvent::ListTransactions(reply) => {
-                let led = self.host.groups.values().filter(|group| group.raft.is_leader());
+                let led = host.groups.values().filter(|group| group.raft.is_leader());
                 let pending = led.filter_map(|group| {
                     Some((group.id, group.machine.pending_transactions()?.pending().collect()))
                 });
                 _ = reply.send(pending.collect());
             }
-            DriverEvent::Report(reply) => _ = reply.send(self.group_statuses()),
-            DriverEvent::ReportReplicas(reply) => _ = reply.send(self.replica_reports()),
+            DriverEvent::Report(reply) => _ = reply.send(self.reporter.group_statuses(host)),
+            DriverEvent::ReportReplicas(reply) => {
+                _ = reply.send(self.reporter.replica_reports(host, snapshots))
+            }
         }
+    }
+
+    /// Handles a Raft message from a replica on another node.
+    fn on_message(&mut self, from: NodeId, message: GroupMessage) {
+        let host = &mut self.host;
+        let group = message.group;
+        if let Body::TimeoutNow { manual } = message.message.body {
+            self.balancer.on_leadership_offered(group, manual, host.now);
+        }
+        self.lifecycle.replace_frozen_replica(host, &message);
+        if !host.on_message(from, message) {
+            let description = format!("a Raft message for group {group}");
+            self.deps.local.health.record_protocol_violation(from, &description);
+        }
+        self.peers.repeat_disconnect_hint(host, group, from);
     }
 
     /// Fills in the confirmed time if `request` is a command for a shard that this node leads.
@@ -388,32 +371,33 @@ impl RaftDriver {
     /// Performs the I/O that stepping the groups has requested, and empties `effects` for reuse.
     fn execute_effects(&mut self, effects: &mut StepEffects) {
         for (node, message) in effects.messages.drain(..) {
-            self.send(node, TrafficClass::Client, Message::Group(message));
+            self.deps.send(node, TrafficClass::Client, Message::Group(message));
         }
-        self.send_responses(effects.responses.drain(..));
+        self.deps.send_responses(effects.responses.drain(..));
         for (group, _, rows) in effects.applied.drain(..) {
-            self.record_changed_rows(group, &rows);
+            self.snapshots.record_changed_rows(group, &rows);
+            self.copies.record_changed_rows(group, &rows);
         }
         for group in effects.calls_due.drain(..) {
-            self.advance_calls(group);
+            CallRunner { deps: &self.deps, host: &mut self.host }.advance_calls(group);
         }
         for row_fetch in effects.fetches.drain(..) {
             let values = effects.values.clone();
-            self.spawn_disk_read(move |store| {
+            self.deps.spawn_disk_read(move |store| {
                 DriverEvent::Fetched(Box::new(row_fetch.run(store, &values)))
             });
         }
         for (group, read) in effects.archive_reads.drain(..) {
-            self.queue_archive_read(group, read);
+            self.archive.queue_read(&self.host, group, read);
         }
         for (group, replica) in effects.snapshots.drain(..) {
-            self.start_outgoing_snapshot(group, replica);
+            self.snapshots.start_outgoing_snapshot(&mut self.host, group, replica);
         }
         for group in effects.leaders_changed.drain(..) {
             self.publish_leader(group);
         }
         for (group, evidence) in effects.rollback_evidence.drain(..) {
-            self.on_rollback_evidence(group, evidence);
+            on_rollback_evidence(&self.deps, &self.host, group, evidence);
         }
         for (group, reason) in effects.stopped.drain(..) {
             self.publish_leader(group);
@@ -432,43 +416,7 @@ impl RaftDriver {
         effects.responses.shrink_to(MAX_RETAINED_ITEMS);
         effects.applied.shrink_to(MAX_RETAINED_ITEMS);
         effects.fetches.shrink_to(MAX_RETAINED_ITEMS);
-        self.on_system_state_applied();
-    }
-
-    /// Sends a message on a best-effort basis. Raft retransmits lost messages.
-    pub(super) fn send(&self, to: NodeId, class: TrafficClass, message: Message) {
-        if let Err(error) = self.deps.transport.send(to, class, message) {
-            tracing::trace!(%error, "failed to send a Raft message");
-        }
-    }
-
-    pub(super) fn send_responses(
-        &self,
-        responses: impl IntoIterator<Item = (Requester, GroupResult)>,
-    ) {
-        for (requester, result) in responses {
-            if let Err(error) = requester.respond(result, &*self.deps.transport) {
-                tracing::debug!(%error, "failed to send a group response");
-            }
-        }
-    }
-
-    /// Runs a disk read on the blocking pool and delivers its result as an event.
-    pub(super) fn spawn_disk_read(
-        &self,
-        read: impl FnOnce(&Store) -> DriverEvent + Send + 'static,
-    ) {
-        let local = Arc::clone(&self.deps.local);
-        let gateway = Arc::clone(&self.gateway);
-        // Pass no limit for the queue of blocking reads, because the number of these reads is
-        // already bounded: there is at most one per pending client read, one per Raft group, one per
-        // outgoing snapshot and one per follower that needs archived entries.
-        self.deps.blocking_reads.spawn(None, async move {
-            let store = Arc::clone(&local.store);
-            let fetched = run_blocking(&*local.env, move || read(&store)).await;
-            // If the driver has exited, the result is no longer needed.
-            let _gone = gateway.try_push_event(fetched);
-        });
+        self.lifecycle.on_system_state_applied(&mut self.host);
     }
 
     /// Submits the next batch to the WAL, unless a batch is already in flight.
@@ -493,7 +441,7 @@ impl RaftDriver {
                 if self.batch_deadline.is_some() {
                     return;
                 }
-                self.system_in_flight = self.pending_system.clone();
+                self.host.system.add_to_batch();
                 self.host.take_wal_batch()
             }
         };
@@ -501,7 +449,7 @@ impl RaftDriver {
             // There is no batch to write. Any pending system state must therefore have arrived in a
             // snapshot, which is already durable. It is safe to make that state visible to the rest
             // of the node.
-            return self.publish_system_state();
+            return self.host.system.publish(&self.deps.gateway);
         };
         self.group_commit.record_commit(batch.writers.len(), self.deps.local.env.now());
         let (sender, receiver) = oneshot::channel();
@@ -519,9 +467,9 @@ impl RaftDriver {
         self.pending_wal_write = None;
         match result {
             Ok(()) => {
-                self.publish_system_state();
+                self.host.system.publish(&self.deps.gateway);
                 let chunks = self.host.on_wal_batch_written();
-                self.on_chunks_written(chunks);
+                self.snapshots.on_chunks_written(&mut self.host, chunks);
             }
             Err(rejection) => self.on_wal_batch_rejected(rejection),
         }
@@ -539,90 +487,17 @@ impl RaftDriver {
         self.retry_at = Some(self.deps.local.env.now() + RETRY_BACKOFF);
     }
 
-    /// Updates the group metrics and the statistics that this driver publishes.
-    pub(super) fn update_stats(&mut self) {
-        let metrics = &self.deps.local.metrics;
-        let groups = &self.host.groups;
-        let count = |predicate: fn(&GroupReplica) -> bool| {
-            groups.values().filter(|group| predicate(group)).count()
-        };
-        let time = self.deps.local.clock.confirmed_time();
-        let now_ms = time.map_or(0, |time| time.reached_ms);
-        let leaderless = self.host.group_ids_matching(needs_leader);
-        let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
-        let watches = &self.host.watches;
-        let sessions = || groups.values().filter_map(GroupReplica::session_usage);
-        let transactions: Vec<_> = groups
-            .values()
-            .filter(|group| leads_transactions(group))
-            .filter_map(|group| group.machine.pending_transactions())
-            .collect();
-        let has_transactions = !transactions.is_empty();
-        let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
-        let calls = groups.values().filter_map(|group| group.calls.as_ref());
-        let parked = calls.map(|calls| calls.scheduler.parked_count()).sum();
-        let garbage = groups.values().map(|group| group.garbage_count() as usize).sum();
-        let gauges = [
-            (&metrics.calls_parked, parked),
-            (&metrics.garbage_collections, garbage),
-            (&metrics.transactions_prepared, prepared),
-            (&metrics.groups, groups.len()),
-            (&metrics.groups_led, count(|group| group.raft.is_leader())),
-            (&metrics.groups_quiet, count(|group| group.raft.is_quiet())),
-            (&metrics.group_requests_waiting, waiting),
-            (&metrics.groups_leaderless, leaderless.len()),
-            (&metrics.sessions, sessions().map(|usage| usage.count).sum()),
-            (&metrics.session_bytes, sessions().map(|usage| usage.bytes as usize).sum()),
-            (&metrics.watches_waiting, watches.waiting),
-            (&metrics.watch_history_events, watches.history.event_count()),
-            (&metrics.watch_history_bytes, watches.history.size_bytes()),
-        ];
-        for ((gauge, value), contribution) in gauges.into_iter().zip(&mut self.gauge_contributions)
-        {
-            // All drivers share these gauges, so each driver adds only the change in its own
-            // contribution. A decrease is expressed as a wrapping addition.
-            let before = std::mem::replace(contribution, value as u64);
-            gauge.inc_by(contribution.wrapping_sub(before));
-        }
-        let installing = count(|group| group.installing) as u64;
-        let diverged = self.diverged_groups();
-        let mut leaderless_long = self.leaderless.update(self.host.now, &leaderless);
-        // A diverged replica ignores the leader that its group has.
-        leaderless_long.retain(|group| !diverged.contains(group));
-        let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
-        let leads_system =
-            system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
-        let time_ahead = self.host.group_ids_matching(|group| {
-            let applied = group.machine.applied_state();
-            group.raft.is_leader()
-                && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
-        });
-        let needs_expiry_scan =
-            self.host.group_ids_matching(|group| needs_expiry_scan(group, now_ms));
-        let behind = self.lagging_followers();
-        *self.gateway.inbox(self.index).stats.write() = GroupStats {
-            leaderless_long,
-            diverged,
-            behind,
-            installing,
-            leads_system,
-            needs_expiry_scan,
-            time_ahead,
-            has_transactions,
-        };
-    }
-
     /// Publishes the group's current leader, so that requests are routed to it.
     fn publish_leader(&self, id: GroupId) {
         let leader = self.host.group(id).and_then(GroupReplica::leader_node);
-        self.gateway.publish_leader(id, leader, self.deps.local_id);
+        self.deps.gateway.publish_leader(id, leader, self.deps.local_id);
     }
 }
 
 /// Closes the inbox no matter how the driver exits, so that no requester waits forever.
 impl Drop for RaftDriver {
     fn drop(&mut self) {
-        self.gateway.inbox(self.index).close();
+        self.deps.gateway.inbox(self.deps.index).close();
         if std::thread::panicking() {
             self.deps.local.health.mark_failed(
                 "a Raft driver task panicked; see the server log for the cause, and restart this \

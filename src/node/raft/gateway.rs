@@ -21,13 +21,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::raft::archive::ArchiveJob;
+use crate::raft::copies::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::fetch::FetchResult;
-use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, GroupStatus};
 use crate::raft::snapshot_source::FetchedRows;
 use crate::raft::turn_job::FinishedTurn;
-use crate::raft::verify_events::{ReplicaSummary, VerifyEvent};
+use crate::raft::verification::{ReplicaSummary, VerifyEvent};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(super) const MAX_DRIVERS: usize = 8;

@@ -37,6 +37,7 @@ use crate::raft::machine::GroupStateMachine;
 use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
 use crate::raft::report::GroupStatus;
+use crate::raft::shrinks::PendingShrink;
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
@@ -144,16 +145,6 @@ pub(crate) struct ReplicaInitialState {
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the local rows are inconsistent, so that the replica needs a snapshot.
     pub(crate) installing: bool,
-}
-
-/// A membership change that only removes voters, and that has not been proposed yet.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingShrink {
-    /// The generation of the placement that requires the change.
-    pub(super) generation: u64,
-    /// The tick at which the change no longer needs approval.
-    pub(super) deadline: u64,
-    pub(super) is_approved: bool,
 }
 
 impl GroupReplica {

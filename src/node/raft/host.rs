@@ -24,6 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::feed::FeedSettings;
 use coterie_core::load::admission::Utilization;
@@ -39,12 +40,14 @@ use coterie_storage::wal::WalRecord;
 use crate::config::GroupOptions;
 use crate::context::observer::{GroupObservation, ObserverContext};
 use crate::raft::batch::WalBatch;
+use crate::raft::calls::HeldProposal;
 use crate::raft::campaigns::CampaignLimiter;
 use crate::raft::fetch::{FetchResult, FetchedData};
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
 use crate::raft::quiet::QuietGroups;
+use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
 use crate::raft::watches::WatchPolls;
 use crate::replica::group_rows::GroupError;
@@ -95,6 +98,8 @@ pub(crate) struct GroupHost {
     pub(super) in_flight: Option<WalBatch>,
     /// The batch that collects new writes.
     pub(super) next_batch: WalBatch,
+    /// The versions of the system state that these batches make durable.
+    pub(super) system: SystemStateVersions,
     /// The groups that have hard state or log entries to add to `next_batch` when it is submitted.
     pub(super) waiting_writers: BTreeSet<GroupId>,
     /// The tick at which the previous batch was handed to the WAL.
@@ -143,6 +148,7 @@ impl GroupHost {
             throttled: BTreeMap::new(),
             dirty: Vec::new(),
             next_batch: WalBatch::default(),
+            system: SystemStateVersions::default(),
             waiting_writers: BTreeSet::new(),
             in_flight: None,
             last_batch_tick: now,
@@ -470,6 +476,18 @@ impl GroupHost {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         }
         group.queue_read(PendingRead { keyspace, target, requester }, consistency, now)
+    }
+
+    /// Proposes a command to a local replica without tracking its result.
+    pub(super) fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
+        let Some(group) = self.group_mut(id) else { return };
+        // If the proposal fails and the command is still needed, the next housekeeping round
+        // proposes it again.
+        if let Some(calls) = group.calls_holding_proposals() {
+            calls.hold(HeldProposal::Maintenance(command));
+        } else if let Err(error) = group.raft.propose(command) {
+            tracing::debug!(group = %id, %error, "maintenance proposal deferred");
+        }
     }
 
     /// Handles a completed background read of rows from the store. Returns the response to send if

@@ -10,6 +10,7 @@
 //! transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
@@ -18,9 +19,11 @@ use coterie_core::kv::RequestError;
 use coterie_core::plant;
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 
-use crate::raft::driver::RaftDriver;
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
-use crate::raft::housekeeping::is_caught_up;
+use crate::raft::host::GroupHost;
+use crate::raft::membership::is_caught_up;
+use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
@@ -45,7 +48,7 @@ const MIN_STALLED_ROUNDS: u32 = 3;
 
 /// How long the leader balancer does not move a group's leadership after a manual transfer. This
 /// leaves enough time for maintenance on the previous leader's node.
-pub(super) const MANUAL_TRANSFER_COOLDOWN: Duration = Duration::from_secs(300);
+const MANUAL_TRANSFER_COOLDOWN: Duration = Duration::from_secs(300);
 
 /// How long the leader balancer leaves a group's leadership in place after an automatic transfer
 /// attempt.
@@ -53,27 +56,58 @@ pub(super) const MANUAL_TRANSFER_COOLDOWN: Duration = Duration::from_secs(300);
 /// The cooldown applies on both the old and the new leader. The new leader may not know yet why the
 /// old one gave up leadership, so without a cooldown it could transfer the leadership straight
 /// back.
-pub(super) const AUTO_TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
+const AUTO_TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
 
 /// The groups that the leader balancer must not move, with the tick at which each cooldown ends.
 #[derive(Debug, Default)]
-pub(super) struct TransferCooldowns(BTreeMap<GroupId, u64>);
+struct TransferCooldowns(BTreeMap<GroupId, u64>);
 
 impl TransferCooldowns {
-    pub(super) fn is_active(&self, group: GroupId, now: u64) -> bool {
+    fn is_active(&self, group: GroupId, now: u64) -> bool {
         self.0.get(&group).is_some_and(|until| now < *until)
     }
 
-    pub(super) fn start(&mut self, group: GroupId, now: u64, duration: Duration) {
+    fn start(&mut self, group: GroupId, now: u64, duration: Duration) {
         self.0.retain(|_, until| now < *until);
         self.0.insert(group, now.saturating_add(duration_to_ticks(duration)));
     }
 }
 
-impl RaftDriver {
+/// Decides where the leadership of one driver's groups belongs, and transfers it.
+pub(super) struct LeaderBalancer {
+    deps: Arc<RaftDriverDependencies>,
+    /// For each node, the number of consecutive housekeeping rounds in which the node was up.
+    rounds_up: BTreeMap<NodeId, u32>,
+    /// The number of consecutive housekeeping rounds in which this node's disk was stalled.
+    rounds_stalled: u32,
+    cooldowns: TransferCooldowns,
+}
+
+impl LeaderBalancer {
+    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> LeaderBalancer {
+        LeaderBalancer {
+            deps: Arc::clone(deps),
+            rounds_up: BTreeMap::new(),
+            rounds_stalled: 0,
+            cooldowns: TransferCooldowns::default(),
+        }
+    }
+
+    /// Records that a group's leader is transferring the leadership to this node at tick `now`. A
+    /// cooldown then keeps this node from moving the leadership again right away.
+    pub(super) fn on_leadership_offered(&mut self, group: GroupId, is_manual: bool, now: u64) {
+        let cooldown = if is_manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
+        self.cooldowns.start(group, now, cooldown);
+    }
+
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
     /// leader.
-    pub(super) fn balance_leaders(&mut self, state: &SystemState) {
+    pub(super) fn balance_leaders(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+        state: &SystemState,
+    ) {
         let topology = self.deps.topology.load();
         let faulty = topology.nodes_with_disk_faults();
         let healthy = &topology.up - &faulty;
@@ -85,7 +119,7 @@ impl RaftDriver {
         if faulty.contains(&self.deps.local_id) {
             self.rounds_stalled = self.rounds_stalled.saturating_add(1);
             if self.rounds_stalled >= MIN_STALLED_ROUNDS {
-                self.transfer_leadership_from_stalled_node(&healthy);
+                self.transfer_leadership_from_stalled_node(host, snapshots, &healthy);
             }
             return;
         }
@@ -94,28 +128,29 @@ impl RaftDriver {
             // Keep transferring leadership away for as long as this node is drained. The node can
             // become a leader again by winning an election. Another node may also transfer
             // leadership to it before learning about the drain.
-            self.drain_leadership();
+            self.drain_leadership(host, snapshots);
             return;
         }
         // A new leader would have to start a snapshot over.
         let movable = |group: &&GroupReplica| {
             group.raft.is_leader()
-                && !self.transfer_cooldowns.is_active(group.id, self.host.now)
-                && !self.outgoing_snapshots.keys().any(|(sending, _)| *sending == group.id)
+                && !self.cooldowns.is_active(group.id, host.now)
+                && !snapshots.is_sending(group.id)
         };
         let preferred = |group: &GroupReplica| {
-            let node = self.preferred_leader(group, state)?;
+            let node = self.preferred_leader(snapshots, group, state)?;
             (node != self.deps.local_id).then_some((group.id, node))
         };
-        let moves = self.host.groups.values().filter(movable).filter_map(preferred);
+        let moves = host.groups.values().filter(movable).filter_map(preferred);
         let limit = self
+            .deps
             .share_of_limit(MAX_TRANSFERS_PER_ROUND)
-            .max(self.host.groups.len() / GROUPS_PER_TRANSFER);
+            .max(host.groups.len() / GROUPS_PER_TRANSFER);
         for (group, node) in moves.take(limit).collect::<Vec<_>>() {
             // Start the cooldown whether or not the transfer succeeds. Each attempt briefly blocks
             // proposals, so a failed one must not be retried right away.
-            self.transfer_cooldowns.start(group, self.host.now, AUTO_TRANSFER_COOLDOWN);
-            self.try_transfer_leadership(group, node);
+            self.cooldowns.start(group, host.now, AUTO_TRANSFER_COOLDOWN);
+            self.try_transfer_leadership(host, snapshots, group, node);
         }
     }
 
@@ -125,7 +160,12 @@ impl RaftDriver {
     /// A transfer needs no local disk write, because the followers can commit the leader's entries
     /// without it. The election does need durable votes from a quorum. A group without a quorum of
     /// healthy voters therefore keeps its leader, which may still be able to serve reads.
-    fn transfer_leadership_from_stalled_node(&mut self, healthy: &BTreeSet<NodeId>) {
+    fn transfer_leadership_from_stalled_node(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+        healthy: &BTreeSet<NodeId>,
+    ) {
         plant!(StalledLeaderKept, return);
         let can_elect_successor = |group: &GroupReplica| {
             plant!(StalledLeaderLeavesWithoutQuorum, return true);
@@ -135,8 +175,8 @@ impl RaftDriver {
             })
         };
         let led = |group: &GroupReplica| group.raft.is_leader() && can_elect_successor(group);
-        for group in self.host.group_ids_matching(led) {
-            self.transfer_leadership_to_any_voter(group);
+        for group in host.group_ids_matching(led) {
+            self.transfer_leadership_to_any_voter(host, snapshots, group);
         }
     }
 
@@ -144,11 +184,15 @@ impl RaftDriver {
     ///
     /// Such a replica can win an election, but it cannot serve requests. The transfer discards no
     /// rows, so it does not wait until another replica has been verified.
-    pub(super) fn transfer_leadership_from_replicas_awaiting_snapshot(&mut self) {
+    pub(super) fn transfer_leadership_from_replicas_awaiting_snapshot(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+    ) {
         let is_stuck =
             |group: &GroupReplica| group.raft.is_leader() && group.needs_snapshot_to_apply();
-        for group in self.host.group_ids_matching(is_stuck) {
-            if self.transfer_leadership_to_any_voter(group) {
+        for group in host.group_ids_matching(is_stuck) {
+            if self.transfer_leadership_to_any_voter(host, snapshots, group) {
                 tracing::info!(%group, "transferring leadership because the local replica is incomplete");
             }
         }
@@ -159,16 +203,20 @@ impl RaftDriver {
     /// Returns the number of groups that this node still leads and whose leadership it could
     /// transfer. A group is counted if one of its voters is on a node that can accept leadership,
     /// even if that voter must catch up first.
-    pub(super) fn drain_leadership(&mut self) -> usize {
+    pub(super) fn drain_leadership(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+    ) -> usize {
         let eligible_nodes = self.nodes_eligible_for_leadership();
         let can_transfer = |group: &GroupReplica| {
             group.raft.is_leader() && !voting_nodes(group).is_disjoint(&eligible_nodes)
         };
-        let led = self.host.group_ids_matching(can_transfer);
-        let concurrency = self.share_of_limit(DRAIN_CONCURRENCY);
+        let led = host.group_ids_matching(can_transfer);
+        let concurrency = self.deps.share_of_limit(DRAIN_CONCURRENCY);
         let _started = led
             .iter()
-            .filter(|id| self.transfer_leadership_to_any_voter(**id))
+            .filter(|id| self.transfer_leadership_to_any_voter(host, snapshots, **id))
             .take(concurrency)
             .count();
         led.len()
@@ -189,28 +237,41 @@ impl RaftDriver {
     /// The first attempt picks the most preferred candidate. Later attempts pick one at random,
     /// because the preferred candidate may itself be unable to lead, for example if its rows are
     /// inconsistent.
-    pub(super) fn transfer_leadership_to_any_voter(&mut self, id: GroupId) -> bool {
+    pub(super) fn transfer_leadership_to_any_voter(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+        id: GroupId,
+    ) -> bool {
         let eligible_nodes = self.nodes_eligible_for_leadership();
-        let Some(group) = self.host.group(id) else { return false };
-        let mut candidates = self.order_by_leader_preference(id, voting_nodes(group));
+        let Some(group) = host.group(id) else { return false };
+        let mut candidates = order_by_leader_preference(&self.deps, host, id, voting_nodes(group));
         candidates.retain(|node| {
             let replica = voter_on_node(group, *node);
             eligible_nodes.contains(node)
-                && replica.is_some_and(|replica| self.is_replica_up_to_date(group, replica))
+                && replica.is_some_and(|replica| is_replica_up_to_date(snapshots, group, replica))
         });
         let random_index = self.deps.local.env.random().checked_rem(candidates.len() as u64);
         let Some(random_index) = random_index else { return false };
-        let is_retry = self.transfer_cooldowns.is_active(id, self.host.now);
-        self.transfer_cooldowns.start(id, self.host.now, AUTO_TRANSFER_COOLDOWN);
+        let is_retry = self.cooldowns.is_active(id, host.now);
+        self.cooldowns.start(id, host.now, AUTO_TRANSFER_COOLDOWN);
         self.try_transfer_leadership(
+            host,
+            snapshots,
             id,
             candidates[if is_retry { random_index as usize } else { 0 }],
         )
     }
 
-    fn try_transfer_leadership(&mut self, group: GroupId, node: NodeId) -> bool {
-        self.host.request_full_housekeeping();
-        let result = self.transfer_leadership(group, node, false);
+    fn try_transfer_leadership(
+        &self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+        group: GroupId,
+        node: NodeId,
+    ) -> bool {
+        host.request_full_housekeeping();
+        let result = self.transfer_leadership(host, snapshots, group, node, false);
         if let Err(RequestError::NoLeader { reason, .. } | RequestError::Rejected { reason }) =
             &result
         {
@@ -223,7 +284,12 @@ impl RaftDriver {
     /// preference order that hosts a voter and is not drained. A node other than the local node
     /// qualifies only if it has also been up for [`MIN_UP_ROUNDS`] housekeeping rounds and its log
     /// is up to date.
-    fn preferred_leader(&self, group: &GroupReplica, state: &SystemState) -> Option<NodeId> {
+    fn preferred_leader(
+        &self,
+        snapshots: &Snapshots,
+        group: &GroupReplica,
+        state: &SystemState,
+    ) -> Option<NodeId> {
         let placement = state.groups().get(&group.id)?;
         let local_id = self.deps.local_id;
         let preferred = placement.preferred_leader;
@@ -250,57 +316,28 @@ impl RaftDriver {
             // because such a replica cannot have accepted any of this leader's entries.
             let term = group.match_index_of(replica).and_then(|matched| log.term_at(matched));
             let is_replicating =
-                term == Some(group.raft.term()) && self.is_replica_up_to_date(group, replica);
+                term == Some(group.raft.term()) && is_replica_up_to_date(snapshots, group, replica);
             *node == local_id || (is_stable && is_replicating)
         })
-    }
-
-    /// Returns whether this node should start the first election of a new group, because it is the
-    /// most preferred of the initial voters that are up.
-    pub(super) fn should_be_first_leader(
-        &self,
-        group: GroupId,
-        voters: &std::collections::BTreeMap<ReplicaId, NodeId>,
-    ) -> bool {
-        let local_id = self.deps.local_id;
-        let topology = self.deps.topology.load();
-        let is_usable = |node: &NodeId| {
-            (*node == local_id || topology.up.contains(node)) && !topology.drained.contains(node)
-        };
-        let nodes = self.order_by_leader_preference(group, voters.values().copied().collect());
-        nodes.into_iter().find(is_usable) == Some(local_id)
-    }
-
-    /// Sorts the nodes of a group by their preference as its leader.
-    fn order_by_leader_preference(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
-        match self.latest_system_state() {
-            Some(state) => leader_preference_order(&state, group, nodes),
-            None => nodes.into_iter().collect(),
-        }
-    }
-
-    /// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this
-    /// node.
-    fn is_replica_up_to_date(&self, group: &GroupReplica, replica: ReplicaId) -> bool {
-        is_caught_up(group, Some(replica))
-            && !self.outgoing_snapshots.contains_key(&(group.id, replica))
     }
 
     /// Starts a leadership transfer. `is_manual` is set if an operator requested the transfer. In
     /// that case, the balancer waits longer before it moves the group's leadership again.
     pub(super) fn transfer_leadership(
-        &mut self,
+        &self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
         id: GroupId,
         to: NodeId,
         is_manual: bool,
     ) -> Result<(), RequestError> {
         let rejected = |reason: String| Err(RequestError::Rejected { reason });
-        let state = self.gateway.durable_system_state();
+        let state = self.deps.gateway.durable_system_state();
         let name = |node: NodeId| {
             state.as_ref().map_or_else(|| node.to_string(), |state| state.node_name(node))
         };
-        let cached_leader = self.gateway.known_leader_of(id);
-        let group = self.host.group_mut(id);
+        let cached_leader = self.deps.gateway.known_leader_of(id);
+        let group = host.group_mut(id);
         let leader = group.as_ref().map_or(cached_leader, |group| group.leader_node());
         let Some(group) = group.filter(|group| group.raft.is_leader()) else {
             return rejected(match leader {
@@ -323,7 +360,7 @@ impl RaftDriver {
             ));
         };
         // The receiver of a snapshot has dropped its rows, and a new leader would start it over.
-        if self.outgoing_snapshots.contains_key(&(id, target)) {
+        if snapshots.is_sending_to(id, target) {
             return rejected(format!(
                 "cannot transfer leadership: node {} is receiving a snapshot; retry later",
                 name(to)
@@ -339,10 +376,46 @@ impl RaftDriver {
         // retryable error `NoLeader`.
         let result = group.raft.transfer_leader(target, is_manual);
         result.map_err(|error| RequestError::NoLeader {
-            group: self.gateway.group_name(id),
+            group: self.deps.gateway.group_name(id),
             reason: error.to_string(),
         })
     }
+}
+
+/// Returns whether this node should start the first election of a new group, because it is the
+/// most preferred of the initial voters that are up.
+pub(super) fn should_be_first_leader(
+    deps: &RaftDriverDependencies,
+    host: &GroupHost,
+    group: GroupId,
+    voters: &BTreeMap<ReplicaId, NodeId>,
+) -> bool {
+    let local_id = deps.local_id;
+    let topology = deps.topology.load();
+    let is_usable = |node: &NodeId| {
+        (*node == local_id || topology.up.contains(node)) && !topology.drained.contains(node)
+    };
+    let nodes = order_by_leader_preference(deps, host, group, voters.values().copied().collect());
+    nodes.into_iter().find(is_usable) == Some(local_id)
+}
+
+/// Sorts the nodes of a group by their preference as its leader.
+fn order_by_leader_preference(
+    deps: &RaftDriverDependencies,
+    host: &GroupHost,
+    group: GroupId,
+    nodes: BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    match host.system.latest(&deps.gateway) {
+        Some(state) => leader_preference_order(&state, group, nodes),
+        None => nodes.into_iter().collect(),
+    }
+}
+
+/// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this
+/// node.
+fn is_replica_up_to_date(snapshots: &Snapshots, group: &GroupReplica, replica: ReplicaId) -> bool {
+    is_caught_up(group, Some(replica)) && !snapshots.is_sending_to(group.id, replica)
 }
 
 fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {

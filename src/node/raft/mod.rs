@@ -7,6 +7,17 @@
 //!   resulting I/O.
 //! * `host`: holds the groups of one driver, and steps only those with pending work.
 //! * `group`: one replica of one group.
+//! * `client` and `retry`: send requests to the leader of a group, and retry them.
+//!
+//! A driver delegates its other jobs to these parts, which borrow its host:
+//!
+//! * `lifecycle` starts and removes replicas, `membership` moves groups to their assigned nodes, and
+//!   `recovery` restarts a group that has lost its majority.
+//! * `archive` and `snapshots` bring followers up to date, and `copies` serves backups.
+//! * `leadership` balances leaders, and `quiet` watches the peers of idle groups.
+//! * `calls` executes procedures, `maintenance` proposes expiries and watermarks, and
+//!   `verification` checks the rows.
+//! * `replica_reports` describes the groups to the rest of the node.
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
 //! tick clock.
@@ -18,12 +29,12 @@ mod batch;
 mod calls;
 mod campaigns;
 pub(crate) mod client;
-mod digests;
+pub(crate) mod copies;
+mod dependencies;
 mod disk_reserve;
 pub(crate) mod driver;
 mod feed;
 pub(crate) mod fetch;
-mod fetched_state;
 mod frozen;
 pub(crate) mod gateway;
 pub(crate) mod group;
@@ -32,27 +43,28 @@ mod housekeeping;
 mod in_flight;
 mod incoming;
 mod leadership;
+mod lifecycle;
 pub(crate) mod machine;
+mod maintenance;
+mod membership;
 pub(crate) mod open;
-pub(crate) mod outgoing;
+mod outgoing;
 mod overlay;
 pub(crate) mod pending;
 mod quiet;
 mod range_fetch;
 mod recovery;
-mod removal;
 mod replica_reports;
 pub mod report;
 pub(crate) mod retry;
-mod sessions;
 mod set_read;
 mod shrinks;
 mod snapshot_source;
 mod snapshots;
 pub(crate) mod startup;
 pub(crate) mod system;
+mod system_state;
 mod timers;
 mod turn_job;
-pub(crate) mod verify_events;
+pub(crate) mod verification;
 pub(crate) mod watches;
-mod watermarks;

@@ -1,6 +1,4 @@
-//! Consistent copies of a Raft group's rows. There are two kinds. A snapshot is for a replica that
-//! is too far behind to catch up from the log. A keyspace copy is for a local task, such as a
-//! backup.
+//! Sends a snapshot to a replica that is too far behind to catch up from the log.
 //!
 //! The shard is read page by page, and commands continue to be applied during the read. The rows
 //! that these commands change are tracked, and are sent too. The receiver keeps the highest revision
@@ -9,38 +7,23 @@
 //!
 //! Several chunks are in flight at a time. After a loss or a broken connection, the sender resumes
 //! with the first unacknowledged one (go-back-N).
-//!
-//! For a keyspace copy, the local task itself reads the pages from the store, so that the Raft
-//! driver does not have to. If the local task sees a row twice, it keeps the later version.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use coterie_core::message::{ChunkRoute, SnapshotChunk};
 use coterie_core::raft::window::SendWindow;
-use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Revision, Row, Term};
-use coterie_storage::store::Store;
-use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
+use coterie_core::types::{LogIndex, NodeId, Row};
 
 use crate::raft::group::GroupReplica;
-use crate::raft::snapshot_source::{ChunkContents, SnapshotFetch, SnapshotSource, changed_row};
+use crate::raft::snapshot_source::{ChunkContents, SnapshotFetch, SnapshotSource};
 use crate::raft::timers::duration_to_ticks;
-use crate::replica::group_rows::GroupError;
 
 /// How long a snapshot can be resumed after the receiver's last reply.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// How long the sender waits after the receiver has reported that it is overloaded.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(200);
-
-/// Maximum number of changed rows in the final batch of a keyspace copy. As long as more than this
-/// many changed rows remain, they are returned in non-final batches.
-const MAX_FINAL_ROWS: usize = 512;
-
-/// Maximum bytes of changed rows that the driver returns per request during a keyspace copy, such
-/// as for a backup. Most of these rows are still in memory, so they are cheap to read.
-const MAX_CHANGED_ROWS_BYTES: usize = 4 << 20;
 
 /// One attempt to send a snapshot to one replica.
 pub(crate) struct OutgoingSnapshot {
@@ -188,124 +171,5 @@ impl OutgoingSnapshot {
             SnapshotChunk::new(self.route, self.transfer, self.next_number, log_start, rows, start);
         self.next_number += 1;
         self.unacknowledged.push_back(SentChunk { chunk, bytes, first_sent_tick: now });
-    }
-}
-
-/// A batch of rows, including tombstones, that must be copied again because they changed during a
-/// keyspace copy.
-#[derive(Debug)]
-pub(crate) struct ChangedRows {
-    pub(crate) rows: Vec<Row>,
-    /// The revision as of which the whole copy is consistent. Set only on the final batch.
-    pub(crate) through: Option<Revision>,
-    /// The group's current tombstone watermark.
-    pub(crate) watermark: Revision,
-}
-
-/// Removes a batch of keys from `changed` and returns their current rows.
-fn take_changed_rows(
-    changed: &mut BTreeSet<(KeyspaceId, Key)>,
-    group: &GroupReplica,
-    store: &Store,
-) -> Result<ChangedRows, GroupError> {
-    let applied = group.machine.applied_state();
-    let fits_final_chunk = changed.len() <= MAX_FINAL_ROWS;
-    let mut rows = Vec::new();
-    let mut bytes = 0;
-    while bytes < MAX_CHANGED_ROWS_BYTES
-        && let Some((keyspace, key)) = changed.pop_first()
-    {
-        let record = group.row_view(store).read_record(keyspace, &key)?;
-        let Some(row) = changed_row(applied, keyspace, key, record) else { continue };
-        bytes += row.cost_bytes();
-        rows.push(row);
-    }
-    let is_final = fits_final_chunk && changed.is_empty();
-    let through = is_final.then_some(applied.revision);
-    Ok(ChangedRows { rows, through, watermark: applied.tombstones.watermark })
-}
-
-/// A handle to a keyspace copy from a Raft group. A local task, such as a backup, holds the handle
-/// for the duration of the copy. When the handle is dropped, the driver stops tracking changed rows
-/// for the copy.
-#[derive(Debug)]
-pub(crate) struct KeyspaceCopyHandle {
-    pub(super) group: GroupId,
-    pub(super) id: u64,
-    /// The group's tombstone watermark when the copy started.
-    pub(crate) watermark: Revision,
-    leadership: oneshot::Receiver<()>,
-}
-
-impl KeyspaceCopyHandle {
-    /// Returns whether this node has led the group without interruption since the copy started, as
-    /// of the driver's last check.
-    pub(crate) fn is_still_leader(&mut self) -> bool {
-        self.leadership.try_recv() != Err(TryRecvError::Closed)
-    }
-}
-
-/// The number of changed keys at which a complete copy is no longer kept open. The task that
-/// continues the copy must then scan the shard again.
-const MAX_OPEN_COPY_KEYS: usize = 100_000;
-
-/// The driver's side of a keyspace copy, which tracks the changed keys and element rows.
-pub(super) struct KeyspaceCopyTracker {
-    pub(super) group: GroupId,
-    keyspace: KeyspaceId,
-    /// The Raft term in which the copy started, with this node as the leader. The copy is invalid
-    /// once the term changes, because the replica may since have installed a snapshot, and rows
-    /// that a snapshot changes are not recorded in `changed`.
-    term: Term,
-    changed: BTreeSet<(KeyspaceId, Key)>,
-    /// Whether the task has taken all changes. It may then leave the copy open for a long time.
-    was_complete: bool,
-    /// A channel that stays open for as long as the copying task holds its [`KeyspaceCopyHandle`].
-    task: oneshot::Sender<()>,
-}
-
-impl KeyspaceCopyTracker {
-    pub(super) fn start(
-        id: u64,
-        group: &GroupReplica,
-        keyspace: KeyspaceId,
-    ) -> (KeyspaceCopyTracker, KeyspaceCopyHandle) {
-        let (task, leadership) = oneshot::channel();
-        // Some applied rows are not in the store yet, so a scan of the store would miss them. Treat
-        // them as already changed.
-        let mut changed = group.overlay.keys();
-        changed.retain(|(row_keyspace, _)| [keyspace, KeyspaceId::ELEMENTS].contains(row_keyspace));
-        let term = group.raft.term();
-        let watermark = group.machine.applied_state().tombstones.watermark;
-        let group = group.id;
-        (
-            KeyspaceCopyTracker { group, keyspace, term, changed, was_complete: false, task },
-            KeyspaceCopyHandle { group, id, watermark, leadership },
-        )
-    }
-
-    pub(super) fn record_changes(&mut self, group: GroupId, rows: &[Row]) {
-        let copied = [self.keyspace, KeyspaceId::ELEMENTS];
-        let rows = rows.iter().filter(|row| group == self.group && copied.contains(&row.keyspace));
-        self.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
-    }
-
-    /// Returns whether the copy is still valid and in use: the local task still holds its handle,
-    /// and this node has led the group since the copy started.
-    pub(super) fn is_active(&self, group: Option<&GroupReplica>) -> bool {
-        let is_still_leader =
-            |group: &GroupReplica| group.raft.is_leader() && group.raft.term() == self.term;
-        let is_too_large = self.was_complete && self.changed.len() > MAX_OPEN_COPY_KEYS;
-        !self.task.is_closed() && !is_too_large && group.is_some_and(is_still_leader)
-    }
-
-    pub(super) fn take_changes(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-    ) -> Result<ChangedRows, GroupError> {
-        let changes = take_changed_rows(&mut self.changed, group, store)?;
-        self.was_complete = changes.through.is_some();
-        Ok(changes)
     }
 }

@@ -18,9 +18,10 @@ use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
 use coterie_core::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 
-use crate::raft::driver::RaftDriver;
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::gateway::{DriverEvent, driver_index_of};
 use crate::raft::group::GroupReplica;
+use crate::raft::host::GroupHost;
 
 /// A node stops its heartbeats if one of its drivers has not run for this many ticks, so that other
 /// nodes take over that driver's groups. An idle driver runs every 10 ticks.
@@ -77,89 +78,114 @@ impl QuietGroups {
     }
 }
 
-impl RaftDriver {
+/// Exchanges node heartbeats, and reports silent and disconnected nodes to one driver's groups.
+pub(super) struct PeerMonitor {
+    deps: Arc<RaftDriverDependencies>,
+    /// The next tick at which node heartbeats need attention. Only the first driver uses it.
+    deadline: u64,
+    /// The nodes whose connection has closed and is not known to be open again.
+    disconnected: BTreeSet<NodeId>,
+}
+
+impl PeerMonitor {
+    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> PeerMonitor {
+        PeerMonitor { deps: Arc::clone(deps), deadline: 0, disconnected: BTreeSet::new() }
+    }
+
     /// Sends the node heartbeats that are due, and detects silent nodes.
-    pub(super) fn tick_liveness(&mut self) {
-        let now = self.host.now;
-        self.gateway.inbox(self.index).last_tick.store(now, Ordering::Relaxed);
-        if !self.owns_group(GroupId::SYSTEM) || now < self.liveness_deadline {
+    pub(super) fn tick(&mut self, host: &GroupHost) {
+        let now = host.now;
+        self.deps.gateway.inbox(self.deps.index).last_tick.store(now, Ordering::Relaxed);
+        if !self.deps.owns_group(GroupId::SYSTEM) || now < self.deadline {
             return;
         }
-        let heartbeats = self.update_liveness(|liveness| liveness.tick(now));
+        let heartbeats = self.update_liveness(host, |liveness| liveness.tick(now));
         let is_running = |driver| {
-            let last_tick = self.gateway.inbox(driver).last_tick.load(Ordering::Relaxed);
+            let last_tick = self.deps.gateway.inbox(driver).last_tick.load(Ordering::Relaxed);
             now < last_tick + MAX_DRIVER_DELAY_TICKS
         };
-        if (0..self.gateway.driver_count()).all(is_running) {
+        if (0..self.deps.gateway.driver_count()).all(is_running) {
             for (node, heartbeat) in heartbeats {
-                self.send(node, TrafficClass::Client, Message::NodeHeartbeat(Box::new(heartbeat)));
+                self.deps.send(
+                    node,
+                    TrafficClass::Client,
+                    Message::NodeHeartbeat(Box::new(heartbeat)),
+                );
             }
         }
     }
 
     /// Returns the next tick at which this driver has work to do for idle groups.
-    pub(super) fn next_liveness_tick(&self) -> u64 {
-        match self.host.quiet.affected.is_empty() {
-            false => self.host.now + 1,
-            true if self.owns_group(GroupId::SYSTEM) => self.liveness_deadline,
+    pub(super) fn next_tick(&self, host: &GroupHost) -> u64 {
+        match host.quiet.affected.is_empty() {
+            false => host.now + 1,
+            true if self.deps.owns_group(GroupId::SYSTEM) => self.deadline,
             true => u64::MAX,
         }
     }
 
-    pub(super) fn on_node_heartbeat(&mut self, from: NodeId, heartbeat: NodeHeartbeat) {
+    pub(super) fn on_node_heartbeat(
+        &mut self,
+        host: &GroupHost,
+        from: NodeId,
+        heartbeat: NodeHeartbeat,
+    ) {
         // A heartbeat that was still in flight when the connection closed proves nothing.
         if self.deps.transport.is_connected(from) {
-            let now = self.host.now;
-            self.update_liveness(|liveness| liveness.on_heartbeat(from, heartbeat, now));
+            let now = host.now;
+            self.update_liveness(host, |liveness| liveness.on_heartbeat(from, heartbeat, now));
         }
     }
 
     /// Handles a closed connection, which may mean that the peer's process has exited.
-    pub(super) fn on_disconnected(&mut self, node: NodeId) {
+    pub(super) fn on_disconnected(&mut self, host: &mut GroupHost, node: NodeId) {
         self.disconnected.insert(node);
-        self.host.on_disconnected(node);
-        if self.owns_group(GroupId::SYSTEM) {
-            self.update_liveness(|liveness| liveness.on_disconnected(node));
+        host.on_disconnected(node);
+        if self.deps.owns_group(GroupId::SYSTEM) {
+            self.update_liveness(host, |liveness| liveness.on_disconnected(node));
         }
     }
 
     /// Repeats the hint to a follower that has just processed a message from `node`, if the
     /// connection has closed since the message was sent. The message would otherwise cancel the
     /// follower's early election.
-    pub(super) fn repeat_disconnect_hint(&mut self, id: GroupId, node: NodeId) {
+    pub(super) fn repeat_disconnect_hint(
+        &mut self,
+        host: &mut GroupHost,
+        id: GroupId,
+        node: NodeId,
+    ) {
         if !self.disconnected.contains(&node) {
             return;
         }
         if self.deps.transport.is_connected(node) {
             self.disconnected.remove(&node);
-        } else if let Some(group) = self.host.group_mut(id)
+        } else if let Some(group) = host.group_mut(id)
             && group.leader_node() == Some(node)
         {
             group.raft.on_leader_disconnected(id);
         }
     }
 
-    pub(super) fn on_groups_affected(&mut self, groups: Vec<GroupId>) {
-        self.host.quiet.affected.extend(groups);
-        self.host.schedule_affected_groups();
-    }
-
     /// Modifies the node's [`NodeLiveness`], and passes the affected groups to their drivers.
-    fn update_liveness<T>(&mut self, update: impl FnOnce(&mut NodeLiveness) -> T) -> T {
-        let mut liveness = self.host.quiet.liveness.lock();
+    fn update_liveness<T>(
+        &mut self,
+        host: &GroupHost,
+        update: impl FnOnce(&mut NodeLiveness) -> T,
+    ) -> T {
+        let mut liveness = host.quiet.liveness.lock();
         let result = update(&mut liveness);
         let affected = liveness.take_affected_groups();
         // Another driver may add the first peer at any time, so check again before long.
-        self.liveness_deadline =
-            liveness.next_deadline().min(self.host.now + self.host.options.heartbeat_ticks);
+        self.deadline = liveness.next_deadline().min(host.now + host.options.heartbeat_ticks);
         drop(liveness);
         let mut by_driver: BTreeMap<usize, Vec<GroupId>> = BTreeMap::new();
         for group in affected {
-            let driver = driver_index_of(group, self.gateway.driver_count());
+            let driver = driver_index_of(group, self.deps.gateway.driver_count());
             by_driver.entry(driver).or_default().push(group);
         }
         for groups in by_driver.into_values() {
-            self.gateway.push_event(DriverEvent::GroupsAffected(groups));
+            self.deps.gateway.push_event(DriverEvent::GroupsAffected(groups));
         }
         result
     }

@@ -12,6 +12,7 @@
 //! node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::raft::membership::Membership;
@@ -21,68 +22,95 @@ use coterie_core::shard::expiry::ExpiryIndex;
 use coterie_core::types::{GroupId, ReplicaId, Timestamp};
 use coterie_storage::wal::WalRecord;
 
-use crate::raft::driver::RaftDriver;
-use crate::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
+use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::frozen::has_system_state_diverged;
+use crate::raft::group::{ReplicaInitialState, raft_state_from_applied};
+use crate::raft::host::GroupHost;
 use crate::raft::incoming::wal_records_to_drop_rows;
+use crate::raft::lifecycle::ReplicaLifecycle;
 use crate::raft::machine::{GroupStateMachine, ShardTables};
 use crate::raft::open;
 use crate::raft::overlay::RowOverlay;
-use crate::raft::report::GroupStatus;
 use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
 
-impl RaftDriver {
+/// Performs the forced recoveries of one driver's groups.
+pub(super) struct ForcedRecovery {
+    deps: Arc<RaftDriverDependencies>,
+    /// Whether an operator has requested forced recovery of the system group from this node.
+    system_recovery_requested: bool,
+}
+
+impl ForcedRecovery {
+    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> ForcedRecovery {
+        ForcedRecovery { deps: Arc::clone(deps), system_recovery_requested: false }
+    }
+
+    /// Makes the next housekeeping rounds recover the system group from this node's replica.
+    pub(super) fn request_system_recovery(&mut self) {
+        self.system_recovery_requested = true;
+    }
+
     /// Advances the forced recovery of each group that is being restarted from this node's
     /// surviving replica.
-    pub(super) fn advance_forced_recoveries(&mut self, state: &SystemState) {
+    pub(super) fn advance_forced_recoveries(
+        &mut self,
+        host: &mut GroupHost,
+        lifecycle: &mut ReplicaLifecycle,
+        state: &SystemState,
+    ) {
         let local_id = self.deps.local_id;
         let incarnation = self.deps.incarnation;
         for (group, _) in
             state.groups().iter().filter(|(_, placement)| placement.is_recovered_from(local_id))
         {
             if let Some(replica) = state.local_replica(*group, local_id, incarnation)
-                && self.owns_group(*group)
-                && self.host.replica_id(*group) != Some(replica)
-                && self.apply_entire_log(*group)
+                && self.deps.owns_group(*group)
+                && host.replica_id(*group) != Some(replica)
+                && self.apply_entire_log(host, *group)
             {
-                self.start_next_generation(*group, replica, None);
+                self.start_next_generation(host, lifecycle, *group, replica, None);
             }
         }
-        if self.system_recovery_requested && self.apply_entire_log(GroupId::SYSTEM) {
+        if self.system_recovery_requested && self.apply_entire_log(host, GroupId::SYSTEM) {
             self.system_recovery_requested = false;
-            if let Some(state) = self.recovered_system_state(state)
+            if let Some(state) = self.recovered_system_state(host, state)
                 && let Some(replica) = state.local_replica(GroupId::SYSTEM, local_id, incarnation)
             {
-                self.start_next_generation(GroupId::SYSTEM, replica, Some(state));
+                self.start_next_generation(host, lifecycle, GroupId::SYSTEM, replica, Some(state));
             }
         }
     }
 
     /// Returns the state with which the system group continues after a forced recovery.
-    fn recovered_system_state(&self, latest: &SystemState) -> Option<SystemState> {
+    fn recovered_system_state(
+        &self,
+        host: &GroupHost,
+        latest: &SystemState,
+    ) -> Option<SystemState> {
         let local_id = self.deps.local_id;
         // A state that was fetched from another member may be newer than the replica's. If it is
         // from another history, the gaps in the recovered state supersede its revision and its IDs.
-        let newest = match self.host.system_state() {
-            Some(applied) if self.has_system_state_diverged() => &**applied,
+        let newest = match host.system_state() {
+            Some(applied) if has_system_state_diverged(&self.deps, host) => &**applied,
             Some(applied) if applied.revision() >= latest.revision() => &**applied,
             _ => latest,
         };
         let (mut state, _) = newest.state_for_forced_recovery(local_id)?;
         // After a rollback, this node has a new incarnation. If it registered that only afterward,
         // the group's only voter would be replaced.
-        let index = self.host.group(GroupId::SYSTEM)?.raft.log().last_index().next();
+        let index = host.group(GroupId::SYSTEM)?.raft.log().last_index().next();
         state.set_incarnation(index, local_id, self.deps.incarnation);
         Some(state)
     }
 
     /// Commits the local replica's entire log. Returns `true` once all of it is applied.
-    fn apply_entire_log(&mut self, id: GroupId) -> bool {
-        if self.host.is_group_stopped(id) {
+    fn apply_entire_log(&self, host: &mut GroupHost, id: GroupId) -> bool {
+        if host.is_group_stopped(id) {
             return false;
         }
         // If this node has no running replica of the group, there is no log to apply. Recovery then
         // starts from the rows that a previous replica left in the store.
-        let Some(group) = self.host.group_mut(id) else { return true };
+        let Some(group) = host.group_mut(id) else { return true };
         group.raft.force_commit_entire_log();
         group.machine.applied_state().position.index == group.raft.log().last_index()
     }
@@ -90,14 +118,17 @@ impl RaftDriver {
     /// Performs the final step of a forced recovery: replaces the local replica with a new one that
     /// is the group's only voter.
     fn start_next_generation(
-        &mut self,
+        &self,
+        host: &mut GroupHost,
+        lifecycle: &mut ReplicaLifecycle,
         id: GroupId,
         replica: ReplicaId,
         state: Option<SystemState>,
     ) {
-        let insert_at = self.host.next_batch.records.len();
-        let previous = self.host.replica_id(id);
-        let Some(mut init) = self.prepare_replica_initial_state(id, replica, &BTreeMap::new())
+        let insert_at = host.next_batch.records.len();
+        let previous = host.replica_id(id);
+        let Some(mut init) =
+            lifecycle.prepare_replica_initial_state(host, id, replica, &BTreeMap::new())
         else {
             return;
         };
@@ -121,9 +152,9 @@ impl RaftDriver {
         // previous replica's log is removed, they are the only copy of that index. The new
         // replica's log starts at that index, and a log that starts beyond the stored applied index
         // would be discarded on restart.
-        drop(self.host.next_batch.records.splice(insert_at..insert_at, records));
-        self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
-        self.host.add_group(init);
+        drop(host.next_batch.records.splice(insert_at..insert_at, records));
+        host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
+        host.add_group(init);
         self.deps.local.metrics.groups_recovered.inc();
         tracing::warn!(group = %id, "the group lost its majority and was forcibly recovered from this node's replica");
     }
@@ -166,7 +197,11 @@ impl RaftDriver {
     /// group's Raft log. The stored membership then lists this node's new replica as the only
     /// voter. No other node would ever ask this node to start that replica, so it is started here.
     /// Does nothing if the rows cannot be read.
-    pub(crate) fn resume_system_group_recovery(&mut self) {
+    pub(super) fn resume_system_group_recovery(
+        &self,
+        host: &mut GroupHost,
+        lifecycle: &mut ReplicaLifecycle,
+    ) {
         let id = GroupId::SYSTEM;
         let store = &self.deps.local.store;
         let local_id = self.deps.local_id;
@@ -178,20 +213,7 @@ impl RaftDriver {
         if let Some((replica, applied)) = replica.zip(applied).filter(|_| is_complete)
             && applied.membership == Membership::initial(BTreeMap::from([(replica, local_id)]))
         {
-            self.start_replica(id, replica, &BTreeMap::new());
+            lifecycle.start_replica(host, id, replica, &BTreeMap::new());
         }
-    }
-
-    pub(super) fn group_statuses(&self) -> Vec<GroupStatus> {
-        let state = self.latest_system_state();
-        let topology = self.deps.topology.load();
-        let status = |group: &GroupReplica| {
-            group.status(|replica, node| {
-                let has_replica =
-                    |state: &SystemState| state.may_have_replica(group.id, node, replica);
-                topology.is_up_with_its_data(node) && state.as_deref().is_none_or(has_replica)
-            })
-        };
-        self.host.groups.values().map(status).collect()
     }
 }

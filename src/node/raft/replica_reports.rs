@@ -1,13 +1,20 @@
-//! Reports which replicas have caught up, for the cluster's health and this node's readiness.
+//! Reports the status and the statistics of a driver's groups, and which replicas have caught up.
+//! The cluster's health and this node's readiness depend on these reports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 use coterie_proto::v1::{ReplicaProgress, ReplicaReport};
 
-use crate::raft::driver::RaftDriver;
+use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::frozen::diverged_groups;
 use crate::raft::group::GroupReplica;
-use crate::raft::report::LaggingReplica;
+use crate::raft::host::GroupHost;
+use crate::raft::housekeeping::{leads_transactions, needs_expiry_scan, needs_leader};
+use crate::raft::report::{GroupStats, GroupStatus, LaggingReplica, LeaderlessTracker};
+use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::{TICK_US, duration_to_ticks};
 
 /// A replica has caught up if it is at most this far behind the commit index, in addition to two
@@ -24,17 +31,38 @@ struct FollowerState {
     is_lagging: bool,
 }
 
-impl RaftDriver {
+/// Describes the replicas of one driver to the rest of the node.
+pub(super) struct ReplicaReporter {
+    deps: Arc<RaftDriverDependencies>,
+    leaderless: LeaderlessTracker,
+    /// This driver's current contribution to each of the node-wide gauges.
+    gauge_contributions: [u64; 13],
+}
+
+impl ReplicaReporter {
+    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> ReplicaReporter {
+        ReplicaReporter {
+            deps: Arc::clone(deps),
+            leaderless: LeaderlessTracker::default(),
+            gauge_contributions: [0; 13],
+        }
+    }
+
     /// Describes each of this driver's replicas.
-    pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
-        self.host.groups.values().map(|group| self.replica_report(group)).collect()
+    pub(super) fn replica_reports(
+        &self,
+        host: &GroupHost,
+        snapshots: &Snapshots,
+    ) -> Vec<ReplicaReport> {
+        host.groups.values().map(|group| self.replica_report(host, snapshots, group)).collect()
     }
 
     /// Returns the followers that are behind in the groups that this driver leads.
-    pub(super) fn lagging_followers(&self) -> Vec<LaggingReplica> {
-        let led = self.host.groups.values().filter(|group| group.raft.is_leader());
+    fn lagging_followers(&self, host: &GroupHost, snapshots: &Snapshots) -> Vec<LaggingReplica> {
+        let led = host.groups.values().filter(|group| group.raft.is_leader());
         let lagging = led.flat_map(|group| {
-            let followers = self.follower_states(group).filter(|follower| follower.is_lagging);
+            let followers =
+                self.follower_states(host, snapshots, group).filter(|follower| follower.is_lagging);
             followers.map(|FollowerState { node, lag_ms, .. }| LaggingReplica {
                 group: group.id,
                 node,
@@ -44,13 +72,18 @@ impl RaftDriver {
         lagging.collect()
     }
 
-    fn replica_report(&self, group: &GroupReplica) -> ReplicaReport {
+    fn replica_report(
+        &self,
+        host: &GroupHost,
+        snapshots: &Snapshots,
+        group: &GroupReplica,
+    ) -> ReplicaReport {
         let raft = &group.raft;
         let log = raft.log();
-        let lag = raft.own_lag(self.host.now);
+        let lag = raft.own_lag(host.now);
         let max_lag = group.leader_node().map_or(0, |leader| self.max_lag_ticks(leader));
         // The rest of the node sees a system state only once it is durable.
-        let is_published = group.id != GroupId::SYSTEM || self.pending_system.is_none();
+        let is_published = group.id != GroupId::SYSTEM || host.system.is_published();
         let has_rows = !group.installing || raft.is_leader();
         let is_committed = |index: LogIndex| index <= raft.commit_index();
         ReplicaReport {
@@ -61,17 +94,26 @@ impl RaftDriver {
             needs_snapshot: group.needs_snapshot_to_apply(),
             has_leader: lag.is_some(),
             caught_up: has_rows && is_published && lag.is_some_and(|lag| lag.is_within(max_lag)),
-            members: if raft.is_leader() { self.member_progress(group) } else { Vec::new() },
+            members: if raft.is_leader() {
+                self.member_progress(host, snapshots, group)
+            } else {
+                Vec::new()
+            },
             stable: log.term_at(raft.commit_index()) == Some(raft.term())
                 && is_committed(log.membership_index())
                 && !log.membership().is_joint(),
             non_voter: !log.membership().is_voter(group.replica),
-            election_overdue: lag.is_none() && self.leaderless.is_overdue(self.host.now, group.id),
+            election_overdue: lag.is_none() && self.leaderless.is_overdue(host.now, group.id),
         }
     }
 
     /// Describes all replicas of a group that this node leads, including the leader.
-    fn member_progress(&self, group: &GroupReplica) -> Vec<ReplicaProgress> {
+    fn member_progress(
+        &self,
+        host: &GroupHost,
+        snapshots: &Snapshots,
+        group: &GroupReplica,
+    ) -> Vec<ReplicaProgress> {
         let membership = group.raft.log().membership();
         let leader = FollowerState {
             replica: group.replica,
@@ -88,15 +130,20 @@ impl RaftDriver {
             caught_up: state.is_caught_up,
             lag_ms: state.lag_ms,
         };
-        self.follower_states(group).chain([leader]).map(describe).collect()
+        self.follower_states(host, snapshots, group).chain([leader]).map(describe).collect()
     }
 
-    fn follower_states(&self, group: &GroupReplica) -> impl Iterator<Item = FollowerState> {
-        group.raft.follower_lags(self.host.now).filter_map(move |(replica, lag)| {
+    fn follower_states(
+        &self,
+        host: &GroupHost,
+        snapshots: &Snapshots,
+        group: &GroupReplica,
+    ) -> impl Iterator<Item = FollowerState> {
+        group.raft.follower_lags(host.now).filter_map(move |(replica, lag)| {
             let node = group.node_of(replica)?;
             let max_lag = self.max_lag_ticks(node);
             // A replica that is being rebuilt can have the whole log, and still lack its rows.
-            let is_receiving_snapshot = self.outgoing_snapshots.contains_key(&(group.id, replica));
+            let is_receiving_snapshot = snapshots.is_sending_to(group.id, replica);
             let ticks = if is_receiving_snapshot { lag.ticks.max(max_lag) } else { lag.ticks };
             Some(FollowerState {
                 replica,
@@ -110,5 +157,90 @@ impl RaftDriver {
 
     fn max_lag_ticks(&self, peer: NodeId) -> u64 {
         duration_to_ticks(MAX_LAG + 2 * self.deps.topology.distances().round_trip_to(peer))
+    }
+
+    pub(super) fn group_statuses(&self, host: &GroupHost) -> Vec<GroupStatus> {
+        let state = host.system.latest(&self.deps.gateway);
+        let topology = self.deps.topology.load();
+        let status = |group: &GroupReplica| {
+            group.status(|replica, node| {
+                let has_replica =
+                    |state: &SystemState| state.may_have_replica(group.id, node, replica);
+                topology.is_up_with_its_data(node) && state.as_deref().is_none_or(has_replica)
+            })
+        };
+        host.groups.values().map(status).collect()
+    }
+
+    /// Updates the group metrics and the statistics that this driver publishes.
+    pub(super) fn update_stats(&mut self, host: &GroupHost, snapshots: &Snapshots) {
+        let metrics = &self.deps.local.metrics;
+        let groups = &host.groups;
+        let count = |predicate: fn(&GroupReplica) -> bool| {
+            groups.values().filter(|group| predicate(group)).count()
+        };
+        let time = self.deps.local.clock.confirmed_time();
+        let now_ms = time.map_or(0, |time| time.reached_ms);
+        let leaderless = host.group_ids_matching(needs_leader);
+        let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
+        let watches = &host.watches;
+        let sessions = || groups.values().filter_map(GroupReplica::session_usage);
+        let transactions: Vec<_> = groups
+            .values()
+            .filter(|group| leads_transactions(group))
+            .filter_map(|group| group.machine.pending_transactions())
+            .collect();
+        let has_transactions = !transactions.is_empty();
+        let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
+        let calls = groups.values().filter_map(|group| group.calls.as_ref());
+        let parked = calls.map(|calls| calls.scheduler.parked_count()).sum();
+        let garbage = groups.values().map(|group| group.garbage_count() as usize).sum();
+        let gauges = [
+            (&metrics.calls_parked, parked),
+            (&metrics.garbage_collections, garbage),
+            (&metrics.transactions_prepared, prepared),
+            (&metrics.groups, groups.len()),
+            (&metrics.groups_led, count(|group| group.raft.is_leader())),
+            (&metrics.groups_quiet, count(|group| group.raft.is_quiet())),
+            (&metrics.group_requests_waiting, waiting),
+            (&metrics.groups_leaderless, leaderless.len()),
+            (&metrics.sessions, sessions().map(|usage| usage.count).sum()),
+            (&metrics.session_bytes, sessions().map(|usage| usage.bytes as usize).sum()),
+            (&metrics.watches_waiting, watches.waiting),
+            (&metrics.watch_history_events, watches.history.event_count()),
+            (&metrics.watch_history_bytes, watches.history.size_bytes()),
+        ];
+        for ((gauge, value), contribution) in gauges.into_iter().zip(&mut self.gauge_contributions)
+        {
+            // All drivers share these gauges, so each driver adds only the change in its own
+            // contribution. A decrease is expressed as a wrapping addition.
+            let before = std::mem::replace(contribution, value as u64);
+            gauge.inc_by(contribution.wrapping_sub(before));
+        }
+        let installing = count(|group| group.installing) as u64;
+        let diverged = diverged_groups(&self.deps, host);
+        let mut leaderless_long = self.leaderless.update(host.now, &leaderless);
+        // A diverged replica ignores the leader that its group has.
+        leaderless_long.retain(|group| !diverged.contains(group));
+        let system = host.group(GroupId::SYSTEM).map(|group| &group.raft);
+        let leads_system =
+            system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
+        let time_ahead = host.group_ids_matching(|group| {
+            let applied = group.machine.applied_state();
+            group.raft.is_leader()
+                && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
+        });
+        let needs_expiry_scan = host.group_ids_matching(|group| needs_expiry_scan(group, now_ms));
+        let behind = self.lagging_followers(host, snapshots);
+        *self.deps.gateway.inbox(self.deps.index).stats.write() = GroupStats {
+            leaderless_long,
+            diverged,
+            behind,
+            installing,
+            leads_system,
+            needs_expiry_scan,
+            time_ahead,
+            has_transactions,
+        };
     }
 }

@@ -20,13 +20,14 @@ use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::peers::calls::PeerCalls;
 use crate::raft::client::GroupClient;
-use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
-use crate::raft::fetched_state::load_fetched_state;
+use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
 use crate::raft::system::SystemClient;
+use crate::raft::system_state::load_fetched_state;
 use crate::raft::timers::TICK_US;
 use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
@@ -54,12 +55,12 @@ pub(crate) fn start_groups(
     config: &Config,
     bootstrap_state: Option<Result<SystemState, SystemRejection>>,
 ) -> Result<(Vec<RaftDriver>, GroupHandles), StartError> {
-    let hosts = open_group_hosts(local, local_id, config.groups, bootstrap_state)?;
+    let mut hosts = open_group_hosts(local, local_id, config.groups, bootstrap_state)?;
     let applied = hosts[0].system_state().cloned();
     let fetched = load_fetched_state(&local.store)
         .map_err(|error| StartError::new("cannot read the cluster metadata", &error))?
         .filter(|fetched| applied.as_ref().is_some_and(|it| it.revision() < fetched.revision()));
-    let fetched_revision = fetched.as_ref().map(SystemState::revision);
+    hosts[0].system.fetched_revision = fetched.as_ref().map(SystemState::revision);
     let gateway = Arc::new(RaftGateway::new(fetched.map(Arc::new).or(applied), hosts.len()));
     let client = Arc::new(GroupClient {
         local_id,
@@ -76,6 +77,8 @@ pub(crate) fn start_groups(
     let deps = RaftDriverDependencies {
         local_id,
         incarnation: local.identity.incarnation(),
+        index: 0,
+        gateway: Arc::clone(&gateway),
         topology: Arc::clone(topology),
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
@@ -85,16 +88,11 @@ pub(crate) fn start_groups(
     };
     let hosts = hosts.into_iter().enumerate();
     let mut drivers: Vec<RaftDriver> = hosts
-        .map(|(index, host)| RaftDriver::new(deps.clone(), Arc::clone(&gateway), index, host))
+        .map(|(index, host)| {
+            RaftDriver::new(RaftDriverDependencies { index, ..deps.clone() }, host)
+        })
         .collect();
-    drivers[0].fetched_revision = fetched_revision;
-    drivers[0].resume_system_group_recovery();
-    if let Some(state) = gateway.durable_system_state() {
-        for driver in &mut drivers {
-            driver.create_keyspaces_and_start_replicas(&state);
-            driver.delete_orphaned_rows(&state);
-        }
-    }
+    drivers.iter_mut().for_each(RaftDriver::start_replicas);
     Ok((drivers, GroupHandles { gateway, client, system }))
 }
 

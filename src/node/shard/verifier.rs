@@ -36,7 +36,7 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::overview::events::EventLog;
 use crate::raft::client::{GroupClient, GroupRoute};
 use crate::raft::gateway::DriverEvent;
-use crate::raft::verify_events::{ReplicaSummary, ReplicaView, VerifyEvent};
+use crate::raft::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 use crate::replica::LocalNode;
 
 /// How often the task looks for due checks. It is also the longest time for which the task works

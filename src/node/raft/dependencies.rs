@@ -1,0 +1,83 @@
+//! The node components that a Raft driver and all its parts use.
+
+use std::sync::Arc;
+
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::Message;
+use coterie_core::types::{GroupId, Incarnation, NodeId};
+use coterie_net::transport::Transport;
+use coterie_storage::store::Store;
+
+use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::context::env::run_blocking;
+use crate::context::tasks::NodeTasks;
+use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
+use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::turn_job::TurnRunner;
+use crate::replica::LocalNode;
+use crate::topology::TopologyCell;
+
+/// The node components that one driver uses, and the driver's identity.
+#[derive(Clone)]
+pub(super) struct RaftDriverDependencies {
+    pub(super) local_id: NodeId,
+    pub(super) incarnation: Incarnation,
+    /// The index of the driver among those of the node.
+    pub(super) index: usize,
+    pub(super) gateway: Arc<RaftGateway>,
+    pub(super) topology: Arc<TopologyCell>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) blocking_reads: Arc<BlockingReadLimiter>,
+    pub(super) turns: Arc<TurnRunner>,
+    pub(super) tasks: Arc<NodeTasks>,
+}
+
+impl RaftDriverDependencies {
+    /// Returns whether `group` belongs to this driver, even if this node has no replica of
+    /// the group.
+    pub(super) fn owns_group(&self, group: GroupId) -> bool {
+        driver_index_of(group, self.gateway.driver_count()) == self.index
+    }
+
+    /// Returns this driver's share of a node-wide limit, rounded up.
+    pub(super) fn share_of_limit(&self, max: usize) -> usize {
+        max.div_ceil(self.gateway.driver_count())
+    }
+
+    /// Sends a message on a best-effort basis. Raft retransmits lost messages.
+    pub(super) fn send(&self, to: NodeId, class: TrafficClass, message: Message) {
+        if let Err(error) = self.transport.send(to, class, message) {
+            tracing::trace!(%error, "failed to send a Raft message");
+        }
+    }
+
+    pub(super) fn send_responses(
+        &self,
+        responses: impl IntoIterator<Item = (Requester, GroupResult)>,
+    ) {
+        for (requester, result) in responses {
+            if let Err(error) = requester.respond(result, &*self.transport) {
+                tracing::debug!(%error, "failed to send a group response");
+            }
+        }
+    }
+
+    /// Runs a disk read on the blocking pool and delivers its result as an event.
+    pub(super) fn spawn_disk_read(
+        &self,
+        read: impl FnOnce(&Store) -> DriverEvent + Send + 'static,
+    ) {
+        let local = Arc::clone(&self.local);
+        let gateway = Arc::clone(&self.gateway);
+        // Pass no limit for the queue of blocking reads, because the number of these reads is
+        // already bounded: there is at most one per pending client read, one per Raft group, one per
+        // outgoing snapshot and one per follower that needs archived entries.
+        self.blocking_reads.spawn(None, async move {
+            let store = Arc::clone(&local.store);
+            let fetched = run_blocking(&*local.env, move || read(&store)).await;
+            // If the driver has exited, the result is no longer needed.
+            let _gone = gateway.try_push_event(fetched);
+        });
+    }
+}
