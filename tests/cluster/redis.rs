@@ -28,7 +28,7 @@ const STRONG_KEYSPACE_FLAG: &str = "--redis-databases=0=lists";
 
 /// Encodes a command as RESP. Arguments are split on single spaces, so two spaces produce an empty
 /// argument.
-fn encode_command(command: impl AsRef<[u8]>) -> Vec<u8> {
+pub(crate) fn encode_command(command: impl AsRef<[u8]>) -> Vec<u8> {
     let words: Vec<&[u8]> = command.as_ref().split(|byte| *byte == b' ').collect();
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {

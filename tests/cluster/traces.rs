@@ -20,14 +20,14 @@ const CLIENT_SPAN: &str = "00000000000000c1";
 
 /// A fake OTLP collector that stores the spans it receives as JSON. For easy matching, it copies
 /// the node's name and the span's attributes into top-level fields of each span.
-struct FakeOtlpCollector {
-    url: String,
-    spans: Arc<Mutex<Vec<Value>>>,
+pub(crate) struct FakeOtlpCollector {
+    pub(crate) url: String,
+    pub(crate) spans: Arc<Mutex<Vec<Value>>>,
     _runtime: Runtime,
 }
 
 impl FakeOtlpCollector {
-    fn start() -> FakeOtlpCollector {
+    pub(crate) fn start() -> FakeOtlpCollector {
         let runtime = Runtime::new().expect("a runtime");
         let spans = Arc::new(Mutex::new(vec![]));
         let received = Arc::clone(&spans);
