@@ -323,9 +323,9 @@ impl ConnectionHandler for RequestRouter {
         // requests to a drained or overloaded node before reading the request body. The cluster is
         // checked before the caller, so that a client of another cluster tries its next node.
         let mut reply: ServiceFuture = if let Some(rejection) = self.reject_foreign_host(&request) {
-            Box::pin(std::future::ready(Ok(rejection)))
+            immediate_reply(rejection, &request)
         } else if let Some(rejection) = reject_browser_request(&request) {
-            Box::pin(std::future::ready(Ok(rejection.map(Body::new))))
+            immediate_reply(rejection.map(Body::new), &request)
         } else if let Err(error) = check_requested_cluster(request.headers(), cluster, is_data) {
             return ResponseFuture::rejection(error_reply(error, &request), connection);
         } else if let Some(denial) = denied.flatten() {
@@ -383,6 +383,17 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     };
     if closes && request.version() < Version::HTTP_2 {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    immediate_reply(response, request)
+}
+
+/// Returns a response that bypasses the router.
+///
+/// Like the router, it removes the body of a response to `HEAD`. Hyper does so only for HTTP/1, and
+/// an HTTP/2 client treats such a body as a protocol error.
+fn immediate_reply<B>(mut response: Response<Body>, request: &Request<B>) -> ServiceFuture {
+    if request.method() == Method::HEAD {
+        *response.body_mut() = Body::empty();
     }
     Box::pin(std::future::ready(Ok(response)))
 }
