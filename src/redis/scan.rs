@@ -179,6 +179,7 @@ pub(crate) async fn keys(
 pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, RespValue> {
     let random = database.client.node.local.env.random() as usize;
     if database.layout.mode == Mode::Strong {
+        authorize_all_keys(database, false)?;
         let mut shards: Vec<PartitionId> = partition_ids(database.layout.shard_count()).collect();
         let first = random % shards.len();
         shards.rotate_left(first);
