@@ -104,10 +104,17 @@ impl ElementService {
         let writes = matches!(request.operation, ElementOperation::Put(_));
         let input = request.encode();
         let access = DataAccess { reads: !writes, writes };
+        let largest_value_bytes = match &request.operation {
+            ElementOperation::Put(batch) => {
+                let sizes = batch.elements.iter().map(|element| element.largest_value_bytes());
+                sizes.max().unwrap_or(0)
+            }
+            ElementOperation::List { .. } => 0,
+        };
         let described = DataRequest {
             operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
             options: &options,
-            scope: Scope::Key { key, access, input_bytes: input.len() },
+            scope: Scope::Key { key, access, input_bytes: input.len(), largest_value_bytes },
         };
         self.requests.serve(&described, |admitted| execute(admitted, key, input, writes)).await
     }

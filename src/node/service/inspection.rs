@@ -120,7 +120,8 @@ impl InspectionService {
         key: &Key,
         options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
-        let scope = Scope::Key { key, access: DataAccess::READ, input_bytes: 0 };
+        let scope =
+            Scope::Key { key, access: DataAccess::READ, input_bytes: 0, largest_value_bytes: 0 };
         let described = DataRequest { operation: OperationKind::Inspect, options: &options, scope };
         let inspect = |admitted| self.read_and_compare_replica_copies(admitted, key);
         self.requests.serve(&described, inspect).await

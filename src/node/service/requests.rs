@@ -393,8 +393,10 @@ impl<'r> Admitted<'r> {
     /// so the denial gets an event of its own.
     pub(super) fn audit_denied_access(&self, key: &Key, writes: bool) {
         let access = DataAccess { reads: !writes, writes };
-        let denied =
-            DataRequest { scope: Scope::Key { key, access, input_bytes: 0 }, ..*self.request };
+        let denied = DataRequest {
+            scope: Scope::Key { key, access, input_bytes: 0, largest_value_bytes: 0 },
+            ..*self.request
+        };
         if let Err(denial) = self.service.authorize(self.attached, &self.keyspace, &denied)
             && let Some(mut audit_event) = self.service.start_audit_event(&denied)
         {

@@ -313,7 +313,9 @@ impl WatchService {
         let bounds = KeyBounds::with_prefix(Bytes::copy_from_slice(key.as_bytes()));
         let access = DataAccess::READ;
         let scope = match request.selection {
-            KeySelection::Key(_) => Scope::Key { key: &key, access, input_bytes: 0 },
+            KeySelection::Key(_) => {
+                Scope::Key { key: &key, access, input_bytes: 0, largest_value_bytes: 0 }
+            }
             KeySelection::Prefix(_) => Scope::Range { bounds: &bounds, access },
         };
         let described = DataRequest { operation: OperationKind::Watch, options: &options, scope };

@@ -48,6 +48,15 @@ impl Element {
         }
     }
 
+    /// Returns the size of the element's largest part. `--max-value-size` applies to each part.
+    pub fn largest_value_bytes(&self) -> usize {
+        match self {
+            Element::Field { name, value } => name.len().max(value.len()),
+            Element::Item(bytes) | Element::Member(bytes) => bytes.len(),
+            Element::Scored { member, .. } => member.len(),
+        }
+    }
+
     /// Returns the size of the element's data.
     pub fn size_bytes(&self) -> usize {
         match self {

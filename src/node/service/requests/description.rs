@@ -59,8 +59,8 @@ pub(crate) struct DataRequest<'r> {
 pub(crate) enum Scope<'r> {
     /// The keys of a key-value request or a transaction.
     KeyValue(&'r Request),
-    /// One key, for a request that carries `input_bytes` of other data.
-    Key { key: &'r Key, access: DataAccess, input_bytes: usize },
+    /// One key, for a request that carries `input_bytes` of other data, which may contain values.
+    Key { key: &'r Key, access: DataAccess, input_bytes: usize, largest_value_bytes: usize },
     /// All keys of a range.
     Range { bounds: &'r KeyBounds, access: DataAccess },
     /// The keys that a procedure accesses, which need not be those that the call declares. The
@@ -113,7 +113,7 @@ impl Scope<'_> {
                     Ok::<(), Infallible>(())
                 });
             }
-            Scope::Key { key, .. } => visit(key, 0),
+            Scope::Key { key, largest_value_bytes, .. } => visit(key, largest_value_bytes),
             Scope::Range { .. } => {}
             Scope::Call { declared_keys, .. } => declared_keys.iter().for_each(|key| visit(key, 0)),
         }
@@ -192,8 +192,9 @@ impl Scope<'_> {
                 check_key(key.as_bytes())?;
                 check_size("--max-value-size", limits.max_value_bytes, value_bytes)
             }),
-            Scope::Key { key, input_bytes, .. } => {
+            Scope::Key { key, input_bytes, largest_value_bytes, .. } => {
                 check_key(key.as_bytes())?;
+                check_size("--max-value-size", limits.max_value_bytes, largest_value_bytes)?;
                 check_input(input_bytes)
             }
             Scope::Range { bounds: KeyBounds { prefix, start, end }, .. } => {
