@@ -4,9 +4,9 @@
 //! been up for several seconds. Until then, the next node in the group's preference order leads. That
 //! order starts with the nodes in the keyspace's leader region.
 //!
-//! Leadership also moves away from drained nodes, from nodes whose disk has stalled or is full, and from
-//! replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from
-//! moving the group's leadership again. The cooldown is longer if an operator requested the
+//! Leadership also moves away from drained nodes, from nodes whose disk has stalled or is full, and
+//! from replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer
+//! from moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
 
 use std::collections::{BTreeMap, BTreeSet};

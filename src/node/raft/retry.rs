@@ -181,20 +181,12 @@ impl<'a> RetryState<'a> {
 
 /// Returns the error of a request that is in doubt and whose last attempt failed with `error`.
 fn error_while_in_doubt(error: RequestError, group: String, waited_ms: u64) -> RequestError {
-    match error {
-        // An error that already has an unknown outcome is kept, because it may name the cause.
-        error if error.outcome() == Outcome::Unknown => error,
-        RequestError::NoLeader { .. }
-        | RequestError::GroupOverloaded { .. }
-        | RequestError::ShardDiskFull { .. } => RequestError::OutcomeUnknown { group, waited_ms },
-        error => RequestError::Unfinished {
-            reason: format!(
-                "the request may have been applied: shard {group} did not respond to one attempt, \
-                 and a retry failed with the code {}",
-                error.code()
-            ),
-        },
+    // An error that already has an unknown outcome is kept, because it may name the cause.
+    if error.outcome() == Outcome::Unknown {
+        return error;
     }
+    tracing::debug!(%group, %error, "a retry failed after an attempt that got no response");
+    RequestError::OutcomeUnknown { group, waited_ms }
 }
 
 #[cfg(test)]
@@ -203,8 +195,9 @@ mod tests {
 
     use super::*;
 
-    fn outcome_while_in_doubt(error: RequestError) -> Outcome {
-        error_while_in_doubt(error, "orders/3".to_owned(), 5).outcome()
+    fn code_and_outcome_while_in_doubt(error: RequestError) -> (&'static str, Outcome) {
+        let error = error_while_in_doubt(error, "orders/3".to_owned(), 5);
+        (error.code(), error.outcome())
     }
 
     /// If an earlier attempt of a write may have been applied, a session rejection must be reported
@@ -215,7 +208,7 @@ mod tests {
         let session = SessionError::Unknown { sequence: 3, usable_start_ms: 7 };
         let error = classify_write::<()>(Err(WriteRejection::Session(session))).unwrap_err();
         assert_eq!(error.outcome(), Outcome::Failed);
-        assert_eq!(outcome_while_in_doubt(error), Outcome::Unknown);
+        assert_eq!(code_and_outcome_while_in_doubt(error), ("timeout", Outcome::Unknown));
     }
 
     #[test]
@@ -243,7 +236,7 @@ mod tests {
         ];
         for error in errors {
             assert_ne!(error.outcome(), Outcome::Unknown, "{error}");
-            assert_eq!(outcome_while_in_doubt(error), Outcome::Unknown);
+            assert_eq!(code_and_outcome_while_in_doubt(error), ("timeout", Outcome::Unknown));
         }
     }
 
