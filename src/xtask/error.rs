@@ -17,6 +17,7 @@ pub(crate) enum Error {
     NoPlantedBugCaught,
     TestCommandNotInReadme,
     ForbiddenDependency { package: &'static str, dependency: &'static str },
+    TestFeatureInRelease { package: String, feature: String },
     Io(io::Error),
 }
 
@@ -45,6 +46,11 @@ impl fmt::Display for Error {
                 f,
                 "{package} must not depend on {dependency}; see `cargo tree -p {package} -e normal \
                  -i {dependency}`"
+            ),
+            Error::TestFeatureInRelease { package, feature } => write!(
+                f,
+                "a release build would enable the feature `{feature}` of {package}; enable it only \
+                 in [dev-dependencies]"
             ),
             Error::Io(source) => source.fmt(f),
         }

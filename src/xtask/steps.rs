@@ -43,6 +43,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "format", "Check formatting", || command("cargo fmt --all --check").run()),
     Step::new("lint", "readme", "Check that the README documents `cargo test`", check_readme),
     Step::new("lint", "dependencies", "Check the dependency trees", check_dependencies),
+    Step::new("lint", "features", "Check that releases have no test code", check_features),
     Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
         run_script("deny.sh bans licenses sources")
     })
@@ -52,7 +53,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "clippy", "Lint all targets", || {
         // `--all-targets` leaves out the test targets that have `test = false`, even if they are
         // also named. `--benches` includes the unit tests.
-        let targets = "--lib --bins --benches --test *";
+        let targets = "--lib --bins --examples --benches --test *";
         command(&format!("cargo clippy --locked --workspace {targets} -- -D warnings")).run()
     }),
     // This step and the next resolve the same features, so they share the checked dependencies.
@@ -250,6 +251,9 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("coterie-bench", &["coterie-test-support"]),
 ];
 
+/// The features that compile planted bugs, test hooks or a clock that can be paused.
+const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
+
 /// How many lines of output to print when the planted-bug tests fail.
 const FAILURE_LINES_SHOWN: usize = 100;
 
@@ -312,6 +316,22 @@ fn check_dependencies() -> Result {
     let duplicates: BTreeSet<&str> = duplicates.lines().filter(|line| !line.is_empty()).collect();
     println!("{} versions of crates that appear more than once in the tree:", duplicates.len());
     duplicates.iter().for_each(|line| println!("  {line}"));
+    Ok(())
+}
+
+/// Checks that only dev-dependencies enable [`TEST_FEATURES`]. `cargo build` and `cargo install`
+/// ignore dev-dependencies, and enable a subset of the features of the whole workspace.
+fn check_features() -> Result {
+    let tree = "cargo tree --locked --workspace -e normal --prefix none --format {f};{p}";
+    for line in command(tree).read_stdout()?.lines() {
+        let Some((features, package)) = line.split_once(';') else { continue };
+        if let Some(feature) = features.split(',').find(|name| TEST_FEATURES.contains(name)) {
+            return Err(Error::TestFeatureInRelease {
+                package: package.to_owned(),
+                feature: feature.to_owned(),
+            });
+        }
+    }
     Ok(())
 }
 
