@@ -169,12 +169,18 @@ fn highest_value_reached_by_majority<T: Ord + Copy + Default>(
         &mut heap_buffer[..]
     };
     values.iter_mut().zip(set).for_each(|(value, &replica)| *value = value_of(replica));
+    highest_value_of_majority(values)
+}
+
+/// Returns the highest value that more than half of `values` have reached. This is a separate
+/// function so that the sort is compiled once for each `T`, not once for each caller.
+fn highest_value_of_majority<T: Ord + Copy + Default>(values: &mut [T]) -> T {
     // After sorting in descending order, the first `len / 2 + 1` replicas are a majority, and all
     // of them have reached at least the value at `len / 2`.
     values.sort_unstable_by(|one, other| other.cmp(one));
-    let reached = values.get(set.len() / 2).copied().unwrap_or_default();
+    let reached = values.get(values.len() / 2).copied().unwrap_or_default();
     debug_assert!(
-        set.is_empty() || 2 * values.partition_point(|value| *value >= reached) > set.len(),
+        values.is_empty() || 2 * values.partition_point(|value| *value >= reached) > values.len(),
         "invariant: more than half of the replicas have reached the value"
     );
     reached
