@@ -23,6 +23,7 @@ use coterie_backup::manifest::{
     BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
 };
 use coterie_core::types::{GroupId, KeyspaceId};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -149,16 +150,18 @@ impl BackupWorker {
 
     /// Runs a JSON-encoded backup task (a destination and a [`BackupJob`]), and returns its result
     /// or error as JSON.
-    pub(crate) async fn run_encoded_task(&self, body: &[u8]) -> Vec<u8> {
-        let result = match serde_json::from_slice(body) {
-            Ok((destination, job)) => self.run_job(destination, job).await,
-            Err(error) => Err(BackupJobError::UndecodableTask(error)),
-        };
-        match result {
-            // Embed the result without decoding it, because it may be a large file.
-            Ok(json) => [br#"{"Ok":"#, &json[..], b"}"].concat(),
-            Err(error) => to_json(Err::<(), _>(error.to_string())),
-        }
+    pub(crate) fn run_encoded_task<'a>(&'a self, body: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(async move {
+            let result = match serde_json::from_slice(body) {
+                Ok((destination, job)) => self.run_job(destination, job).await,
+                Err(error) => Err(BackupJobError::UndecodableTask(error)),
+            };
+            match result {
+                // Embed the result without decoding it, because it may be a large file.
+                Ok(json) => [br#"{"Ok":"#, &json[..], b"}"].concat(),
+                Err(error) => to_json(Err::<(), _>(error.to_string())),
+            }
+        })
     }
 
     /// Runs `job` against the backup destination, and returns its result as JSON.

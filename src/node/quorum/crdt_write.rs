@@ -22,6 +22,7 @@ use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
 use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
 use coterie_core::version::merging::{CrdtChange, is_valid_record};
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
@@ -32,65 +33,77 @@ use crate::replica::committer::ReplyTo;
 impl Coordinator {
     /// Applies a CRDT update and waits for its write quorum. Returns the resulting row and the
     /// receipt.
-    pub(super) async fn write_crdt(
-        &self,
-        key_request: &KeyRequest<'_>,
+    pub(super) fn write_crdt<'a>(
+        &'a self,
+        key_request: &'a KeyRequest<'_>,
         change: CrdtChange,
-    ) -> Result<(Siblings, Receipt), RequestError> {
-        let KeyRequest { keyspace, key, options, .. } = *key_request;
-        let merge = keyspace.merge_strategy();
-        if !change.is_valid_for(merge) {
-            let feature = match change {
-                CrdtChange::Elements { .. } if merge == MergeStrategy::Set => {
-                    return Err(RequestError::invalid_field(
-                        "add",
-                        "set elements must be valid UTF-8",
-                    ));
-                }
-                CrdtChange::Elements { .. } => KeyspaceFeature::UpdateSet,
-                CrdtChange::Add(_) => KeyspaceFeature::Increment,
-                CrdtChange::Put(_) | CrdtChange::Delete => KeyspaceFeature::Put,
-            };
-            return Err(RequestError::wrong_merge_type(feature, options.keyspace_name(), merge));
-        }
-        let context = options.causal_context(keyspace, key)?;
-        let written_values = usize::from(matches!(change, CrdtChange::Put(_)));
-        // The new write's dot (its unique ID) gets a timestamp above those in the client's causal
-        // context. A forged context could therefore push that timestamp far into the future. If the
-        // context is ahead of the cluster's clocks, verify that a replica has the writes named in
-        // the context.
-        let latest = context.as_ref().and_then(Context::latest_timestamp);
-        self.verify_context(key_request, latest, context.clone()).await?;
-        // An update that removes values can only remove those that are known to exist, so first
-        // read the key from a read quorum.
-        let origin = RecordOrigin::Replica(self.ownership.topology.load().epoch);
-        let (context, known) = match change.requires_prior_read(context.is_some()) {
-            true => self.read_context_for_removal(key_request, context).await?,
-            false => (context, None),
-        };
-        // Phase 1: one owner assigns a dot (the unique ID of the write) and stores the updated row.
-        let known = known.map(|record| (record, origin));
-        let (record, origin) = self.apply_on_any_owner(key_request, change, context, known).await?;
-        let siblings = Siblings::from_record(&record).unwrap_or_default();
-        if merge == MergeStrategy::Siblings && siblings.len() >= SIBLINGS_WARN_THRESHOLD {
-            self.ownership.replica.metrics.sibling_warnings.inc();
-            if siblings.len() == SIBLINGS_WARN_THRESHOLD {
-                tracing::warn!(%key, siblings = SIBLINGS_WARN_THRESHOLD, "key is accumulating siblings; read it and write with its context to resolve \
-                     them");
+    ) -> BoxFuture<'a, Result<(Siblings, Receipt), RequestError>> {
+        Box::pin(async move {
+            let KeyRequest { keyspace, key, options, .. } = *key_request;
+            let merge = keyspace.merge_strategy();
+            if !change.is_valid_for(merge) {
+                let feature = match change {
+                    CrdtChange::Elements { .. } if merge == MergeStrategy::Set => {
+                        return Err(RequestError::invalid_field(
+                            "add",
+                            "set elements must be valid UTF-8",
+                        ));
+                    }
+                    CrdtChange::Elements { .. } => KeyspaceFeature::UpdateSet,
+                    CrdtChange::Add(_) => KeyspaceFeature::Increment,
+                    CrdtChange::Put(_) | CrdtChange::Delete => KeyspaceFeature::Put,
+                };
+                return Err(RequestError::wrong_merge_type(
+                    feature,
+                    options.keyspace_name(),
+                    merge,
+                ));
             }
-        }
-        // Phase 2: replicate the row. One owner already has it, so any failure has an unknown
-        // outcome.
-        let receipt = self.replicate_record(key_request, record, origin, true).await?;
-        let keeps_siblings = merge == MergeStrategy::Siblings;
-        // A later write with the returned causal context replaces all of the key's current
-        // siblings. So return a context only if the key has no siblings other than the value just
-        // written. Otherwise the client would replace values that it never read. Counter and set
-        // keyspaces do not have this problem, so they always return a context.
-        let return_context = !keeps_siblings || siblings.len() == written_values;
-        let context = return_context.then(|| siblings.context().to_text(keyspace, key));
-        let count = keeps_siblings.then_some(siblings.len() as u32);
-        Ok((siblings, Receipt { siblings: count, context, ..receipt }))
+            let context = options.causal_context(keyspace, key)?;
+            let written_values = usize::from(matches!(change, CrdtChange::Put(_)));
+            // The new write's dot (its unique ID) gets a timestamp above those in the client's
+            // causal context. A forged context could therefore push that timestamp far into the
+            // future. If the context is ahead of the cluster's clocks, verify that a replica has
+            // the writes named in the context.
+            let latest = context.as_ref().and_then(Context::latest_timestamp);
+            self.verify_context(key_request, latest, context.clone()).await?;
+            // An update that removes values can only remove those that are known to exist, so first
+            // read the key from a read quorum.
+            let origin = RecordOrigin::Replica(self.ownership.topology.load().epoch);
+            let (context, known) = match change.requires_prior_read(context.is_some()) {
+                true => self.read_context_for_removal(key_request, context).await?,
+                false => (context, None),
+            };
+            // Phase 1: one owner assigns a dot (the unique ID of the write) and stores the updated
+            // row.
+            let known = known.map(|record| (record, origin));
+            let (record, origin) =
+                self.apply_on_any_owner(key_request, change, context, known).await?;
+            let siblings = Siblings::from_record(&record).unwrap_or_default();
+            if merge == MergeStrategy::Siblings && siblings.len() >= SIBLINGS_WARN_THRESHOLD {
+                self.ownership.replica.metrics.sibling_warnings.inc();
+                if siblings.len() == SIBLINGS_WARN_THRESHOLD {
+                    tracing::warn!(
+                        %key,
+                        siblings = SIBLINGS_WARN_THRESHOLD,
+                        "key is accumulating siblings; read it and write with its context to \
+                         resolve them"
+                    );
+                }
+            }
+            // Phase 2: replicate the row. One owner already has it, so any failure has an unknown
+            // outcome.
+            let receipt = self.replicate_record(key_request, record, origin, true).await?;
+            let keeps_siblings = merge == MergeStrategy::Siblings;
+            // A later write with the returned causal context replaces all of the key's current
+            // siblings. So return a context only if the key has no siblings other than the value
+            // just written. Otherwise the client would replace values that it never read. Counter
+            // and set keyspaces do not have this problem, so they always return a context.
+            let return_context = !keeps_siblings || siblings.len() == written_values;
+            let context = return_context.then(|| siblings.context().to_text(keyspace, key));
+            let count = keeps_siblings.then_some(siblings.len() as u32);
+            Ok((siblings, Receipt { siblings: count, context, ..receipt }))
+        })
     }
 
     /// Reads the key at a read quorum in preparation for an update that removes values. Returns the

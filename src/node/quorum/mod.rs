@@ -163,7 +163,7 @@ impl Coordinator {
                 return Err(RequestError::feature_not_available(feature, name, merge));
             }
         };
-        let (row, receipt) = Box::pin(self.write_crdt(key_request, change)).await?;
+        let (row, receipt) = self.write_crdt(key_request, change).await?;
         let count = match merge {
             // Saturate as a precaution. The total normally fits in an `i64`, because increments
             // that would overflow were already rejected.

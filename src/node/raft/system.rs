@@ -11,6 +11,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId};
+use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::raft::client::GroupClient;
@@ -58,18 +59,20 @@ impl SystemClient {
 
     /// Reads the system state linearizably, regardless of what this node has applied. Returns
     /// `None` on a timeout or if too many callers are waiting.
-    pub(crate) async fn read_committed_state(&self) -> Option<Arc<SystemState>> {
-        let _permit = self.waiting.try_acquire().ok()?;
-        let reads_started = self.reads_started.load(Ordering::SeqCst);
-        let mut last = self.last.lock().await;
-        // Start a new read only if the last one started before this call. A read that started after
-        // this call is fresh enough, so its result is reused.
-        if last.number <= reads_started {
-            let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
-            let state = self.read_linearizable().await.map(Arc::new);
-            *last = SharedSystemStateRead { number, state };
-        }
-        last.state.clone()
+    pub(crate) fn read_committed_state(&self) -> BoxFuture<'_, Option<Arc<SystemState>>> {
+        Box::pin(async move {
+            let _permit = self.waiting.try_acquire().ok()?;
+            let reads_started = self.reads_started.load(Ordering::SeqCst);
+            let mut last = self.last.lock().await;
+            // Start a new read only if the last one started before this call. A read that started after
+            // this call is fresh enough, so its result is reused.
+            if last.number <= reads_started {
+                let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
+                let state = self.read_linearizable().await.map(Arc::new);
+                *last = SharedSystemStateRead { number, state };
+            }
+            last.state.clone()
+        })
     }
 
     async fn read_linearizable(&self) -> Option<SystemState> {
@@ -90,24 +93,28 @@ impl SystemClient {
     /// # Errors
     /// [`RequestError::Rejected`], [`RequestError::Invalid`] or [`RequestError::UnknownKeyspace`]
     /// if the system group rejects the command. Other errors explain why it could not be committed.
-    pub(crate) async fn propose(
+    pub(crate) fn propose(
         &self,
         command: SystemCommand,
         timeout: Duration,
-    ) -> Result<SystemReply, RequestError> {
-        let request = SystemRequest { request_id: self.client.env.random(), command };
-        let group_request = || GroupRequest::Propose(request.encode().into());
-        let deadline = self.client.env.now() + timeout;
-        let mut retries = RetryState::new(&self.client, GroupId::SYSTEM, deadline);
-        let response = retries.send(&group_request, true).await?;
-        // If the reply cannot be decoded, the outcome is unknown: a leader that runs a newer
-        // version may have applied the command and replied in a format that this node does not
-        // know.
-        let unknown = || retries.unknown_outcome_error();
-        let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
-        let outcome: Result<SystemReply, SystemRejection> =
-            serde_json::from_slice(&reply).map_err(|_| unknown())?;
-        outcome.map_err(|rejection| to_request_error(rejection, &self.client.topology.load().state))
+    ) -> BoxFuture<'_, Result<SystemReply, RequestError>> {
+        Box::pin(async move {
+            let request = SystemRequest { request_id: self.client.env.random(), command };
+            let group_request = || GroupRequest::Propose(request.encode().into());
+            let deadline = self.client.env.now() + timeout;
+            let mut retries = RetryState::new(&self.client, GroupId::SYSTEM, deadline);
+            let response = retries.send(&group_request, true).await?;
+            // If the reply cannot be decoded, the outcome is unknown: a leader that runs a newer
+            // version may have applied the command and replied in a format that this node does not
+            // know.
+            let unknown = || retries.unknown_outcome_error();
+            let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
+            let outcome: Result<SystemReply, SystemRejection> =
+                serde_json::from_slice(&reply).map_err(|_| unknown())?;
+            outcome.map_err(|rejection| {
+                to_request_error(rejection, &self.client.topology.load().state)
+            })
+        })
     }
 }
 

@@ -21,6 +21,7 @@ use coterie_backup::chunk::object_name;
 use coterie_backup::manifest::{MAX_BACKUP_NAME_BYTES, Manifest, START_FILE, is_valid_name};
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::kv::RequestError;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::backup::BackupFileJob;
@@ -64,32 +65,34 @@ impl BackupService {
     }
 
     /// Creates, verifies or restores a backup, and publishes the progress in `progress`.
-    pub async fn run_backup_operation(
-        &self,
-        request: &BackupRequest,
-        progress: &Arc<Mutex<BackupProgress>>,
-    ) -> Result<(), RequestError> {
-        if request.action == "abort_restore" {
-            return self.restorer.abort_restore(&request.keyspaces).await;
-        }
-        let coordinator = self.backup_coordinator(&request.destination, progress)?;
-        let kind = ["restore", "verify"].into_iter().find(|kind| *kind == request.action);
-        self.track_backup(kind.unwrap_or("backup"), progress);
-        let result = match &*request.action {
-            "create" => self.create_backup(&coordinator, request).await,
-            "restore" => self.restorer.restore_backup(&coordinator, request).await,
-            "verify" => {
-                coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
+    pub fn run_backup_operation<'a>(
+        &'a self,
+        request: &'a BackupRequest,
+        progress: &'a Arc<Mutex<BackupProgress>>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            if request.action == "abort_restore" {
+                return self.restorer.abort_restore(&request.keyspaces).await;
             }
-            other => {
-                let problem = format!(
-                    "unknown action {other:?}; expected create, verify, restore or abort_restore"
-                );
-                Err(RequestError::invalid_field("action", problem))
-            }
-        };
-        self.record_backup_event(&request.action, &progress.lock().name, result.is_ok());
-        result
+            let coordinator = self.backup_coordinator(&request.destination, progress)?;
+            let kind = ["restore", "verify"].into_iter().find(|kind| *kind == request.action);
+            self.track_backup(kind.unwrap_or("backup"), progress);
+            let result = match &*request.action {
+                "create" => self.create_backup(&coordinator, request).await,
+                "restore" => self.restorer.restore_backup(&coordinator, request).await,
+                "verify" => {
+                    coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
+                }
+                other => {
+                    let problem = format!(
+                        "unknown action {other:?}; expected create, verify, restore or abort_restore"
+                    );
+                    Err(RequestError::invalid_field("action", problem))
+                }
+            };
+            self.record_backup_event(&request.action, &progress.lock().name, result.is_ok());
+            result
+        })
     }
 
     /// Adds the outcome of a backup operation to the event log. The event omits the destination and

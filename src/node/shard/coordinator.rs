@@ -31,6 +31,7 @@ use coterie_core::time::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Record, Revision};
+use futures_util::future::BoxFuture;
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
@@ -236,7 +237,7 @@ impl StrongKeyspaceCoordinator<'_> {
     async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
         let PreparedWrite { group, ref command, deadline, is_single, is_single_key, .. } = *write;
         if write.spans_shards {
-            return Box::pin(self.write_across_shards(write)).await;
+            return self.write_across_shards(write).await;
         }
         let idempotent = command.session.is_some();
         let result = propose_write(self.client, group, command, deadline, idempotent).await;
@@ -259,18 +260,29 @@ impl StrongKeyspaceCoordinator<'_> {
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
     /// because each shard assigns its own.
-    async fn write_across_shards(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
-        let PreparedWrite { group, ref command, deadline, .. } = *write;
-        let plan =
-            TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
-        let mut coordinator =
-            TransactionCoordinator::new(self.client, self.clock, group, command, plan, deadline);
-        let result = coordinator.run().await;
-        let results = result
-            .map_err(|error| self.explain_write_error(group, error))?
-            .map_err(|rejection| add_violated_bound(to_request_error(rejection), command))?;
-        let receipt = self.build_receipt(group, None, Consistency::Linearizable);
-        Ok(Reply { results, receipt, ..Reply::default() })
+    fn write_across_shards<'a>(
+        &'a self,
+        write: &'a PreparedWrite,
+    ) -> BoxFuture<'a, Result<Reply, RequestError>> {
+        Box::pin(async move {
+            let PreparedWrite { group, ref command, deadline, .. } = *write;
+            let plan =
+                TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
+            let mut coordinator = TransactionCoordinator::new(
+                self.client,
+                self.clock,
+                group,
+                command,
+                plan,
+                deadline,
+            );
+            let result = coordinator.run().await;
+            let results = result
+                .map_err(|error| self.explain_write_error(group, error))?
+                .map_err(|rejection| add_violated_bound(to_request_error(rejection), command))?;
+            let receipt = self.build_receipt(group, None, Consistency::Linearizable);
+            Ok(Reply { results, receipt, ..Reply::default() })
+        })
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
@@ -326,7 +338,7 @@ impl StrongKeyspaceCoordinator<'_> {
                     let keyspace = self.keyspace.id;
                     let read = TxnOp { keyspace, key: key.clone(), action: Action::Read };
                     let read = TxnOps::from_buf([read]);
-                    Box::pin(self.advance_group_clock(group, read, deadline)).await?;
+                    self.advance_group_clock(group, read, deadline).await?;
                     let again = Box::pin(self.read_record(group, key, consistency, deadline));
                     let mut again = again.await?;
                     if needs_members {
@@ -419,16 +431,18 @@ impl StrongKeyspaceCoordinator<'_> {
     ///
     /// This must happen before an expired value is reported as absent. Otherwise a later read
     /// through a node with a slower clock could still return the value.
-    async fn advance_group_clock(
-        &self,
+    fn advance_group_clock<'a>(
+        &'a self,
         group: GroupId,
         operations: TxnOps,
         deadline: Moment,
-    ) -> Result<(), RequestError> {
-        let command = self.build_write_command(operations, None);
-        let request = || GroupRequest::Propose(command.encode());
-        let result = self.client.send(group, &request, deadline, true).await;
-        result.map(drop).map_err(|error| self.explain_write_error(group, error))
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let command = self.build_write_command(operations, None);
+            let request = || GroupRequest::Propose(command.encode());
+            let result = self.client.send(group, &request, deadline, true).await;
+            result.map(drop).map_err(|error| self.explain_write_error(group, error))
+        })
     }
 
     /// Returns the consistency level that a read requests. Fails if a stale read also has a causal
