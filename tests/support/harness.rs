@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -460,7 +461,12 @@ impl GrpcClients {
 
     /// Blocks until a call completes.
     pub fn block_on<F: Future>(&self, call: F) -> F::Output {
-        self.runtime.block_on(call)
+        // Tokio compiles `block_on` once for each type of future, so erase the type.
+        let mut output = None;
+        let future: Pin<Box<dyn Future<Output = ()>>> =
+            Box::pin(async { output = Some(call.await) });
+        self.runtime.block_on(future);
+        output.expect("the future has completed")
     }
 }
 
