@@ -32,8 +32,7 @@ fn scripts_match_expected_output() {
 }
 
 fn script_paths() -> Vec<PathBuf> {
-    let directory = Path::new(file!()).with_extension("");
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let entries = fs::read_dir(directory).expect("the script directory is readable");
     let paths = entries.map(|entry| entry.expect("the directory entry is readable").path());
     let mut scripts: Vec<PathBuf> =
