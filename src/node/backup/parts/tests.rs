@@ -18,6 +18,7 @@ use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 
 use super::*;
+use crate::backup::collections::restore_collections;
 use crate::config::Config;
 use crate::launch::launch_node;
 use crate::service::Node;
@@ -127,8 +128,13 @@ impl BackupFixture {
         let latest_ms = worker.latest_correct_time_ms();
         let restored =
             worker.restore_partition_backup(&source, backup, part, into, run, latest_ms).await;
+        let restored = restored.unwrap();
+        if restored.headers > 0 {
+            let chain = [(backup.to_owned(), part.clone())];
+            restore_collections(worker, &source, &chain, into, run).await.unwrap();
+        }
         self.propose(BackupCommand::Restored { keyspaces: [into].into(), run }).await;
-        restored.unwrap().written
+        restored.written
     }
 
     /// Writes a part with one row, whose key is `k`, into the backup `b`.
