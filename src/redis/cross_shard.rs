@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::{Operation, Request, RequestError};
+use coterie_core::kv::{Operation, Reply, Request, RequestError};
 use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::cross_shard::{MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS};
 use coterie_core::shard::reply::TxnOpResult;
@@ -145,7 +145,11 @@ async fn read_large_values(
             calls.push(database.request(key.clone(), Operation::Get { one: false }));
         }
         for reply in join_all(calls).await {
-            let reply = reply?;
+            let reply = match reply {
+                // The key holds a set that a get cannot return. The transaction reads its header.
+                Err(RequestError::WrongValue { .. }) => Reply::default(),
+                reply => reply?,
+            };
             if let Some(value) = reply.value.filter(|value| value.len() > MAX_SMALL_VALUE_BYTES)
                 && let Some(revision) = reply.receipt.version.and_then(Revision::from_version)
             {

@@ -135,14 +135,16 @@ fn check_mget_is_atomic(node: &NodeProcess, small: &str, large: &str) {
     };
     write(0);
     assert_eq!(reader.pipeline("RPUSH list item"), "1");
-    let mget = format!("MGET {small} {large} list");
+    reader.call(b"SADD binary \xff");
+    assert_eq!(reader.pipeline("SCARD binary"), "1");
+    let mget = format!("MGET {small} {large} list binary");
     thread::scope(|scope| {
         let writes = scope.spawn(move || (1..10).for_each(write));
         let mut is_last_read = false;
         while !is_last_read {
             is_last_read = writes.is_finished();
             let values = reader.pipeline(&mget);
-            assert!(values.ends_with("x nil]"), "{values:.100}");
+            assert!(values.ends_with("x nil nil]"), "{values:.100}");
             assert_eq!(values[1..2], values[3..4]);
         }
     });
