@@ -17,8 +17,9 @@ use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
 use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision,
+    GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision, cost_bytes,
 };
+use coterie_net::budget::ByteReservation;
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::feed::FeedRead;
@@ -111,6 +112,8 @@ pub(crate) struct FetchedRead {
     pub(super) record: Option<Record>,
     /// The rows of the range or of the set that was read.
     pub(super) page: ListPage,
+    /// The memory of a set's rows, and then of the members in the response.
+    pub(super) reservation: Option<ByteReservation>,
 }
 
 impl RowFetch {
@@ -146,12 +149,18 @@ fn read_for_client(
         ReadTarget::Range(_) => None,
     };
     let record = record.map(|record| values.track_record(record)).transpose()?;
+    let mut reservation = None;
     let page = match &read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
-        ReadTarget::Set(_, id) => read_member_rows(store, group, *id, values)?,
+        ReadTarget::Set(_, id) => {
+            let page = read_member_rows(store, group, *id)?;
+            let sizes = page.rows.iter().map(|(key, record)| cost_bytes(key, record));
+            reservation = values.reserve(sizes.sum())?;
+            page
+        }
         ReadTarget::Range(range) => read_page(store, location, range)?,
     };
-    Ok(FetchedRead { record, page })
+    Ok(FetchedRead { record, page, reservation })
 }
 
 impl KeysToFetch {

@@ -19,7 +19,6 @@ use coterie_storage::store::Store;
 
 use crate::raft::overlay::RowOverlay;
 use crate::replica::group_rows::GroupError;
-use crate::replica::value_budget::ValueBudget;
 
 /// The maximum number of rows that are read from the store at a time.
 const PAGE_ROWS: u32 = 256;
@@ -36,7 +35,6 @@ pub(super) fn read_member_rows(
     store: &Store,
     group: GroupId,
     id: CollectionId,
-    values: &ValueBudget,
 ) -> Result<ListPage, GroupError> {
     let mut range = ListRange {
         keys: id.element_range(),
@@ -51,7 +49,7 @@ pub(super) fn read_member_rows(
         for (key, record) in page.rows {
             let Some(value) = &record.value else { continue };
             bytes += value.len();
-            rows.push((key, values.track_record(record)?));
+            rows.push((key, record));
         }
         match page.reached {
             Some(reached) if bytes <= MAX_ROWS_BYTES => {
@@ -66,7 +64,8 @@ pub(super) fn read_member_rows(
 /// `stored` is the result of [`read_member_rows`].
 ///
 /// Returns `record` unchanged if it is not the header of the set `id`, or if a get cannot return the
-/// members.
+/// members. Fails with [`GroupError::NeedsPrefetch`] if the stored set was too large to be read, and
+/// removals that had not reached the store may have made it small enough.
 pub(super) fn inline_members(
     record: Record,
     id: CollectionId,
@@ -75,7 +74,7 @@ pub(super) fn inline_members(
     group: GroupId,
 ) -> Result<Record, GroupError> {
     let value = StoredValue::from_record(&record)?;
-    let header = value.set_header().filter(|header| header.id == id && stored.reached.is_none());
+    let header = value.set_header().filter(|header| header.id == id);
     let Some(header) = header else { return Ok(record) };
     let keys = id.element_range();
     let mut rows: BTreeMap<&Key, &Record> =
@@ -86,10 +85,13 @@ pub(super) fn inline_members(
         let entry = StoredValue::from_record(row)?.value.and_then(|row| MapEntry::decode(row).ok());
         members.extend(entry.map(|entry| entry.member));
     }
+    let Some(array) = encode_inline_set(&members) else { return Ok(record) };
+    if stored.reached.is_some() {
+        return Err(GroupError::NeedsPrefetch);
+    }
     if members.len() as u64 != header.len {
         let detail = format!("a set has {} of its {} members", members.len(), header.len);
         return Err(GroupError::Rows { group, detail });
     }
-    let Some(array) = encode_inline_set(&members) else { return Ok(record) };
     Ok(StoredValue { value: Some(array), kind: ValueKind::InlineSet, ..value }.to_record())
 }

@@ -78,7 +78,7 @@ impl ValueBudget {
 
 /// Ties a reservation to a value, so that the reservation is released when the last reference to
 /// the value is dropped.
-fn attach_reservation(reservation: Option<ByteReservation>, value: Bytes) -> Bytes {
+pub(crate) fn attach_reservation(reservation: Option<ByteReservation>, value: Bytes) -> Bytes {
     match reservation {
         Some(_reservation) => Bytes::from_owner(TrackedValue { value, _reservation }),
         None => value,

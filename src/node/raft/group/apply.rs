@@ -22,10 +22,14 @@ use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
 use crate::raft::range_fetch::RangeToFetch;
 use crate::raft::set_read::inline_members;
 use crate::replica::group_rows::GroupError;
-use crate::replica::value_budget::ValueBudget;
+use crate::replica::value_budget::{ValueBudget, attach_reservation};
 
 /// Maximum number of unapplied entries whose rows are fetched together.
 const MAX_PREFETCH_ENTRIES: usize = 256;
+
+/// Number of keys at which a fetch includes no further entries. Set updates can need thousands of
+/// rows each, whose keys the driver has to compute.
+const MAX_PREFETCH_KEYS: usize = 4096;
 
 /// Maximum number of unapplied entries for whose rows capacity is reserved in advance.
 const MAX_RESERVED_ENTRIES: usize = 128;
@@ -146,8 +150,16 @@ impl GroupReplica {
     fn start_fetching_rows(&mut self, store: &Store, effects: &mut StepEffects) {
         // The rows that a set update needs depend on a header, which may be among the fetched rows.
         let rows = self.row_view(store);
-        let entries = self.backlog.entries.iter().take(MAX_PREFETCH_ENTRIES);
-        let needed: Vec<_> = entries.map(|entry| self.machine.keys_read_by(entry, &rows)).collect();
+        let mut needed = Vec::new();
+        let mut key_count = 0;
+        for entry in self.backlog.entries.iter().take(MAX_PREFETCH_ENTRIES) {
+            let keys = self.machine.keys_read_by(entry, &rows);
+            key_count += keys.len();
+            needed.push(keys);
+            if key_count >= MAX_PREFETCH_KEYS {
+                break;
+            }
+        }
         // Discard the rows fetched earlier, and fetch them again together with the missing ones.
         // Otherwise the command might never have all of its rows in memory at the same time.
         self.fetches.clear_fetched_rows();
@@ -315,24 +327,33 @@ impl GroupReplica {
     ) -> (Requester, GroupResult) {
         let PendingRead { keyspace, target, requester } = read;
         let applied = self.machine.applied_state();
-        let response = fetched.and_then(|FetchedRead { record, page }| match &target {
-            ReadTarget::Key(key) => {
-                let record = self.overlay.get(keyspace, key).cloned().or(record);
-                Ok(build_point_read_response(record, applied))
-            }
-            ReadTarget::Set(key, id) => {
-                let record = self.overlay.get(keyspace, key).cloned().or(record);
-                let inline = |record| inline_members(record, *id, page, &self.overlay, self.id);
-                Ok(build_point_read_response(record.map(inline).transpose()?, applied))
-            }
-            ReadTarget::Range(range) => {
-                Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied.time_ms)?)
-            }
-        });
+        let response =
+            fetched.and_then(|FetchedRead { record, page, reservation }| match &target {
+                ReadTarget::Key(key) => {
+                    let record = self.overlay.get(keyspace, key).cloned().or(record);
+                    Ok(build_point_read_response(record, applied))
+                }
+                ReadTarget::Set(key, id) => {
+                    let record = self.overlay.get(keyspace, key).cloned().or(record);
+                    let inline = |record| inline_members(record, *id, page, &self.overlay, self.id);
+                    let record = record.map(inline).transpose()?.map(|record| {
+                        let value =
+                            record.value.map(|value| attach_reservation(reservation, value));
+                        Record { value, ..record }
+                    });
+                    Ok(build_point_read_response(record, applied))
+                }
+                ReadTarget::Range(range) => {
+                    Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied.time_ms)?)
+                }
+            });
         let response = response.or_else(|error| self.serve_from_memory(&target, error));
         let response = response.map_err(|error| {
-            if let GroupError::OverBudget(_) = error {
-                return ForwardRejection::Overloaded;
+            match error {
+                GroupError::OverBudget(_) => return ForwardRejection::Overloaded,
+                // The fetched rows of a set were not enough. The requester retries after a delay.
+                GroupError::NeedsPrefetch => return ForwardRejection::Storage,
+                _ => {}
             }
             self.machine.on_read_error(&error);
             tracing::error!(group = %self.id, %error, "failed to read rows for a client request");

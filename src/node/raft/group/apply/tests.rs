@@ -285,6 +285,51 @@ fn set_update_fetches_its_members_and_a_read_in_flight_sees_it() {
     assert_eq!(response_key_values(response), [(String::new(), Bytes::from(r#"["b","c"]"#))]);
 }
 
+/// Reads the set "s", which must exist.
+fn read_set(replica: &mut TestReplica) -> GroupResult {
+    let header = CollectionHeader::decode(replica.stored_value("s").unwrap(), None).unwrap();
+    replica.start_read(ReadTarget::Set(Key::from("s"), header.id));
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched).remove(0)
+}
+
+#[test]
+fn set_that_has_just_shrunk_is_not_reported_as_too_large() {
+    let mut replica = TestReplica::new();
+    let large_members = || (b'0'..b'8').map(|byte| Bytes::from(vec![byte; 400_000]));
+    replica.propose_transaction(&[("s", set_action("a", "x"))]);
+    for member in large_members() {
+        let update = SetUpdate { add: [member].into(), ..SetUpdate::default() };
+        replica.propose_transaction(&[("s", Action::UpdateSet(update))]);
+        replica.step_and_write_changes();
+    }
+    let header = replica.stored_value("s").unwrap();
+    assert_eq!(response_key_values(read_set(&mut replica)), [(String::new(), header)]);
+    for member in large_members() {
+        let update = SetUpdate { remove: [member].into(), ..SetUpdate::default() };
+        replica.propose_transaction(&[("s", Action::UpdateSet(update))]);
+        replica.step_until_idle();
+    }
+    assert_eq!(read_set(&mut replica).unwrap_err(), ForwardRejection::Storage);
+    replica.write_changes_to_store();
+    let members = Bytes::from(r#"["a"]"#);
+    assert_eq!(response_key_values(read_set(&mut replica)), [(String::new(), members)]);
+}
+
+#[test]
+fn small_members_of_a_set_count_against_the_value_budget() {
+    let mut replica = TestReplica::new();
+    let add = (0..1000).map(|number| Bytes::from(format!("{number:08}"))).collect();
+    let update = SetUpdate { add, ..SetUpdate::default() };
+    replica.propose_transaction(&[("s", Action::UpdateSet(update))]);
+    replica.step_and_write_changes();
+    replica.values = ValueBudget(ByteBudget::new(1));
+    let response = read_set(&mut replica).unwrap();
+    assert_eq!(read_set(&mut replica).unwrap_err(), ForwardRejection::Overloaded);
+    drop(response);
+    assert_eq!(replica.values.0.used_bytes(), 0);
+}
+
 #[test]
 fn read_of_a_replaced_set_returns_the_new_header() {
     let (mut replica, target) = replica_with_flushed_set();
