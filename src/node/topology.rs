@@ -315,8 +315,8 @@ impl Topology {
         self.up.iter().copied().filter(is_reachable).collect()
     }
 
-    /// Returns the nodes that should not lead Raft groups or apply CRDT updates if another node
-    /// can: those that are drained or have a disk fault.
+    /// Returns the nodes that should not apply CRDT updates if another node can: those that are
+    /// drained or have a disk fault.
     pub(crate) fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
         &self.drained | &self.nodes_with_disk_faults()
     }

@@ -147,3 +147,29 @@ fn only_node_can_be_drained_if_the_outage_is_accepted() {
         assert_eq!(run_coterie_cli(node, &["node", "drain", flag]).0, 0);
     }
 }
+
+/// Shards with a full leader still serve reads and deletes, which a restart must not interrupt.
+#[test]
+fn drained_node_transfers_leadership_even_to_full_disks() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(run_coterie_cli(node, &["keyspace", "create", "firm", "--mode", "strong"]).0, 0);
+    wait_until_node_leads_a_group(&cluster, 0);
+    let reserve = u64::MAX.to_string();
+    for other in &cluster.nodes[1..] {
+        assert_eq!(run_coterie_cli(other, &["config", "set", "disk-reserve", &reserve]).0, 0);
+    }
+    // The keys are in all shards. The node rejects writes to those that it leads only once it knows
+    // that both other disks are full.
+    wait_until("all shards reject writes", WAIT_TIMEOUT, || {
+        let statuses = (0..64).map(|key| node.put(&format!("/v1/firm/{key}"), "v").status);
+        let other: Vec<_> = statuses.filter(|status| *status != 507).collect();
+        if other.is_empty() { Ok(()) } else { Err(other) }
+    });
+    let (code, _, error) = run_coterie_cli(node, &["node", "drain", "--force"]);
+    assert_eq!(code, 0, "{error}");
+    wait_until("the drained node leads no groups", WAIT_TIMEOUT, || {
+        let led = node.status()?["raft"]["led"].clone();
+        if led.as_u64() > Some(0) { Err(led) } else { Ok(()) }
+    });
+}

@@ -116,15 +116,19 @@ impl LeaderBalancer {
             let rounds = self.rounds_up.entry(*node).or_insert(0);
             *rounds = rounds.saturating_add(1);
         }
-        if faulty.contains(&self.deps.local_id) {
+        let is_stalled = topology.stalled.contains(&self.deps.local_id);
+        let is_drained = topology.drained.contains(&self.deps.local_id);
+        if is_stalled || (faulty.contains(&self.deps.local_id) && !is_drained) {
             self.rounds_stalled = self.rounds_stalled.saturating_add(1);
             if self.rounds_stalled >= MIN_STALLED_ROUNDS {
-                self.transfer_leadership_from_stalled_node(host, snapshots, &healthy);
+                // A full disk still serves deletes, so it is better than a stalled one.
+                let better = if is_stalled { &topology.up - &topology.stalled } else { healthy };
+                self.transfer_leadership_from_stalled_node(host, snapshots, &better);
             }
             return;
         }
         self.rounds_stalled = 0;
-        if topology.drained.contains(&self.deps.local_id) {
+        if is_drained {
             // Keep transferring leadership away for as long as this node is drained. The node can
             // become a leader again by winning an election. Another node may also transfer
             // leadership to it before learning about the drain.
@@ -155,7 +159,7 @@ impl LeaderBalancer {
     }
 
     /// Transfers all leaderships away from this node, whose disk has stalled or is full. `healthy`
-    /// are the nodes that are up and have neither fault.
+    /// are the nodes that are up and whose disk is in a better state.
     ///
     /// A transfer needs no local disk write, because the followers can commit the leader's entries
     /// without it. The election does need durable votes from a quorum. A group without a quorum of
@@ -174,7 +178,12 @@ impl LeaderBalancer {
                 membership.node_hosting(replica).is_some_and(|node| healthy.contains(&node))
             })
         };
-        let led = |group: &GroupReplica| group.raft.is_leader() && can_elect_successor(group);
+        let successors = &self.nodes_eligible_for_leadership() & healthy;
+        let led = |group: &GroupReplica| {
+            group.raft.is_leader()
+                && can_elect_successor(group)
+                && !voting_nodes(group).is_disjoint(&successors)
+        };
         for group in host.group_ids_matching(led) {
             self.transfer_leadership_to_any_voter(host, snapshots, group);
         }
@@ -226,7 +235,7 @@ impl LeaderBalancer {
     fn nodes_eligible_for_leadership(&self) -> BTreeSet<NodeId> {
         let local_id = self.deps.local_id;
         let topology = self.deps.topology.load();
-        let mut eligible_nodes: BTreeSet<NodeId> = &topology.up - &topology.nodes_to_avoid();
+        let mut eligible_nodes = &topology.up - &(&topology.drained | &topology.stalled);
         eligible_nodes.retain(|node| *node != local_id && self.deps.transport.is_connected(*node));
         eligible_nodes
     }
@@ -236,15 +245,17 @@ impl LeaderBalancer {
     ///
     /// The first attempt picks the most preferred candidate. Later attempts pick one at random,
     /// because the preferred candidate may itself be unable to lead, for example if its rows are
-    /// inconsistent.
+    /// inconsistent. A node whose disk is full is a candidate only if all eligible voters have one.
     pub(super) fn transfer_leadership_to_any_voter(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
         id: GroupId,
     ) -> bool {
-        let eligible_nodes = self.nodes_eligible_for_leadership();
         let Some(group) = host.group(id) else { return false };
+        let voters = &voting_nodes(group) & &self.nodes_eligible_for_leadership();
+        let with_space = &voters - &self.deps.topology.load().full;
+        let eligible_nodes = if with_space.is_empty() { voters } else { with_space };
         let mut candidates = order_by_leader_preference(&self.deps, host, id, voting_nodes(group));
         candidates.retain(|node| {
             let replica = voter_on_node(group, *node);
