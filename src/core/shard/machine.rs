@@ -188,16 +188,16 @@ impl StateMachine {
         keys
     }
 
-    /// Returns whether `command` must be rejected if the disk is full: it can add data, and is not
-    /// the retry of a command that has been executed.
+    /// Returns whether `command` must be rejected if the disk is full: it can add data, and its
+    /// session lets it execute. Otherwise it may be a retry, whose reply the session determines.
     ///
     /// Commands without operations on keys never need space. They remove data, or finish work that
     /// was admitted earlier, such as a prepared transaction.
     pub fn needs_disk_space(&self, command: &Command) -> bool {
-        let is_executed =
-            |tag| matches!(self.sessions.check_command(tag), Ok(SessionDecision::Duplicate(_)));
+        // The entry will advance the group's time, so no session counts as started in the future.
+        let is_new = |tag| self.check_session(tag, u64::MAX).is_none();
         command.operation.ops().iter().any(|op| op.action.adds_data())
-            && !command.session.is_some_and(is_executed)
+            && command.session.is_none_or(is_new)
     }
 
     /// Returns the keys of the rows that the committed transactions among `resolutions` write.

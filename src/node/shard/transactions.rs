@@ -79,24 +79,24 @@ impl<'a> TransactionCoordinator<'a> {
         match prepared {
             Ok(Ok(prepared)) => self.commit(retries, id, prepared).await,
             Ok(Err(rejection)) => self.reject(retries, rejection).await,
-            Err(error @ RequestError::ShardDiskFull { .. }) => {
-                self.find_earlier_results().await.map(Ok).ok_or(error)
+            Err(error @ RequestError::ShardDiskFull { .. }) if self.command.session.is_some() => {
+                self.find_earlier_result().await?.ok_or(error)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Returns the results of an earlier attempt of the request, if one has committed. Only the home
-    /// shard knows the session, so a participant cannot recognize a retry.
-    async fn find_earlier_results(&self) -> Option<Vec<TxnOpResult>> {
-        self.command.session?;
-        let lookup = self.command_for(CrossShardCommand::Reject(WriteRejection::Conflict));
-        // The lookup changes nothing, so a lost response does not put the request in doubt.
+    /// Returns the result of an earlier attempt of the request, if it has one. Only the home shard
+    /// knows the session, so a participant cannot recognize a retry.
+    async fn find_earlier_result(&self) -> Result<Option<TransactionResult>, RequestError> {
+        let lookup = CrossShardCommand::Reject(WriteRejection::Conflict);
+        // The lookup changes nothing, so resending it does not put the request in doubt.
         let mut retries = RetryState::new(self.client, self.home, self.deadline);
-        match propose(&mut retries, &lookup, true).await {
-            Ok(CommandReply::Written { results, .. }) => Some(results.into_vec()),
-            _ => None,
-        }
+        let reply = self.send_to_home(&mut retries, lookup).await?;
+        Ok(match self.to_result(reply)? {
+            Err(WriteRejection::Conflict) => None,
+            result => Some(result),
+        })
     }
 
     fn new_transaction_id(&self) -> TransactionId {

@@ -279,6 +279,31 @@ async fn full_disk_rejects_only_writes_that_add_data() {
     fixture.node.stop().await;
 }
 
+/// The shard no longer knows whether such a write was executed, so it must not claim that it was not.
+#[tokio::test]
+async fn full_disk_does_not_hide_the_rejection_of_a_session() {
+    let fixture = Fixture::new().await;
+    let started_ms = fixture.node.local.env.wall_ms();
+    let put = async |keyspace: &str, sequence: u64| {
+        let (client, acknowledged) = (ClientId(7), sequence - 1);
+        let tag = SessionTag { client, started_ms, sequence, acknowledged, request: None };
+        let guarantee = Guarantee::StrongWrite { expect: None, session: Some(tag) };
+        let options = RequestOptions { guarantee, ..options(keyspace) };
+        let puts = (0..16).map(|key| (Key::new(&[key]), Action::Put("v".into())));
+        fixture.try_request(options, Operation::Transact(puts.collect())).await
+    };
+    for keyspace in ["a", "sharded"] {
+        put(keyspace, 1).await.unwrap();
+        put(keyspace, 2).await.unwrap();
+    }
+    fixture.fill_disk().await;
+    for keyspace in ["a", "sharded"] {
+        let error = put(keyspace, 1).await.unwrap_err();
+        assert!(matches!(error, RequestError::Session(_)), "{keyspace}: {error}");
+    }
+    fixture.node.stop().await;
+}
+
 #[tokio::test]
 async fn full_disk_returns_the_reply_of_an_executed_write_to_its_retry() {
     let fixture = Fixture::new().await;
