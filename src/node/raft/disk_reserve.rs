@@ -6,14 +6,15 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::message::GroupRequest;
+use coterie_core::message::{GroupRequest, ReplicaRejection};
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
-use coterie_core::types::NodeId;
+use coterie_core::types::{GroupId, NodeId};
 
+use crate::context::health::DiskSpace;
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::group::GroupReplica;
+use crate::raft::host::GroupHost;
 use crate::raft::machine::GroupStateMachine;
 
 /// Returns whether a shard that this node leads lacks the disk space for writes that add data.
@@ -43,19 +44,31 @@ fn depends_on_full_disk(
         && !has_quorum(&|node| up.contains(node) && !full.contains(node))
 }
 
-/// Rejects a command that adds data, if `group` is the leader of a shard that is full.
+/// Rejects a command that adds data, if this node leads shard `id` and the shard is full. Rejects
+/// every write if there is no space to flush the memtables, and they are full too.
 pub(super) fn check_disk_space(
     deps: &RaftDriverDependencies,
-    group: Option<&GroupReplica>,
+    host: &GroupHost,
+    id: GroupId,
     request: &GroupRequest,
 ) -> Result<(), ForwardRejection> {
-    let (Some(group), GroupRequest::Propose(command)) = (group, request) else { return Ok(()) };
+    let command = match request {
+        GroupRequest::Propose(command) => Some(command),
+        GroupRequest::Call(call) if call.session.is_some() => None,
+        _ => return Ok(()),
+    };
+    let Some(group) = host.group(id) else { return Ok(()) };
     // The system group is exempt, so that keyspaces can be dropped and nodes can be added.
     let GroupStateMachine::Strong(machine) = &group.machine else { return Ok(()) };
     if !group.raft.is_leader() || !is_shard_full(deps, group.raft.log().membership()) {
         return Ok(());
     }
-    let command = Command::decode_shared(command).ok();
+    // Backpressure would report this as an overload, but waiting does not end it.
+    let space = deps.local.health.check_disk_space(DiskSpace::ReserveOnly);
+    if space == Err(ReplicaRejection::DiskFull) && host.is_engine_behind(id) {
+        return Err(ForwardRejection::DiskFull);
+    }
+    let command = command.and_then(|command| Command::decode_shared(command).ok());
     let Some(command) = command.filter(|command| machine.needs_disk_space(command)) else {
         return Ok(());
     };

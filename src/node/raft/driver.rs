@@ -253,7 +253,7 @@ impl RaftDriver {
             DriverEvent::Snapshot(from, chunk) => snapshots.on_snapshot_chunk(host, from, chunk),
             DriverEvent::SnapshotReply(reply) => snapshots.on_chunk_reply(host, &reply),
             DriverEvent::Request(group, request, requester) => {
-                let request = check_disk_space(deps, host.group(group), &request)
+                let request = check_disk_space(deps, host, group, &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {
                     Ok(request) => self.host.handle_request(group, request, requester),

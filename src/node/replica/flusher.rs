@@ -105,6 +105,7 @@ impl LocalNode {
     ///
     /// - The memtable is too large or too old.
     /// - An earlier flush is unfinished.
+    /// - The disk is full, and the flush would free the space of a dropped keyspace.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
     async fn needs_flush(&self) -> bool {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
@@ -114,6 +115,7 @@ impl LocalNode {
         let is_needed = aged
             || large
             || self.store.frozen_memtable_bytes() > 0
+            || (self.health.is_disk_full() && self.store.has_unflushed_keyspace_drop())
             || (self.has_plaintext_data()
                 && self.committer.has_leftover_plaintext_segments().await);
         is_needed && !self.health.is_failed()
