@@ -17,6 +17,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | [`codec`] | The binary encoding |
 //! | [`types`] | Identifiers, versions, records and consistency levels |
 //! | [`time`] | The hybrid logical clock, clock skew and TTLs |
 //! | [`listing`] | Key ranges, pages and cursors |
@@ -67,6 +68,7 @@ macro_rules! names {
 }
 
 pub mod cluster;
+pub mod codec;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod kv;

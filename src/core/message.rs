@@ -11,6 +11,7 @@
 //! * A duplicate broadcast would be delivered twice. Nodes never resend one either.
 
 mod broadcast;
+mod encoding;
 mod group;
 mod replica;
 

@@ -1,7 +1,7 @@
 //! Core domain types: identifiers, log positions, versions and records.
 //!
 //! Everything here is a plain value with no I/O, clock or randomness. Every other layer imports
-//! this module, and it imports nothing from the rest of the crate.
+//! this module, and it imports only the [`codec`](crate::codec) from the rest of the crate.
 //!
 //! The submodules have the other values that both kinds of keyspace or several layers share: a
 //! request's [`level`], [`consistency`] and [`trace`] context, the [`digest`] of rows, and the keys
@@ -9,6 +9,7 @@
 
 pub mod consistency;
 pub mod digest;
+mod encoding;
 mod group_id;
 mod hash;
 pub mod level;

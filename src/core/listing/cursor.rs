@@ -6,19 +6,18 @@
 //!
 //! A cursor is the hex encoding of these fields, in order:
 //!
-//! * the format version (1 byte)
-//! * the keyspace ID (4 bytes)
-//! * the CRC32C of the range and the direction (4 bytes)
+//! * the format version
+//! * the keyspace ID
+//! * the CRC32C of the range and the direction
 //! * the start of the unread part or, in reverse, its end
 //! * the CRC32C of all preceding bytes (4 bytes)
 
-use bytes::{Buf, Bytes, TryGetError};
-
+use crate::codec::{Codec, DecodeError, Format, Reader, codec_structs};
 use crate::listing::{Direction, KeyRange};
 use crate::types::{Key, KeyspaceId, from_hex, hex};
 
-/// The format version of cursors and watch resume tokens.
-const FORMAT_VERSION: u8 = 3;
+/// The format of cursors and watch resume tokens.
+const FORMAT: Format = Format { name: "a cursor", version: 4 };
 
 /// The reason a list cursor or a watch resume token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,7 +27,8 @@ pub enum CursorError {
     Malformed,
     /// The cursor or token has a format version that this binary does not support.
     #[error(
-        "unsupported format version {0} (this node supports {FORMAT_VERSION}); omit it to start over"
+        "unsupported format version {0} (this node supports {supported}); omit it to start over",
+        supported = FORMAT.version
     )]
     UnsupportedVersion(u8),
     /// The cursor or token was issued for another keyspace, or for one that has been dropped.
@@ -44,9 +44,12 @@ pub enum CursorError {
     WrongKeyOrPrefix,
 }
 
-impl From<TryGetError> for CursorError {
-    fn from(_: TryGetError) -> Self {
-        CursorError::Malformed
+impl From<DecodeError> for CursorError {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::UnknownVersion { version, .. } => CursorError::UnsupportedVersion(version),
+            _ => CursorError::Malformed,
+        }
     }
 }
 
@@ -68,9 +71,7 @@ impl CursorScope<'_> {
             Direction::Forward => Some(&unread.start),
             Direction::Reverse => unread.end.as_ref(),
         };
-        let mut bytes = encode_header(self.keyspace, self.checksum());
-        bytes.extend(bound.map(Key::as_bytes).unwrap_or_default());
-        encode_with_checksum(bytes)
+        self.header().encode(&bound.cloned().unwrap_or_default())
     }
 
     /// Returns the keys that remain to be listed after `cursor`, or all keys if there is no cursor.
@@ -80,16 +81,19 @@ impl CursorScope<'_> {
     /// Returns a [`CursorError`] if the cursor is malformed or was issued for a different listing.
     pub fn decode(&self, cursor: Option<&str>) -> Result<KeyRange, CursorError> {
         let Some(cursor) = cursor else { return Ok(self.keys.clone()) };
-        let (header, bound) = decode_payload(cursor)?;
-        header.check_matches(self.keyspace, self.checksum()).map_err(|error| match error {
+        let (header, bound) = CursorHeader::decode::<Key>(cursor)?;
+        header.check_matches(self.header()).map_err(|error| match error {
             CursorError::WrongKeyOrPrefix => CursorError::WrongRange,
             error => error,
         })?;
-        let bound = Key::from(bound);
         Ok(self.keys.intersection(&match self.direction {
             Direction::Forward => KeyRange { start: bound, end: None },
             Direction::Reverse => KeyRange { start: Key::default(), end: Some(bound) },
         }))
+    }
+
+    fn header(&self) -> CursorHeader {
+        CursorHeader { keyspace: self.keyspace, selection_checksum: self.checksum() }
     }
 
     fn checksum(&self) -> u32 {
@@ -100,55 +104,49 @@ impl CursorScope<'_> {
     }
 }
 
-/// Encodes the header shared by cursors and watch tokens: the format version, the keyspace, and a
-/// checksum of the key or prefix that is being listed or watched.
-pub(crate) fn encode_header(keyspace: KeyspaceId, selection_checksum: u32) -> Vec<u8> {
-    let mut bytes = vec![FORMAT_VERSION];
-    bytes.extend(keyspace.0.to_be_bytes());
-    bytes.extend(selection_checksum.to_be_bytes());
-    bytes
-}
-
-/// Appends a CRC32C to the bytes and encodes them as hex.
-pub(crate) fn encode_with_checksum(mut bytes: Vec<u8>) -> String {
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    hex(&bytes)
-}
-
-/// The listing or watch that a cursor or token was issued for (see [`encode_header`]).
+/// The listing or watch that a cursor or a watch token was issued for.
+#[derive(Clone, Copy)]
 pub(crate) struct CursorHeader {
-    keyspace: KeyspaceId,
-    selection_checksum: u32,
+    pub(crate) keyspace: KeyspaceId,
+    /// A checksum of the range, key or prefix that is being listed or watched.
+    pub(crate) selection_checksum: u32,
 }
+
+codec_structs! { CursorHeader { keyspace, selection_checksum } }
 
 impl CursorHeader {
-    /// Checks that the cursor or token was issued for this keyspace and this key or prefix.
-    pub(crate) fn check_matches(
-        &self,
-        keyspace: KeyspaceId,
-        selection_checksum: u32,
-    ) -> Result<(), CursorError> {
-        if self.keyspace != keyspace {
+    /// Returns the text of a cursor or token with this header and `payload`.
+    pub(crate) fn encode(self, payload: &impl Codec) -> String {
+        let bytes = FORMAT.encode_with(&|writer| {
+            self.write(writer);
+            payload.write(writer);
+        });
+        encode_with_checksum(bytes.into())
+    }
+
+    /// Verifies the checksum and the version of a cursor or token, and returns its header and its
+    /// payload.
+    pub(crate) fn decode<T: Codec>(text: &str) -> Result<(CursorHeader, T), CursorError> {
+        let bytes = decode_with_checksum(text).ok_or(CursorError::Malformed)?;
+        Ok(FORMAT.decode(Reader::new(&bytes))?)
+    }
+
+    /// Checks that the cursor or token was issued for the `expected` listing or watch.
+    pub(crate) fn check_matches(self, expected: CursorHeader) -> Result<(), CursorError> {
+        if self.keyspace != expected.keyspace {
             return Err(CursorError::WrongKeyspace);
         }
-        if self.selection_checksum != selection_checksum {
+        if self.selection_checksum != expected.selection_checksum {
             return Err(CursorError::WrongKeyOrPrefix);
         }
         Ok(())
     }
 }
 
-/// Decodes a cursor or watch token, verifies its checksum and its version, and returns its header
-/// and the bytes after the header.
-pub(crate) fn decode_payload(text: &str) -> Result<(CursorHeader, Bytes), CursorError> {
-    let mut bytes = Bytes::from(decode_with_checksum(text).ok_or(CursorError::Malformed)?);
-    let version = bytes.try_get_u8()?;
-    if version != FORMAT_VERSION {
-        return Err(CursorError::UnsupportedVersion(version));
-    }
-    let keyspace = KeyspaceId(bytes.try_get_u32()?);
-    let selection_checksum = bytes.try_get_u32()?;
-    Ok((CursorHeader { keyspace, selection_checksum }, bytes))
+/// Appends a CRC32C to the bytes and encodes them as hex.
+fn encode_with_checksum(mut bytes: Vec<u8>) -> String {
+    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+    hex(&bytes)
 }
 
 fn decode_with_checksum(text: &str) -> Option<Vec<u8>> {

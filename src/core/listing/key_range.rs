@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use crate::codec::codec_structs;
 use crate::types::Key;
 
 /// The order in which the keys of a range are read.
@@ -56,6 +57,8 @@ pub struct KeyRange {
     /// The lowest key above the range, or `None` if the range has no upper bound.
     pub end: Option<Key>,
 }
+
+codec_structs! { KeyRange { start, end } }
 
 impl KeyRange {
     /// Returns the range of the keys that start with `prefix`.

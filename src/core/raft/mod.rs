@@ -64,6 +64,7 @@
 
 mod archive;
 mod change;
+pub(crate) mod encoding;
 pub mod entry;
 mod follower;
 mod lag;

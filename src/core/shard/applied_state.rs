@@ -6,18 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
+use crate::codec::{Codec, Format, Reader, codec_structs};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::raft::membership::Membership;
-use crate::shard::codec::{DecodeError, Reader, RowError, put_list};
 use crate::shard::digest::StateDigest;
 use crate::shard::feed::FeedState;
+use crate::shard::row_error::RowError;
 use crate::shard::session_watermarks::SessionWatermarks;
 use crate::shard::stored::{StoredValue, encode_internal_record};
 use crate::shard::tombstones::TombstoneState;
-use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term, Timestamp};
+use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
 
 /// How far a group's time may be ahead of the members' clocks before it counts as being in the
 /// future. A smaller lead, as after an ordinary clock adjustment, disappears by itself soon enough.
@@ -51,12 +50,22 @@ pub struct AppliedState {
     pub feed: FeedState,
 }
 
-const DESCRIPTION: &str = "the state of a Raft group";
+const FORMAT: Format = Format { name: "the state of a Raft group", version: 5 };
 
-const VERSION: u8 = 4;
-
-/// The initial capacity for an encoded state, which is enough for a group of five replicas.
-const TYPICAL_ENCODED_BYTES: usize = 280;
+codec_structs! {
+    AppliedState {
+        position,
+        revision,
+        time_ms,
+        membership,
+        membership_index,
+        session_watermarks,
+        digest,
+        garbage_markers,
+        tombstones,
+        feed,
+    }
+}
 
 impl AppliedState {
     /// Returns the state of a newly created group.
@@ -127,21 +136,8 @@ impl AppliedState {
     /// Encodes the state as a row.
     pub fn to_row(&self) -> Row {
         let revision = self.revision;
-        let record = encode_internal_record(revision, revision, TYPICAL_ENCODED_BYTES, |out| {
-            out.put_u8(VERSION);
-            out.put_u64_le(self.position.index.0);
-            out.put_u64_le(self.position.term.0);
-            out.put_u64_le(self.time_ms);
-            put_membership(&self.membership, out);
-            out.put_u64_le(self.membership_index.0);
-            self.session_watermarks.encode(out);
-            out.put_u64_le(self.digest.hash);
-            out.put_u64_le(self.digest.rows);
-            out.put_u64_le(self.digest.keys);
-            out.put_u64_le(self.garbage_markers);
-            self.tombstones.encode(out);
-            self.feed.encode(out);
-        });
+        let record =
+            encode_internal_record(revision, revision, FORMAT, &|writer| self.write(writer));
         Row { keyspace: KeyspaceId::GROUP, key: AppliedState::row_key(), record }
     }
 
@@ -154,57 +150,14 @@ impl AppliedState {
         if row.keyspace != KeyspaceId::GROUP || row.key != AppliedState::row_key() {
             let keyspace = row.keyspace;
             let key = row.key.clone();
-            return Err(RowError::UnexpectedKey { what: DESCRIPTION, keyspace, key });
+            return Err(RowError::UnexpectedKey { what: FORMAT.name, keyspace, key });
         }
         let stored = StoredValue::from_record(&row.record)
-            .map_err(|source| RowError::Record { what: DESCRIPTION, source })?;
+            .map_err(|source| RowError::Record { what: FORMAT.name, source })?;
         let Some(value) = &stored.value else { return Ok(None) };
-        let state = decode_state(value, stored.modified);
-        state.map(Some).map_err(|source| RowError::Value { what: DESCRIPTION, source })
+        let state = FORMAT.decode(Reader::new(value));
+        state.map(Some).map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
-}
-
-fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, DecodeError> {
-    let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
-    let index = LogIndex(reader.read_u64()?);
-    let term = Term(reader.read_u64()?);
-    let state = AppliedState {
-        position: LogPosition { index, term },
-        revision,
-        time_ms: reader.read_u64()?,
-        membership: read_membership(&mut reader)?,
-        membership_index: LogIndex(reader.read_u64()?),
-        session_watermarks: SessionWatermarks::decode(&mut reader)?,
-        digest: StateDigest {
-            hash: reader.read_u64()?,
-            rows: reader.read_u64()?,
-            keys: reader.read_u64()?,
-        },
-        garbage_markers: reader.read_u64()?,
-        tombstones: TombstoneState::decode(&mut reader)?,
-        feed: FeedState::decode(&mut reader)?,
-    };
-    reader.finish(state)
-}
-
-fn put_membership(membership: &Membership, out: &mut Vec<u8>) {
-    for set in [&membership.voters, &membership.outgoing, &membership.learners] {
-        put_list(set.iter(), out, |replica, out| out.put_u64_le(replica.0));
-    }
-    put_list(membership.nodes.iter(), out, |(replica, node), out| {
-        out.put_u64_le(replica.0);
-        out.put_u64_le(node.0);
-    });
-}
-
-fn read_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeError> {
-    let replica = |reader: &mut Reader<'_>| reader.read_u64().map(ReplicaId);
-    Ok(Membership {
-        voters: reader.read_list(replica)?,
-        outgoing: reader.read_list(replica)?,
-        learners: reader.read_list(replica)?,
-        nodes: reader.read_list(|reader| Ok((replica(reader)?, NodeId(reader.read_u64()?))))?,
-    })
 }
 
 #[cfg(test)]
@@ -215,7 +168,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Incarnation, Version};
+    use crate::codec::DecodeError;
+    use crate::types::{Incarnation, Term, Version};
 
     fn any_state() -> impl Strategy<Value = AppliedState> {
         let replicas = || {
@@ -260,9 +214,10 @@ mod tests {
             let value = row.record.value.take().unwrap();
             // Keep the eight-byte header that every stored value has.
             row.record.value = Some(value.slice(..8 + cut.index(value.len() - 8)));
-            let source = DecodeError::UnexpectedEnd;
-            let expected = Err(RowError::Value { what: DESCRIPTION, source });
-            prop_assert_eq!(AppliedState::from_row(&row), expected);
+            let error = AppliedState::from_row(&row).unwrap_err();
+            let is_missing =
+                matches!(error, RowError::Value { source: DecodeError::Missing { .. }, .. });
+            prop_assert!(is_missing, "{}", error);
         }
 
         #[test]
@@ -278,7 +233,7 @@ mod tests {
     fn row_with_wrong_key_is_rejected() {
         let row = Row { key: Key::from("other"), ..AppliedState::default().to_row() };
         let error = AppliedState::from_row(&row).unwrap_err().to_string();
-        assert!(error.contains("\"other\"") && error.contains(DESCRIPTION), "{error}");
+        assert!(error.contains("\"other\"") && error.contains(FORMAT.name), "{error}");
         let row = Row { keyspace: KeyspaceId::DEFAULT, ..AppliedState::default().to_row() };
         assert!(matches!(AppliedState::from_row(&row), Err(RowError::UnexpectedKey { .. })));
     }

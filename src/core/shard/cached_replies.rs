@@ -4,13 +4,11 @@
 //! therefore kept in one buffer, in the format of that row. Caching a reply normally needs no
 //! allocation, and encoding the row is a single copy.
 
-use bytes::BufMut;
-
-use crate::shard::codec::{COUNT_BYTES, DecodeError, Reader, put_count, put_option};
+use crate::codec::{Codec, DecodeError, Reader, Writer, codec_structs, encoded_len};
+use crate::shard::command::SESSION_WINDOW;
 use crate::shard::reply::CommandReply;
 
-/// The size of the sequence number and the length that precede each reply.
-const ITEM_HEADER_BYTES: usize = 8 + COUNT_BYTES;
+const FIELD: &str = "Session.replies";
 
 /// The limit on the unused capacity of the buffer. It is part of a session's estimated overhead.
 const MAX_SPARE_BYTES: usize = 384;
@@ -23,16 +21,19 @@ pub(super) struct CachedReply {
     pub(super) reply: CommandReply,
 }
 
+codec_structs! { CachedReply { request, reply } }
+
 impl CachedReply {
     /// Returns the size that the reply counts toward the limits on a group's sessions.
     pub(super) fn encoded_len(&self) -> usize {
-        1 + self.request.map_or(0, |_| 8) + self.reply.encoded_len()
+        encoded_len(&|writer| self.write(writer))
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<CachedReply, DecodeError> {
+    fn decode(bytes: &[u8]) -> Result<CachedReply, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let request = reader.read_option("a cached reply's request hash", Reader::read_u64)?;
-        Ok(CachedReply { request, reply: CommandReply::decode(reader.into_remaining())? })
+        let reply = CachedReply::read(&mut reader, FIELD)?;
+        reader.finish()?;
+        Ok(reply)
     }
 }
 
@@ -43,13 +44,22 @@ pub(super) struct CachedReplies {
     /// For each reply in sequence number order: the sequence number, the length and the reply.
     items: Vec<u8>,
     count: usize,
+    reply_bytes: usize,
+}
+
+/// The size of some consecutive items of [`CachedReplies`].
+#[derive(Clone, Copy, Default)]
+struct ItemsSize {
+    count: usize,
+    bytes: usize,
+    reply_bytes: usize,
 }
 
 impl CachedReplies {
     /// Returns the sequence number and the encoding of each reply, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let mut reader = Reader::new(&self.items);
-        std::iter::from_fn(move || Some((reader.read_u64().ok()?, reader.read_slice().ok()?)))
+        std::iter::from_fn(move || read_item(&mut reader).ok())
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<CachedReply> {
@@ -59,55 +69,58 @@ impl CachedReplies {
 
     /// Returns the sum of [`CachedReply::encoded_len`] over all replies.
     pub(super) fn reply_bytes(&self) -> usize {
-        self.items.len() - self.count * ITEM_HEADER_BYTES
+        self.reply_bytes
     }
 
     /// Discards the replies up to and including the sequence number `acknowledged`. The next
     /// insertion reuses or frees their memory.
     pub(super) fn discard_through(&mut self, acknowledged: u64) {
-        let (count, bytes) = self.measure_prefix(|cached| cached <= acknowledged);
-        self.items.drain(..bytes);
-        self.count -= count;
+        let discarded = self.measure_prefix(|cached| cached <= acknowledged);
+        self.remove_between(ItemsSize::default(), discarded);
     }
 
     /// Adds a reply, replacing any other with the same sequence number.
     pub(super) fn insert(&mut self, sequence: u64, cached: &CachedReply) {
-        let (_, start) = self.measure_prefix(|other| other < sequence);
-        if start < self.items.len() {
-            let (_, end) = self.measure_prefix(|other| other <= sequence);
-            self.items.drain(start..end);
-            self.count -= usize::from(start < end);
+        let earlier = self.measure_prefix(|other| other < sequence);
+        if earlier.count < self.count {
+            let through = self.measure_prefix(|other| other <= sequence);
+            self.remove_between(earlier, through);
         }
         let reply_len = cached.encoded_len();
-        let item_len = ITEM_HEADER_BYTES + reply_len;
+        let write_header = |writer: &mut Writer<'_>| {
+            sequence.write(writer);
+            writer.write_length(reply_len);
+        };
+        let item_len = encoded_len(&write_header) + reply_len;
         self.fit_capacity_to(self.items.len() + item_len);
-        let out = &mut self.items;
-        out.put_u64_le(sequence);
-        put_count(reply_len, out);
-        put_option(cached.request.as_ref(), out, |request, out| out.put_u64_le(*request));
-        cached.reply.encode_into(out);
+        let mut writer = Writer::new(&mut self.items);
+        write_header(&mut writer);
+        cached.write(&mut writer);
         // Commands can arrive out of order, so move the new item in front of any later ones.
-        out[start..].rotate_right(item_len);
+        self.items[earlier.bytes..].rotate_right(item_len);
         self.count += 1;
+        self.reply_bytes += reply_len;
     }
 
-    /// Returns the number of bytes that [`CachedReplies::encode`] writes.
-    pub(super) fn encoded_len(&self) -> usize {
-        COUNT_BYTES + self.items.len()
+    /// Returns the size of the leading items whose sequence number is `included`.
+    fn measure_prefix(&self, included: impl Fn(u64) -> bool) -> ItemsSize {
+        let mut reader = Reader::new(&self.items);
+        let mut size = ItemsSize::default();
+        while let Ok((sequence, reply)) = read_item(&mut reader)
+            && included(sequence)
+        {
+            size.count += 1;
+            size.bytes = self.items.len() - reader.remaining_len();
+            size.reply_bytes += reply.len();
+        }
+        size
     }
 
-    /// Writes the replies as a count-prefixed list.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put_count(self.count, out);
-        out.put_slice(&self.items);
-    }
-
-    /// Returns the number and the size of the leading items whose sequence number is `included`.
-    fn measure_prefix(&self, included: impl Fn(u64) -> bool) -> (usize, usize) {
-        let prefix = self.iter().take_while(|(sequence, _)| included(*sequence));
-        prefix.fold((0, 0), |(count, bytes), (_, reply)| {
-            (count + 1, bytes + ITEM_HEADER_BYTES + reply.len())
-        })
+    /// Removes the items that are in the prefix `end`, but not in the prefix `start`.
+    fn remove_between(&mut self, start: ItemsSize, end: ItemsSize) {
+        self.items.drain(start.bytes..end.bytes);
+        self.count -= end.count - start.count;
+        self.reply_bytes -= end.reply_bytes - start.reply_bytes;
     }
 
     /// Resizes the buffer unless it can hold `bytes` with at most [`MAX_SPARE_BYTES`] to spare.
@@ -119,6 +132,34 @@ impl CachedReplies {
             self.items.shrink_to(target);
         }
     }
+}
+
+impl Codec for CachedReplies {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.write_length(self.count);
+        writer.write_raw(&self.items);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        let items = reader.read_list(field, read_item)?;
+        if !items.is_sorted_by(|(a, _), (b, _)| a < b) {
+            return Err(DecodeError::Invalid { field, problem: "is not in ascending order" });
+        }
+        // Each insertion takes linear time.
+        if items.len() as u64 > SESSION_WINDOW {
+            return Err(DecodeError::Invalid { field, problem: "exceeds the session's window" });
+        }
+        let mut replies = CachedReplies::default();
+        for (sequence, reply) in items {
+            replies.insert(sequence, &CachedReply::decode(reply)?);
+        }
+        Ok(replies)
+    }
+}
+
+/// Reads a sequence number and the encoding of its reply.
+fn read_item<'a>(reader: &mut Reader<'a>) -> Result<(u64, &'a [u8]), DecodeError> {
+    Ok((u64::read(reader, FIELD)?, reader.read_slice(FIELD)?))
 }
 
 #[cfg(test)]

@@ -18,12 +18,12 @@ pub use coterie_primitives::SESSION_WINDOW;
 use smallvec::SmallVec;
 
 use crate::cluster::compatibility::ProtocolVersion;
-use crate::listing::KeyRange;
-use crate::shard::codec::{
-    COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list, put_option, put_tagged_bytes,
+use crate::codec::{
+    Codec, DecodeError, Format, Reader, Writer, codec_discriminants, codec_enum, codec_structs,
+    encode_to_vec,
 };
-use crate::shard::cross_shard::CrossShardCommand;
-use crate::shard::effects::{put_writes, read_writes, writes_len};
+use crate::listing::KeyRange;
+use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::procedure::rows::WriteSet;
 use crate::time::clock_skew::ConfirmedTime;
@@ -415,44 +415,10 @@ pub enum Precondition {
     UnmodifiedSince(Revision),
 }
 
-const DESCRIPTION: &str = "a command";
-/// The format version of an encoded command.
-const VERSION: u8 = 3;
+const FORMAT: Format = Format { name: "a command", version: 4 };
+
 /// The position of `timestamp` and `ttl_start_ms` in an encoded command.
 const TIME_BYTES: std::ops::Range<usize> = 1..17;
-
-const OPERATION_WRITE: u8 = 1;
-const OPERATION_EXPIRE_SESSIONS: u8 = 2;
-const OPERATION_RESET_TIME: u8 = 4;
-const OPERATION_RAISE_REVISION: u8 = 7;
-const OPERATION_RAISE_WATERMARK: u8 = 8;
-const OPERATION_HOLD_TOMBSTONES: u8 = 9;
-const OPERATION_DELETE_RANGE: u8 = 15;
-const OPERATION_SET_FEED: u8 = 18;
-const OPERATION_CROSS_SHARD: u8 = 10;
-const OPERATION_EFFECTS: u8 = 19;
-
-const ACTION_PUT: u8 = 1;
-const ACTION_DELETE: u8 = 2;
-const ACTION_APPEND: u8 = 3;
-const ACTION_COMPARE_AND_SET: u8 = 4;
-const ACTION_CHECK: u8 = 5;
-const ACTION_GET_AND_SET: u8 = 6;
-const ACTION_READ: u8 = 7;
-const ACTION_GET_AND_DELETE: u8 = 8;
-const ACTION_REPLACE: u8 = 9;
-const ACTION_ADD: u8 = 10;
-const ACTION_UPDATE_SET: u8 = 11;
-const ACTION_SET_EXPIRY: u8 = 12;
-const ACTION_SET_TTL: u8 = 13;
-const ACTION_BOUNDED_ADD: u8 = 14;
-
-const EXPECT_ABSENT: u8 = 1;
-const EXPECT_PRESENT: u8 = 2;
-const EXPECT_REVISION: u8 = 3;
-const EXPECT_VALUE: u8 = 4;
-const EXPECT_UNMODIFIED_SINCE: u8 = 6;
-const EXPECT_COMPARE: u8 = 7;
 
 impl Command {
     /// Creates a command without a session or a time.
@@ -494,8 +460,8 @@ impl Command {
     /// rejected instead of receiving this command's cached reply.
     pub fn set_fingerprint(&mut self, user: &str) {
         let Some(session) = &mut self.session else { return };
-        let mut operation = Vec::with_capacity(operation_len(&self.operation));
-        put_operation(&without_expiry_times(&self.operation), &mut operation);
+        let operation = without_expiry_times(&self.operation);
+        let operation = encode_to_vec(&|writer| Operation::write(&operation, writer));
         session.request = Some(RequestFingerprint::new(user, &operation));
     }
 
@@ -512,26 +478,7 @@ impl Command {
 
     /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Bytes {
-        // The Raft log retains this buffer, so it must not have spare capacity.
-        let length = header_len(self.session.as_ref()) + operation_len(&self.operation);
-        let mut out = Vec::with_capacity(length);
-        out.put_u8(VERSION);
-        out.put_u64_le(self.timestamp.0);
-        out.put_u64_le(self.ttl_start_ms);
-        out.put_u32_le(self.max_value_bytes);
-        put_option(self.session.as_ref(), &mut out, |session, out| {
-            out.put_u64_le(session.client.0);
-            out.put_u64_le(session.started_ms);
-            out.put_u64_le(session.sequence);
-            out.put_u64_le(session.acknowledged);
-            put_option(session.request.as_ref(), out, |request, out| {
-                out.put_u64_le(request.user);
-                out.put_u64_le(request.operation);
-            });
-        });
-        put_operation(&self.operation, &mut out);
-        debug_assert_eq!(out.len(), length, "invariant: the computed length is exact");
-        out.into()
+        FORMAT.encode(self)
     }
 
     /// Decodes the payload of a log entry.
@@ -539,34 +486,13 @@ impl Command {
     /// # Errors
     /// Fails if the bytes are malformed or use a format that this binary does not support.
     pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
-        Command::read(Reader::with_version_check(DESCRIPTION, VERSION, bytes)?)
+        FORMAT.decode(Reader::new(bytes))
     }
 
     /// Like [`Command::decode`], but without copying the values. Each of them keeps all of `bytes`
     /// in memory, so it must be copied before it is stored.
     pub fn decode_shared(bytes: &Bytes) -> Result<Command, DecodeError> {
-        Command::read(Reader::with_version_check(DESCRIPTION, VERSION, bytes)?.sharing(bytes))
-    }
-
-    fn read(mut reader: Reader<'_>) -> Result<Command, DecodeError> {
-        let command = Command {
-            timestamp: Timestamp(reader.read_u64()?),
-            ttl_start_ms: reader.read_u64()?,
-            max_value_bytes: reader.read_u32()?,
-            session: reader.read_option("a command's session", |reader| {
-                let client = ClientId(reader.read_u64()?);
-                let started_ms = reader.read_u64()?;
-                let sequence = reader.read_u64()?;
-                let acknowledged = reader.read_u64()?;
-                let request = reader.read_option("a command's fingerprint", |reader| {
-                    let user = reader.read_u64()?;
-                    Ok(RequestFingerprint { user, operation: reader.read_u64()? })
-                })?;
-                Ok(SessionTag { client, started_ms, sequence, acknowledged, request })
-            })?,
-            operation: read_operation(&mut reader)?,
-        };
-        reader.finish(command)
+        FORMAT.decode(Reader::sharing(bytes))
     }
 }
 
@@ -592,270 +518,82 @@ fn short_hash(bytes: &[u8]) -> u64 {
     hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
-/// Returns the encoded size of the fields that precede a command's operation.
-fn header_len(session: Option<&SessionTag>) -> usize {
-    let session_len = session.map_or(0, |session| 4 * 8 + 1 + session.request.map_or(0, |_| 2 * 8));
-    TIME_BYTES.end + 4 + 1 + session_len
-}
+/// The two times have a fixed size, so that [`Command::stamp_encoded`] can overwrite them.
+impl Codec for Command {
+    fn write(&self, writer: &mut Writer<'_>) {
+        let Command { timestamp, ttl_start_ms, max_value_bytes, session, operation } = self;
+        writer.write_fixed(timestamp.0);
+        writer.write_fixed(*ttl_start_ms);
+        max_value_bytes.write(writer);
+        session.write(writer);
+        operation.write(writer);
+    }
 
-/// Returns the number of bytes that [`put_operation`] writes.
-fn operation_len(operation: &Operation) -> usize {
-    1 + match operation {
-        Operation::Write(ops) => COUNT_BYTES + ops.iter().map(txn_op_len).sum::<usize>(),
-        Operation::DeleteRange { keys, .. } => {
-            let key_len = |key: &Key| COUNT_BYTES + key.as_bytes().len();
-            key_len(&keys.start) + 1 + keys.end.as_ref().map_or(0, key_len) + 1
-        }
-        Operation::Effects { writes, reply } => {
-            writes_len(writes) + 1 + reply.as_ref().map_or(0, bytes_len)
-        }
-        Operation::CrossShard(step) => step.encoded_len(),
-        Operation::ResetTime => 0,
-        Operation::SetFeed { .. } => 8 + 1,
-        Operation::RaiseRevision { .. } | Operation::RaiseWatermark { .. } => 8,
-        Operation::ExpireSessions { .. } | Operation::HoldTombstones { .. } => 2 * 8,
+    fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        Ok(Command {
+            timestamp: Timestamp(reader.read_fixed("Command.timestamp")?),
+            ttl_start_ms: reader.read_fixed("Command.ttl_start_ms")?,
+            max_value_bytes: Codec::read(reader, "Command.max_value_bytes")?,
+            session: Codec::read(reader, "Command.session")?,
+            operation: Codec::read(reader, "Command.operation")?,
+        })
     }
 }
 
-/// Returns the number of bytes that [`put_txn_op`] writes.
-fn txn_op_len(op: &TxnOp) -> usize {
-    let precondition_len = |expect: &Precondition| match expect {
-        Precondition::Absent | Precondition::Present => 1,
-        Precondition::Value(value) => 1 + bytes_len(value),
-        Precondition::Compare(..) => 1 + 1 + 8,
-        Precondition::Revision(_) | Precondition::UnmodifiedSince(_) => 1 + 8,
-    };
-    let arguments_len = match &op.action {
-        Action::Delete | Action::Read | Action::GetAndDelete => 0,
-        Action::Put(value)
-        | Action::Append(value)
-        | Action::GetAndSet(value)
-        | Action::Replace(value) => bytes_len(value),
-        Action::CompareAndSet { expect, new_value } => {
-            precondition_len(expect) + 1 + new_value.as_ref().map_or(0, bytes_len)
-        }
-        Action::Check(expect) => precondition_len(expect),
-        Action::Add(_) | Action::SetTtl(_) => 8,
-        Action::BoundedAdd { bounds, .. } => {
-            8 + 2 + 8 * bounds.min.iter().chain(&bounds.max).count()
-        }
-        Action::UpdateSet(SetUpdate { add, remove, .. }) => {
-            2 * COUNT_BYTES + 16 + add.iter().chain(remove).map(bytes_len).sum::<usize>()
-        }
-        Action::SetExpiry(expiry) => 1 + expiry.map_or(0, |_| 8),
-    };
-    4 + COUNT_BYTES + op.key.as_bytes().len() + 1 + arguments_len
+codec_structs! {
+    SessionTag { client, started_ms, sequence, acknowledged, request }
+    RequestFingerprint { user, operation }
+    TxnOp { keyspace, key, action }
+    IntegerBounds { min, max }
+    SetUpdate { seed, add then check_set_elements, remove then check_set_elements }
 }
 
-fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
-    match operation {
-        Operation::Write(ops) => {
-            out.put_u8(OPERATION_WRITE);
-            put_list(ops.iter(), out, put_txn_op);
-        }
-        Operation::Effects { writes, reply } => {
-            out.put_u8(OPERATION_EFFECTS);
-            put_writes(writes, out);
-            put_option(reply.as_ref(), out, |reply, out| put_bytes(reply, out));
-        }
-        Operation::CrossShard(step) => {
-            out.put_u8(OPERATION_CROSS_SHARD);
-            step.encode(out);
-        }
-        Operation::ExpireSessions { idle_since, max_bytes } => {
-            out.put_u8(OPERATION_EXPIRE_SESSIONS);
-            out.put_u64_le(idle_since.0);
-            out.put_u64_le(*max_bytes);
-        }
-        Operation::DeleteRange { keys, atomic } => {
-            put_tagged_bytes(OPERATION_DELETE_RANGE, keys.start.as_bytes(), out);
-            put_option(keys.end.as_ref(), out, |end, out| put_bytes(end.as_bytes(), out));
-            out.put_u8(u8::from(*atomic));
-        }
-        Operation::ResetTime => out.put_u8(OPERATION_RESET_TIME),
-        Operation::RaiseRevision { floor } => {
-            out.put_u8(OPERATION_RAISE_REVISION);
-            out.put_u64_le(floor.0);
-        }
-        Operation::SetFeed { generation, is_enabled } => {
-            out.put_u8(OPERATION_SET_FEED);
-            out.put_u64_le(*generation);
-            out.put_u8(u8::from(*is_enabled));
-        }
-        Operation::RaiseWatermark { watermark } => {
-            out.put_u8(OPERATION_RAISE_WATERMARK);
-            out.put_u64_le(watermark.0);
-        }
-        Operation::HoldTombstones { holder, above } => {
-            out.put_u8(OPERATION_HOLD_TOMBSTONES);
-            out.put_u64_le(*holder);
-            out.put_u64_le(above.0);
-        }
+codec_enum! { Operation {
+    1 => (Operation::Write(ops)) ops;
+    2 => (Operation::DeleteRange { keys, atomic }) keys, atomic;
+    3 => (Operation::Effects { writes, reply }) writes, reply;
+    4 => (Operation::CrossShard(step)) step then check_commit_results;
+    5 => (Operation::ExpireSessions { idle_since, max_bytes }) idle_since, max_bytes;
+    6 => (Operation::ResetTime);
+    7 => (Operation::RaiseRevision { floor }) floor;
+    8 => (Operation::RaiseWatermark { watermark }) watermark;
+    9 => (Operation::HoldTombstones { holder, above }) holder, above;
+    10 => (Operation::SetFeed { generation, is_enabled }) generation, is_enabled;
+} }
+
+codec_enum! { Action {
+    1 => (Action::Put(value)) value;
+    2 => (Action::Delete);
+    3 => (Action::Append(suffix)) suffix;
+    4 => (Action::CompareAndSet { expect, new_value }) expect, new_value;
+    5 => (Action::Check(expect)) expect;
+    6 => (Action::GetAndSet(value)) value;
+    7 => (Action::Read);
+    8 => (Action::GetAndDelete);
+    9 => (Action::Replace(value)) value;
+    10 => (Action::Add(by)) by;
+    11 => (Action::UpdateSet(update)) update;
+    12 => (Action::SetExpiry(expiry)) expiry;
+    13 => (Action::SetTtl(ttl_ms)) ttl_ms;
+    14 => (Action::BoundedAdd { by, bounds }) by, bounds;
+} }
+
+codec_enum! { Precondition {
+    1 => (Precondition::Absent);
+    2 => (Precondition::Present);
+    3 => (Precondition::Revision(revision)) revision;
+    4 => (Precondition::Value(value)) value;
+    5 => (Precondition::Compare(comparison, number)) comparison, number;
+    6 => (Precondition::UnmodifiedSince(revision)) revision;
+} }
+
+codec_discriminants! { Comparison }
+
+fn check_set_elements(elements: BTreeSet<Bytes>) -> Result<BTreeSet<Bytes>, DecodeError> {
+    if elements.iter().any(|element| std::str::from_utf8(element).is_err()) {
+        return Err(DecodeError::Invalid { field: "a set element", problem: "is not valid UTF-8" });
     }
-}
-
-fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
-    match reader.read_u8()? {
-        OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
-        OPERATION_EFFECTS => Ok(Operation::Effects {
-            writes: read_writes(reader)?,
-            reply: reader.read_option("a call's reply", Reader::read_bytes)?,
-        }),
-        OPERATION_CROSS_SHARD => {
-            Ok(Operation::CrossShard(Box::new(CrossShardCommand::decode(reader)?)))
-        }
-        OPERATION_EXPIRE_SESSIONS => {
-            let idle_since = Timestamp(reader.read_u64()?);
-            Ok(Operation::ExpireSessions { idle_since, max_bytes: reader.read_u64()? })
-        }
-        OPERATION_DELETE_RANGE => {
-            let start = Key::new(reader.read_slice()?);
-            let end =
-                reader.read_option("a range's end", |reader| reader.read_slice().map(Key::new))?;
-            let atomic = reader.read_flag("a range delete's atomic flag")?;
-            Ok(Operation::DeleteRange { keys: Box::new(KeyRange { start, end }), atomic })
-        }
-        OPERATION_RESET_TIME => Ok(Operation::ResetTime),
-        OPERATION_RAISE_REVISION => {
-            Ok(Operation::RaiseRevision { floor: Revision(reader.read_u64()?) })
-        }
-        OPERATION_SET_FEED => Ok(Operation::SetFeed {
-            generation: reader.read_u64()?,
-            is_enabled: reader.read_flag("a change feed setting")?,
-        }),
-        OPERATION_RAISE_WATERMARK => {
-            Ok(Operation::RaiseWatermark { watermark: Revision(reader.read_u64()?) })
-        }
-        OPERATION_HOLD_TOMBSTONES => {
-            let holder = reader.read_u64()?;
-            Ok(Operation::HoldTombstones { holder, above: Revision(reader.read_u64()?) })
-        }
-        kind => Err(DecodeError::UnknownKind { what: "a command's operation", kind }),
-    }
-}
-
-pub(super) fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
-    out.put_u32_le(op.keyspace.0);
-    put_bytes(op.key.as_bytes(), out);
-    match &op.action {
-        Action::Put(value) => put_tagged_bytes(ACTION_PUT, value, out),
-        Action::Delete => out.put_u8(ACTION_DELETE),
-        Action::Append(suffix) => put_tagged_bytes(ACTION_APPEND, suffix, out),
-        Action::CompareAndSet { expect, new_value } => {
-            out.put_u8(ACTION_COMPARE_AND_SET);
-            put_precondition(expect, out);
-            put_option(new_value.as_ref(), out, |value, out| put_bytes(value, out));
-        }
-        Action::Check(expect) => {
-            out.put_u8(ACTION_CHECK);
-            put_precondition(expect, out);
-        }
-        Action::GetAndSet(value) => put_tagged_bytes(ACTION_GET_AND_SET, value, out),
-        Action::Read => out.put_u8(ACTION_READ),
-        Action::GetAndDelete => out.put_u8(ACTION_GET_AND_DELETE),
-        Action::Replace(value) => put_tagged_bytes(ACTION_REPLACE, value, out),
-        Action::Add(delta) => {
-            out.put_u8(ACTION_ADD);
-            out.put_i64_le(*delta);
-        }
-        Action::BoundedAdd { by, bounds } => {
-            out.put_u8(ACTION_BOUNDED_ADD);
-            out.put_i64_le(*by);
-            for bound in [bounds.min, bounds.max] {
-                put_option(bound.as_ref(), out, |bound, out| out.put_i64_le(*bound));
-            }
-        }
-        Action::UpdateSet(SetUpdate { add, remove, seed }) => {
-            out.put_u8(ACTION_UPDATE_SET);
-            out.put_u128_le(*seed);
-            put_list(add.iter(), out, |element, out| put_bytes(element, out));
-            put_list(remove.iter(), out, |element, out| put_bytes(element, out));
-        }
-        Action::SetExpiry(expiry) => {
-            out.put_u8(ACTION_SET_EXPIRY);
-            put_option(expiry.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
-        }
-        Action::SetTtl(ttl_ms) => {
-            out.put_u8(ACTION_SET_TTL);
-            out.put_u64_le(*ttl_ms);
-        }
-    }
-}
-
-pub(super) fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
-    let keyspace = KeyspaceId(reader.read_u32()?);
-    let key = Key::new(reader.read_slice()?);
-    let action = match reader.read_u8()? {
-        ACTION_PUT => Action::Put(reader.read_bytes()?),
-        ACTION_DELETE => Action::Delete,
-        ACTION_APPEND => Action::Append(reader.read_bytes()?),
-        ACTION_COMPARE_AND_SET => Action::CompareAndSet {
-            expect: read_precondition(reader)?,
-            new_value: reader.read_option("an operation's new value", Reader::read_bytes)?,
-        },
-        ACTION_CHECK => Action::Check(read_precondition(reader)?),
-        ACTION_GET_AND_SET => Action::GetAndSet(reader.read_bytes()?),
-        ACTION_READ => Action::Read,
-        ACTION_GET_AND_DELETE => Action::GetAndDelete,
-        ACTION_REPLACE => Action::Replace(reader.read_bytes()?),
-        ACTION_ADD => Action::Add(reader.read_i64()?),
-        ACTION_BOUNDED_ADD => {
-            let by = reader.read_i64()?;
-            let min = reader.read_option("an increment's minimum", Reader::read_i64)?;
-            let max = reader.read_option("an increment's maximum", Reader::read_i64)?;
-            Action::BoundedAdd { by, bounds: IntegerBounds { min, max } }
-        }
-        ACTION_UPDATE_SET => {
-            let seed = u128::from(reader.read_u64()?) | u128::from(reader.read_u64()?) << 64;
-            let add = reader.read_list(Reader::read_set_element)?;
-            let remove = reader.read_list(Reader::read_set_element)?;
-            Action::UpdateSet(SetUpdate { add, remove, seed })
-        }
-        ACTION_SET_EXPIRY => {
-            Action::SetExpiry(reader.read_option("a value's expiry", Reader::read_expiry)?)
-        }
-        ACTION_SET_TTL => Action::SetTtl(reader.read_u64()?),
-        kind => return Err(DecodeError::UnknownKind { what: "a transaction operation", kind }),
-    };
-    Ok(TxnOp { keyspace, key, action })
-}
-
-fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
-    match expect {
-        Precondition::Absent => out.put_u8(EXPECT_ABSENT),
-        Precondition::Present => out.put_u8(EXPECT_PRESENT),
-        Precondition::Revision(revision) => {
-            out.put_u8(EXPECT_REVISION);
-            out.put_u64_le(revision.0);
-        }
-        Precondition::Value(value) => put_tagged_bytes(EXPECT_VALUE, value, out),
-        Precondition::Compare(comparison, number) => {
-            out.put_u8(EXPECT_COMPARE);
-            out.put_u8(*comparison as u8);
-            out.put_i64_le(*number);
-        }
-        Precondition::UnmodifiedSince(revision) => {
-            out.put_u8(EXPECT_UNMODIFIED_SINCE);
-            out.put_u64_le(revision.0);
-        }
-    }
-}
-
-fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeError> {
-    match reader.read_u8()? {
-        EXPECT_ABSENT => Ok(Precondition::Absent),
-        EXPECT_PRESENT => Ok(Precondition::Present),
-        EXPECT_REVISION => Ok(Precondition::Revision(Revision(reader.read_u64()?))),
-        EXPECT_VALUE => reader.read_bytes().map(Precondition::Value),
-        EXPECT_COMPARE => {
-            let kind = reader.read_u8()?;
-            let comparison = Comparison::ALL.into_iter().find(|known| *known as u8 == kind);
-            let unknown = DecodeError::UnknownKind { what: "a comparison", kind };
-            Ok(Precondition::Compare(comparison.ok_or(unknown)?, reader.read_i64()?))
-        }
-        EXPECT_UNMODIFIED_SINCE => Ok(Precondition::UnmodifiedSince(Revision(reader.read_u64()?))),
-        kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),
-    }
+    Ok(elements)
 }
 
 /// Returns the key of a session's row: the client ID, followed by the user hash unless it is 0.

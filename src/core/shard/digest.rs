@@ -17,6 +17,7 @@
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
+use crate::codec::codec_structs;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::stored::{StoredValue, ValueKind};
 use crate::types::digest::murmur3_64;
@@ -32,6 +33,8 @@ pub struct StateDigest {
     /// The number of those rows that are the values of user keys.
     pub keys: u64,
 }
+
+codec_structs! { StateDigest { hash, rows, keys } }
 
 impl StateDigest {
     /// The digest of a replica whose stored digest was lost. It matches no set of rows.

@@ -10,27 +10,13 @@
 //!
 //! See `docs/internals/watches.md` and decision 0070 in `docs/decisions`.
 
-use bytes::BufMut;
-
+use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs};
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
-use crate::shard::codec::{
-    COUNT_BYTES, DecodeError, Reader, put_bytes, put_count, put_option, put_tagged_bytes,
-};
-use crate::shard::stored::{StoredValue, ValueKind, encode_internal_record};
+use crate::shard::stored::{StoredValue, encode_internal_record};
 use crate::types::{Key, KeyspaceId, LogIndex, Record, Revision, Row};
 
-const DESCRIPTION: &str = "a row of the change feed";
-
-const VERSION: u8 = 1;
-
-// The tags of a change's new value.
-const TAG_DELETED: u8 = 0;
-const TAG_VALUE: u8 = 1;
-const TAG_COLLECTION: u8 = 2;
-
-/// The encoded size of a row without its changes.
-const HEADER_BYTES: usize = 1 + 3 * 8 + COUNT_BYTES;
+const FORMAT: Format = Format { name: "a row of the change feed", version: 2 };
 
 /// The replicated state of a shard's change feed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +32,8 @@ pub struct FeedState {
     pub recorded_bytes: u64,
 }
 
+codec_structs! { FeedState { last_change, generation, is_enabled, recorded_bytes } }
+
 /// The changes that one log entry made, as stored in the feed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedRow {
@@ -59,8 +47,8 @@ pub struct FeedRow {
     pub offset: u64,
     /// When the entry was proposed, in Unix milliseconds.
     pub time_ms: u64,
-    /// The changed keys with their new values or tombstones. Of each, only `value`, `expires_at` and
-    /// whether it is a collection are stored.
+    /// The changed keys with their new values or tombstones. The revisions of a value are not
+    /// stored.
     pub changes: Vec<(Key, StoredValue)>,
 }
 
@@ -91,15 +79,12 @@ impl FeedState {
         if !self.is_enabled {
             return;
         }
-        let changes_bytes: usize = user_rows().map(max_encoded_bytes).sum();
-        let capacity = HEADER_BYTES + changes_bytes;
-        let record = encode_internal_record(revision, revision, capacity, |out| {
-            out.put_u8(VERSION);
-            out.put_u64_le(previous.0);
-            out.put_u64_le(self.recorded_bytes);
-            out.put_u64_le(time_ms);
-            put_count(user_rows().count(), out);
-            user_rows().for_each(|row| put_change(row, out));
+        let record = encode_internal_record(revision, revision, FORMAT, &|writer| {
+            previous.write(writer);
+            self.recorded_bytes.write(writer);
+            time_ms.write(writer);
+            writer.write_length(user_rows().count());
+            user_rows().for_each(|row| write_change(row, writer));
         });
         let row = Row { keyspace: KeyspaceId::FEED, key: FeedRow::key_for(index), record };
         self.recorded_bytes += row.cost_bytes() as u64;
@@ -112,28 +97,6 @@ impl FeedState {
     #[must_use]
     pub fn with_gap_at(self, index: LogIndex) -> FeedState {
         FeedState { last_change: index, ..self }
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64_le(self.last_change.0);
-        put_option(Some(self).filter(|state| state.generation > 0), out, |state, out| {
-            out.put_u64_le(state.generation);
-            out.put_u8(u8::from(state.is_enabled));
-            out.put_u64_le(state.recorded_bytes);
-        });
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<FeedState, DecodeError> {
-        let last_change = LogIndex(reader.read_u64()?);
-        let state = reader.read_option("the state of a change feed", |reader| {
-            Ok(FeedState {
-                last_change,
-                generation: reader.read_u64()?,
-                is_enabled: reader.read_flag("the state of a change feed")?,
-                recorded_bytes: reader.read_u64()?,
-            })
-        })?;
-        Ok(state.unwrap_or(FeedState { last_change, ..FeedState::default() }))
     }
 }
 
@@ -148,9 +111,7 @@ impl FeedRow {
         let index = LogIndex(u64::from_be_bytes(key.as_bytes().try_into().ok()?));
         let StoredValue { modified: revision, value, .. } =
             StoredValue::from_record(record).ok()?;
-        let value = value?;
-        let reader = Reader::with_version_check(DESCRIPTION, VERSION, &value).ok()?;
-        FeedRow::read(index, revision, reader.sharing(&value)).ok()
+        FeedRow::read(index, revision, Reader::sharing(&value?)).ok()
     }
 
     fn read(
@@ -158,45 +119,35 @@ impl FeedRow {
         revision: Revision,
         mut reader: Reader<'_>,
     ) -> Result<FeedRow, DecodeError> {
+        FORMAT.read_version(&mut reader)?;
         let row = FeedRow {
             index,
             revision,
-            previous: LogIndex(reader.read_u64()?),
-            offset: reader.read_u64()?,
-            time_ms: reader.read_u64()?,
-            changes: reader.read_list(read_change)?,
+            previous: Codec::read(&mut reader, "FeedRow.previous")?,
+            offset: Codec::read(&mut reader, "FeedRow.offset")?,
+            time_ms: Codec::read(&mut reader, "FeedRow.time_ms")?,
+            changes: reader.read_list("FeedRow.changes", read_change)?,
         };
-        reader.finish(row)
+        reader.finish()?;
+        Ok(row)
     }
 }
 
-/// Returns an upper bound on the number of bytes that [`put_change`] writes.
-fn max_encoded_bytes(row: &Row) -> usize {
-    // The record's value includes an 8-byte header, which `put_change` omits.
-    2 * (COUNT_BYTES + 1) + 8 + row.key.0.len() + row.record.value_len()
-}
-
-fn put_change(row: &Row, out: &mut Vec<u8>) {
-    let stored = StoredValue::from_record(&row.record)
+fn write_change(row: &Row, writer: &mut Writer<'_>) {
+    let StoredValue { value, kind, expires_at, .. } = StoredValue::from_record(&row.record)
         .expect("invariant: the state machine writes well-formed rows to user keyspaces");
-    put_bytes(row.key.as_bytes(), out);
-    match (&stored.value, stored.kind) {
-        (None, _) => out.put_u8(TAG_DELETED),
-        (Some(header), ValueKind::Collection) => put_tagged_bytes(TAG_COLLECTION, header, out),
-        (Some(value), _) => put_tagged_bytes(TAG_VALUE, value, out),
-    }
-    put_option(stored.expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
+    row.key.write(writer);
+    value.write(writer);
+    kind.write(writer);
+    expires_at.write(writer);
 }
 
 fn read_change(reader: &mut Reader<'_>) -> Result<(Key, StoredValue), DecodeError> {
-    let key = Key::new(reader.read_slice()?);
-    let (value, kind) = match reader.read_u8()? {
-        TAG_DELETED => (None, ValueKind::String),
-        TAG_VALUE => (Some(reader.read_bytes()?), ValueKind::String),
-        TAG_COLLECTION => (Some(reader.read_bytes()?), ValueKind::Collection),
-        kind => return Err(DecodeError::UnknownKind { what: "a changed value", kind }),
-    };
-    let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
+    let field = "FeedRow.changes";
+    let key = Key::read(reader, field)?;
+    let value = Codec::read(reader, field)?;
+    let kind = Codec::read(reader, field)?;
+    let expires_at = Codec::read(reader, field)?;
     Ok((key, StoredValue { value, kind, expires_at, ..StoredValue::default() }))
 }
 
@@ -205,6 +156,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::shard::stored::ValueKind;
     use crate::types::Expiry;
 
     fn user_row(key: &str, stored: &StoredValue) -> Row {

@@ -30,7 +30,6 @@
 pub mod applied_state;
 pub mod apply_batch;
 mod cached_replies;
-pub(crate) mod codec;
 pub mod collection;
 pub mod command;
 pub mod cross_shard;
@@ -45,6 +44,7 @@ pub mod range_delete;
 mod rejection;
 mod replaced;
 pub mod reply;
+mod row_error;
 pub mod row_source;
 pub mod session_expiry;
 pub mod session_watermarks;
@@ -56,5 +56,5 @@ pub mod value;
 pub mod verification;
 pub mod watch;
 
-pub use codec::StoredValueError;
 pub use rejection::{ForwardRejection, SessionError, ValueError, WriteRejection};
+pub use row_error::StoredValueError;

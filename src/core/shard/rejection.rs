@@ -1,14 +1,10 @@
 //! The reasons why a command is rejected, and their encoding in a reply. Also the reasons why a
 //! request fails before or after the state machine applies it.
 
-use bytes::BufMut;
-
-use crate::shard::codec::{
-    DecodeError, Reader, bytes_len, put_bytes, put_option, put_tagged_bytes,
-};
+use crate::codec::{codec_discriminants, codec_enum};
 use crate::shard::command::SESSION_WINDOW;
-use crate::shard::stored::{StoredValue, ValueKind};
-use crate::types::{NodeId, Revision};
+use crate::shard::stored::StoredValue;
+use crate::types::NodeId;
 
 /// The reason why a command was rejected without changing anything.
 ///
@@ -199,19 +195,25 @@ impl SessionError {
     }
 }
 
-// The byte that identifies each kind of rejection in an encoded reply. Kind 1 is a successful
-// reply; see `reply.rs`.
-const KIND_CONDITION_FAILED: u8 = 2;
-const KIND_VALUE_TOO_LARGE: u8 = 3;
-const KIND_SESSION_UNKNOWN: u8 = 5;
-const KIND_SESSION_ACKNOWLEDGED: u8 = 6;
-const KIND_SESSION_WINDOW_EXCEEDED: u8 = 7;
-const KIND_MALFORMED: u8 = 8;
-const KIND_SESSION_REUSED: u8 = 9;
-const KIND_WRONG_VALUE: u8 = 10;
-const KIND_SESSION_START_IN_FUTURE: u8 = 11;
-const KIND_SESSION_START_CHANGED: u8 = 12;
-const KIND_CONFLICT: u8 = 13;
+codec_enum! { WriteRejection {
+    1 => (WriteRejection::ConditionFailed { op_index, current }) op_index, current;
+    2 => (WriteRejection::ValueTooLarge { op_index, bytes, max_bytes }) op_index, bytes, max_bytes;
+    3 => (WriteRejection::WrongValue { op_index, problem }) op_index, problem;
+    4 => (WriteRejection::Conflict);
+    5 => (WriteRejection::Session(error)) error;
+    6 => (WriteRejection::Malformed { detail }) detail;
+} }
+
+codec_discriminants! { ValueError }
+
+codec_enum! { SessionError {
+    0 => (SessionError::Unknown { sequence, usable_start_ms }) sequence, usable_start_ms;
+    1 => (SessionError::StartInFuture { started_ms, usable_start_ms }) started_ms, usable_start_ms;
+    2 => (SessionError::StartChanged { started_ms }) started_ms;
+    3 => (SessionError::Acknowledged { sequence, acknowledged }) sequence, acknowledged;
+    4 => (SessionError::WindowExceeded { sequence, acknowledged }) sequence, acknowledged;
+    5 => (SessionError::Reused { sequence }) sequence;
+} }
 
 impl WriteRejection {
     /// Returns the index of the rejected operation, if the rejection concerns one.
@@ -235,155 +237,6 @@ impl WriteRejection {
         }
         self
     }
-
-    /// Returns the number of bytes that [`WriteRejection::encode`] writes.
-    pub(super) fn encoded_len(&self) -> usize {
-        // Rejections are rare, so they are measured by encoding them. Only the current value of a
-        // key can be large, and it is not copied for this.
-        let mut out = Vec::new();
-        let WriteRejection::ConditionFailed { op_index, current: Some(current) } = self else {
-            self.encode(&mut out);
-            return out.len();
-        };
-        let without_value = Some(StoredValue { value: None, ..*current });
-        WriteRejection::ConditionFailed { op_index: *op_index, current: without_value }
-            .encode(&mut out);
-        out.len() + current.value.as_ref().map_or(0, bytes_len)
-    }
-
-    /// Writes the rejection's kind and fields.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            WriteRejection::ConditionFailed { op_index, current } => {
-                put_kind_and_numbers(KIND_CONDITION_FAILED, &[*op_index as u64], out);
-                put_option(current.as_ref(), out, put_stored_value);
-            }
-            WriteRejection::Conflict => out.put_u8(KIND_CONFLICT),
-            WriteRejection::WrongValue { op_index, problem } => {
-                put_kind_and_numbers(KIND_WRONG_VALUE, &[*op_index as u64], out);
-                out.put_u8(*problem as u8);
-            }
-            WriteRejection::ValueTooLarge { op_index, bytes, max_bytes } => {
-                put_kind_and_numbers(
-                    KIND_VALUE_TOO_LARGE,
-                    &[*op_index as u64, *bytes, *max_bytes],
-                    out,
-                );
-            }
-            WriteRejection::Session(SessionError::Unknown { sequence, usable_start_ms }) => {
-                put_kind_and_numbers(KIND_SESSION_UNKNOWN, &[*sequence, *usable_start_ms], out);
-            }
-            WriteRejection::Session(SessionError::StartInFuture {
-                started_ms,
-                usable_start_ms,
-            }) => {
-                let numbers = [*started_ms, *usable_start_ms];
-                put_kind_and_numbers(KIND_SESSION_START_IN_FUTURE, &numbers, out);
-            }
-            WriteRejection::Session(SessionError::StartChanged { started_ms }) => {
-                put_kind_and_numbers(KIND_SESSION_START_CHANGED, &[*started_ms], out);
-            }
-            WriteRejection::Session(SessionError::Acknowledged { sequence, acknowledged }) => {
-                put_kind_and_numbers(KIND_SESSION_ACKNOWLEDGED, &[*sequence, *acknowledged], out);
-            }
-            WriteRejection::Session(SessionError::WindowExceeded { sequence, acknowledged }) => {
-                put_kind_and_numbers(
-                    KIND_SESSION_WINDOW_EXCEEDED,
-                    &[*sequence, *acknowledged],
-                    out,
-                );
-            }
-            WriteRejection::Session(SessionError::Reused { sequence }) => {
-                put_kind_and_numbers(KIND_SESSION_REUSED, &[*sequence], out);
-            }
-            WriteRejection::Malformed { detail } => {
-                put_tagged_bytes(KIND_MALFORMED, detail.as_bytes(), out)
-            }
-        }
-    }
-
-    /// Decodes a rejection from `reader`. `kind` is the byte, already read, that identifies the
-    /// type of rejection.
-    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<WriteRejection, DecodeError> {
-        Ok(match kind {
-            KIND_CONDITION_FAILED => {
-                let op_index = read_op_index(reader)?;
-                let current = reader.read_option("a key's current value", read_stored_value)?;
-                WriteRejection::ConditionFailed { op_index, current }
-            }
-            KIND_CONFLICT => WriteRejection::Conflict,
-            KIND_WRONG_VALUE => {
-                let op_index = read_op_index(reader)?;
-                let number = reader.read_u8()?;
-                let problem = ValueError::ALL.into_iter().find(|error| *error as u8 == number);
-                let unknown = DecodeError::UnknownKind { what: "a value error", kind: number };
-                WriteRejection::WrongValue { op_index, problem: problem.ok_or(unknown)? }
-            }
-            KIND_VALUE_TOO_LARGE => WriteRejection::ValueTooLarge {
-                op_index: read_op_index(reader)?,
-                bytes: reader.read_u64()?,
-                max_bytes: reader.read_u64()?,
-            },
-            KIND_SESSION_UNKNOWN => {
-                let sequence = reader.read_u64()?;
-                SessionError::Unknown { sequence, usable_start_ms: reader.read_u64()? }.into()
-            }
-            KIND_SESSION_START_IN_FUTURE => {
-                let started_ms = reader.read_u64()?;
-                let usable_start_ms = reader.read_u64()?;
-                SessionError::StartInFuture { started_ms, usable_start_ms }.into()
-            }
-            KIND_SESSION_START_CHANGED => {
-                SessionError::StartChanged { started_ms: reader.read_u64()? }.into()
-            }
-            KIND_SESSION_ACKNOWLEDGED => {
-                let sequence = reader.read_u64()?;
-                let acknowledged = reader.read_u64()?;
-                SessionError::Acknowledged { sequence, acknowledged }.into()
-            }
-            KIND_SESSION_WINDOW_EXCEEDED => {
-                let sequence = reader.read_u64()?;
-                let acknowledged = reader.read_u64()?;
-                SessionError::WindowExceeded { sequence, acknowledged }.into()
-            }
-            KIND_SESSION_REUSED => SessionError::Reused { sequence: reader.read_u64()? }.into(),
-            KIND_MALFORMED => {
-                let detail = String::from_utf8(reader.read_bytes()?.into());
-                let reason = "a rejection message is not valid UTF-8";
-                let detail = detail.map_err(|_| DecodeError::Malformed { reason })?;
-                WriteRejection::Malformed { detail }
-            }
-            kind => return Err(DecodeError::UnknownKind { what: "a reply", kind }),
-        })
-    }
-}
-
-fn put_kind_and_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
-    out.put_u8(kind);
-    numbers.iter().for_each(|number| out.put_u64_le(*number));
-}
-
-/// Writes a value with its revisions and its expiry.
-pub(super) fn put_stored_value(stored: &StoredValue, out: &mut Vec<u8>) {
-    out.put_u64_le(stored.created.0);
-    out.put_u64_le(stored.modified.0);
-    put_option(stored.value.as_ref(), out, |value, out| put_bytes(value, out));
-    out.put_u8(stored.kind as u8);
-    put_option(stored.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
-}
-
-pub(super) fn read_stored_value(reader: &mut Reader<'_>) -> Result<StoredValue, DecodeError> {
-    let created = Revision(reader.read_u64()?);
-    let modified = Revision(reader.read_u64()?);
-    let value = reader.read_option("a stored value", Reader::read_bytes)?;
-    let kind = ValueKind::read(reader)?;
-    let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
-    Ok(StoredValue { created, modified, value, kind, expires_at })
-}
-
-fn read_op_index(reader: &mut Reader<'_>) -> Result<usize, DecodeError> {
-    usize::try_from(reader.read_u64()?)
-        .map_err(|_| DecodeError::Malformed { reason: "an operation index is out of range" })
 }
 
 /// The reason why a forwarded request failed. The request had no effect, unless

@@ -14,10 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
+use crate::codec::codec_structs;
 use crate::plant;
-use crate::shard::codec::{DecodeError, Reader, put_list};
 use crate::shard::command::SessionTag;
 use crate::shard::rejection::SessionError;
 
@@ -38,6 +36,8 @@ pub struct SessionWatermarks {
     /// The watermarks that are above `shared_ms`, by the hash of the user name.
     by_user: BTreeMap<u64, u64>,
 }
+
+codec_structs! { SessionWatermarks { shared_ms, by_user } }
 
 impl SessionWatermarks {
     /// Records that the group has forgotten a session. `user` is 0 for an anonymous session.
@@ -92,20 +92,6 @@ impl SessionWatermarks {
             Ok(())
         }
     }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64_le(self.shared_ms);
-        put_list(self.by_user.iter(), out, |(user, watermark), out| {
-            out.put_u64_le(*user);
-            out.put_u64_le(*watermark);
-        });
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<SessionWatermarks, DecodeError> {
-        let shared_ms = reader.read_u64()?;
-        let by_user = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_u64()?)))?;
-        Ok(SessionWatermarks { shared_ms, by_user })
-    }
 }
 
 #[cfg(test)]
@@ -114,6 +100,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::codec::{Codec, Reader, encode_to_vec};
     use crate::shard::command::RequestFingerprint;
     use crate::types::ClientId;
 
@@ -160,9 +147,8 @@ mod tests {
                 watermarks.record_forgotten_session(*user, *started_ms);
             }
             prop_assert!(watermarks.by_user.len() <= MAX_USERS);
-            let mut encoded = Vec::new();
-            watermarks.encode(&mut encoded);
-            let decoded = SessionWatermarks::decode(&mut Reader::new(&encoded));
+            let encoded = encode_to_vec(&|writer| watermarks.write(writer));
+            let decoded = SessionWatermarks::read(&mut Reader::new(&encoded), "watermarks");
             prop_assert_eq!(decoded, Ok(watermarks.clone()));
             for (user, started_ms) in forgotten {
                 // While authentication is being enabled, a retry may gain or lose its user.

@@ -31,15 +31,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use bytes::BufMut;
-
+use crate::codec::{Codec, DecodeError, Format, Reader};
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::cached_replies::{CachedReplies, CachedReply};
-use crate::shard::codec::{DecodeError, Reader, RowError};
 use crate::shard::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
 use crate::shard::digest::StateDigest;
 use crate::shard::rejection::SessionError;
 use crate::shard::reply::CommandReply;
+use crate::shard::row_error::RowError;
 use crate::shard::session_expiry::{MAX_EXPIRED_PER_ENTRY, SessionUsage};
 use crate::shard::session_watermarks::SessionWatermarks;
 use crate::shard::stored::{StoredValue, encode_internal_record};
@@ -91,18 +90,15 @@ pub struct Session {
     replies: CachedReplies,
 }
 
-const SESSION_ROW_DESCRIPTION: &str = "a client session";
-const VERSION: u8 = 2;
+const FORMAT: Format = Format { name: "a client session", version: 3 };
 
 impl Session {
     /// Encodes the session as a row.
     pub(crate) fn to_row(&self) -> Row {
-        let value_bytes = 1 + 2 * 8 + self.replies.encoded_len();
-        let record = encode_internal_record(self.opened, self.last_used, value_bytes, |out| {
-            out.put_u8(VERSION);
-            out.put_u64_le(self.started_ms);
-            out.put_u64_le(self.acknowledged);
-            self.replies.encode(out);
+        let record = encode_internal_record(self.opened, self.last_used, FORMAT, &|writer| {
+            self.started_ms.write(writer);
+            self.acknowledged.write(writer);
+            self.replies.write(writer);
         });
         build_session_row(self.id, record)
     }
@@ -114,16 +110,16 @@ impl Session {
     /// Fails if the row is not a valid session row.
     pub fn from_row(row: &Row) -> Result<Option<Session>, RowError> {
         let id = parse_session_id(row).ok_or_else(|| RowError::UnexpectedKey {
-            what: SESSION_ROW_DESCRIPTION,
+            what: FORMAT.name,
             keyspace: row.keyspace,
             key: row.key.clone(),
         })?;
         let stored = StoredValue::from_record(&row.record)
-            .map_err(|source| RowError::Record { what: SESSION_ROW_DESCRIPTION, source })?;
+            .map_err(|source| RowError::Record { what: FORMAT.name, source })?;
         let Some(value) = &stored.value else { return Ok(None) };
         decode_session(id, &stored, value)
             .map(Some)
-            .map_err(|source| RowError::Value { what: SESSION_ROW_DESCRIPTION, source })
+            .map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
 
     fn digest(&self) -> StateDigest {
@@ -383,22 +379,16 @@ fn decode_session(
     stored: &StoredValue,
     value: &[u8],
 ) -> Result<Session, DecodeError> {
-    let mut reader = Reader::with_version_check(SESSION_ROW_DESCRIPTION, VERSION, value)?;
-    let started_ms = reader.read_u64()?;
-    let acknowledged = reader.read_u64()?;
-    let list: Vec<_> = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_slice()?)))?;
-    let list = reader.finish(list)?;
-    let mut replies = CachedReplies::default();
-    for (sequence, reply) in &list {
-        let reason = "a cached reply is outside the session's window";
-        check_sequence_in_window(*sequence, acknowledged)
-            .map_err(|_| DecodeError::Malformed { reason })?;
-        replies.insert(*sequence, &CachedReply::decode(reply)?);
-    }
-    if !list.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return Err(DecodeError::Malformed {
-            reason: "a client session's cached replies are not in sequence number order",
-        });
+    let mut reader = Reader::new(value);
+    FORMAT.read_version(&mut reader)?;
+    let started_ms = u64::read(&mut reader, "Session.started_ms")?;
+    let acknowledged = u64::read(&mut reader, "Session.acknowledged")?;
+    let field = "Session.replies";
+    let replies = CachedReplies::read(&mut reader, field)?;
+    reader.finish()?;
+    if replies.iter().any(|(sequence, _)| check_sequence_in_window(sequence, acknowledged).is_err())
+    {
+        return Err(DecodeError::Invalid { field, problem: "exceeds the session's window" });
     }
     Ok(Session {
         id,

@@ -11,7 +11,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::shard::codec::{DecodeError, Reader, StoredValueError};
+use crate::codec::{Format, Writer, codec_discriminants, codec_structs, encode_to_vec};
+use crate::shard::row_error::StoredValueError;
 use crate::types::{Expiry, MergeStrategy, Record, Revision};
 
 /// The format of a value's bytes. The discriminants are stored.
@@ -35,14 +36,9 @@ impl ValueKind {
     pub fn for_merge_strategy(merge: MergeStrategy) -> ValueKind {
         if merge == MergeStrategy::Set { ValueKind::InlineSet } else { ValueKind::String }
     }
-
-    /// Reads a kind that is encoded as its discriminant.
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<ValueKind, DecodeError> {
-        let kind = reader.read_u8()?;
-        let unknown = DecodeError::UnknownKind { what: "a value", kind };
-        ValueKind::ALL.get(usize::from(kind)).copied().ok_or(unknown)
-    }
 }
+
+codec_discriminants! { ValueKind }
 
 /// A value or tombstone in a strong keyspace, with the revisions at which it was created and last
 /// modified. A revision is a timestamp that increases with every entry that the Raft group applies.
@@ -61,6 +57,9 @@ pub struct StoredValue {
     /// value, so that watches can distinguish expiries from deletes.
     pub expires_at: Option<Expiry>,
 }
+
+// The encoding within commands and replies. A row has its own layout, which backups contain.
+codec_structs! { StoredValue { created, modified, value, kind, expires_at } }
 
 const CREATED_REVISION_BYTES: usize = 8;
 
@@ -124,17 +123,18 @@ impl StoredValue {
 }
 
 /// Builds the record of one of the state machine's internal rows, in the format of a
-/// [`StoredValue`]. `encode` writes the value straight into the record's buffer, which has capacity
-/// for `value_bytes`.
+/// [`StoredValue`]. Its value is the version of `format`, followed by what `write` writes.
 pub(super) fn encode_internal_record(
     created: Revision,
     modified: Revision,
-    value_bytes: usize,
-    encode: impl FnOnce(&mut Vec<u8>),
+    format: Format,
+    write: &dyn Fn(&mut Writer<'_>),
 ) -> Record {
-    let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value_bytes);
-    bytes.put_u64_le(created.0);
-    encode(&mut bytes);
+    let bytes = encode_to_vec(&|writer| {
+        writer.write_fixed(created.0);
+        writer.write_byte(format.version);
+        write(writer);
+    });
     Record::new(modified.into(), Some(bytes.into()))
 }
 

@@ -14,10 +14,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::BufMut;
-
+use crate::codec::codec_structs;
 use crate::plant;
-use crate::shard::codec::{DecodeError, Reader, put_list};
 use crate::types::{KeyspaceId, Moment, Record, Revision, Row};
 
 /// The maximum number of holds in a group. The oldest hold is evicted first.
@@ -45,6 +43,11 @@ struct TombstoneHold {
     above: Revision,
     /// The group's time when the hold was placed, in Unix milliseconds.
     placed_ms: u64,
+}
+
+codec_structs! {
+    TombstoneState { watermark, newest, holds }
+    TombstoneHold { above, placed_ms }
 }
 
 impl TombstoneState {
@@ -96,28 +99,6 @@ impl TombstoneState {
             Duration::from_millis(now_ms.abs_diff(hold.placed_ms)) < max_age
         };
         self.holds.values().filter(is_active).map(|hold| hold.above).min()
-    }
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64_le(self.watermark.0);
-        out.put_u64_le(self.newest.0);
-        put_list(self.holds.iter(), out, |(holder, hold), out| {
-            out.put_u64_le(*holder);
-            out.put_u64_le(hold.above.0);
-            out.put_u64_le(hold.placed_ms);
-        });
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<TombstoneState, DecodeError> {
-        Ok(TombstoneState {
-            watermark: Revision(reader.read_u64()?),
-            newest: Revision(reader.read_u64()?),
-            holds: reader.read_list(|reader| {
-                let holder = reader.read_u64()?;
-                let above = Revision(reader.read_u64()?);
-                Ok((holder, TombstoneHold { above, placed_ms: reader.read_u64()? }))
-            })?,
-        })
     }
 }
 
@@ -195,6 +176,7 @@ pub fn is_sweep_worthwhile(tombstones: u64, rows: u64, elapsed: Duration) -> boo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::{Codec, Reader, encode_to_vec};
     use crate::types::Key;
 
     const RETENTION: TombstoneRetention = TombstoneRetention {
@@ -277,9 +259,8 @@ mod tests {
         leader.delete(9);
         leader.state.raise_watermark(Revision(4));
         leader.state.place_hold(7, Revision(8), 123);
-        let mut bytes = Vec::new();
-        leader.state.encode(&mut bytes);
-        assert_eq!(TombstoneState::decode(&mut Reader::new(&bytes)).unwrap(), leader.state);
+        let bytes = encode_to_vec(&|writer| leader.state.write(writer));
+        assert_eq!(TombstoneState::read(&mut Reader::new(&bytes), "state").unwrap(), leader.state);
     }
 
     #[test]

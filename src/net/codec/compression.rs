@@ -6,10 +6,11 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use coterie_core::codec::DecodeError;
 use prost::Message as _;
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::codec::wire::{FrameDecodeError, Result};
+use crate::codec::error::FrameDecodeError;
 use crate::outbox::MAX_FRAME_BYTES;
 use crate::proto::Frame;
 
@@ -54,8 +55,10 @@ pub(crate) fn compress(frame: Frame) -> Frame {
 /// # Errors
 ///
 /// Fails if the data is corrupt, or would expand to more than [`MAX_UNCOMPRESSED_BYTES`].
-pub(super) fn decompress(frame: &Frame) -> Result<Frame> {
-    let invalid = |problem| FrameDecodeError::Invalid { field: "Frame.compressed", problem };
+pub(super) fn decompress(frame: &Frame) -> Result<Frame, FrameDecodeError> {
+    let invalid = |problem| {
+        FrameDecodeError::from(DecodeError::Invalid { field: "Frame.compressed", problem })
+    };
     if !frame.messages.is_empty() || !frame.large_values.is_empty() {
         return Err(invalid("must be the only field of its frame"));
     }
@@ -125,7 +128,7 @@ mod tests {
         let small = compress(frame_with_body(vec![0; 1000]));
         let compressed = [small.compressed, bomb.compressed].concat().into();
         let error = decode(&Frame { compressed, ..Frame::default() });
-        assert!(matches!(error, Err(FrameDecodeError::Invalid { .. })));
+        assert!(matches!(error, Err(FrameDecodeError::Malformed(DecodeError::Invalid { .. }))));
     }
 
     #[test]
@@ -134,7 +137,10 @@ mod tests {
         let nested = compress_unconditionally(&compressed);
         let mixed = Frame { compressed: compressed.compressed, ..frame_with_body(Vec::new()) };
         for frame in [nested, mixed] {
-            assert!(matches!(decode(&frame), Err(FrameDecodeError::Invalid { .. })));
+            assert!(matches!(
+                decode(&frame),
+                Err(FrameDecodeError::Malformed(DecodeError::Invalid { .. }))
+            ));
         }
     }
 

@@ -2,15 +2,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::reaping::UnverifiedSender;
+use coterie_core::cluster::rollback::{RunPosition, RunReport};
+use coterie_core::codec::{DecodeError, MIN_LARGE_VALUE_BYTES, encode_to_vec};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, VersionRank, Write,
+    WriteAck, WriteReply,
 };
 use coterie_core::raft::message::Body;
 use coterie_core::shard::verification::RowCondition;
+use coterie_core::time::clock_skew::ClockReading;
 use coterie_core::types::tampering::any_tampered_copy;
+use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaPair,
     Row, Timestamp, Version,
@@ -20,7 +25,6 @@ use coterie_core::version::merging::CrdtChange;
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::wire::MIN_LARGE_VALUE_BYTES;
 use super::*;
 
 mod groups;
@@ -348,7 +352,10 @@ proptest! {
         let mut frame = encode([message]);
         while !frame.messages.is_empty() {
             frame.messages.truncate(frame.messages.len() - 1);
-            let is_missing = matches!(decode(&frame), Err(FrameDecodeError::Missing { .. }));
+            let is_missing = matches!(
+                decode(&frame),
+                Err(FrameDecodeError::Malformed(DecodeError::Missing { .. }))
+            );
             prop_assert!(is_missing, "{:?}", frame);
         }
     }
@@ -466,9 +473,15 @@ fn large_values_must_match_the_messages() {
     let value = Bytes::from(vec![7; MIN_LARGE_VALUE_BYTES]);
     let frame = encode([report_with_body(&value)]);
     let error = |large_values| decode(&Frame { large_values, ..frame.clone() }).unwrap_err();
-    assert!(matches!(error(vec![]), FrameDecodeError::Missing { .. }));
-    assert!(matches!(error(vec![value.slice(1..)]), FrameDecodeError::Missing { .. }));
-    assert!(matches!(error(vec![value.clone(), value]), FrameDecodeError::TrailingData));
+    assert!(matches!(error(vec![]), FrameDecodeError::Malformed(DecodeError::Missing { .. })));
+    assert!(matches!(
+        error(vec![value.slice(1..)]),
+        FrameDecodeError::Malformed(DecodeError::Missing { .. })
+    ));
+    assert!(matches!(
+        error(vec![value.clone(), value]),
+        FrameDecodeError::Malformed(DecodeError::TrailingBytes { .. })
+    ));
 }
 
 #[test]
@@ -476,18 +489,16 @@ fn encoder_keeps_its_buffer_only_after_a_small_frame() {
     let message = report_with_body(&Bytes::from(vec![7; 1024]));
     let mut encoder = FrameEncoder::default();
     encoder.encode(std::slice::from_ref(&message));
-    assert!(encoder.writer.buffer.try_reclaim(1024));
+    assert!(encoder.buffer.try_reclaim(1024));
     encoder.encode(&vec![message; MAX_REUSED_FRAME_BYTES / 1024]);
-    assert!(!encoder.writer.buffer.try_reclaim(1024));
+    assert!(!encoder.buffer.try_reclaim(1024));
 }
 
 /// The encoding of an 8-byte field, such as a request ID.
 const ID: [u8; 8] = [1; 8];
 
 fn varint(value: u64) -> Vec<u8> {
-    let mut writer = Writer::default();
-    value.write(&mut writer);
-    writer.buffer.to_vec()
+    encode_to_vec(&|writer| value.write(writer))
 }
 
 /// Returns the error for a frame with one message, which is the concatenation of `parts`.
@@ -499,7 +510,7 @@ fn decode_error(parts: &[&[u8]]) -> String {
 #[test]
 fn malformed_frame_error_names_the_field() {
     assert_eq!(decode_error(&[&[0]]), "Frame.messages has unknown value 0");
-    assert_eq!(decode_error(&[&[3], &ID, &[0]]), "unexpected data after the last message");
+    assert_eq!(decode_error(&[&[3], &ID, &[0]]), "1 trailing bytes after the end of the data");
 
     let write = |rest: &[u8]| decode_error(&[&[2], &ID, &[0, 1, b'k'], rest]);
     assert_eq!(write(&[]), "Version.timestamp is missing");
@@ -523,7 +534,10 @@ fn malformed_frame_error_names_the_field() {
 fn list_length_from_the_peer_is_not_trusted() {
     let messages = Bytes::from(varint(u64::from(u32::MAX)));
     let error = decode(&Frame { messages, ..Frame::default() }).unwrap_err();
-    assert!(matches!(error, FrameDecodeError::Missing { field: "Frame.messages" }));
+    assert!(matches!(
+        error,
+        FrameDecodeError::Malformed(DecodeError::Missing { field: "Frame.messages" })
+    ));
 }
 
 #[test]

@@ -229,8 +229,8 @@ fn feed_starts_with_the_first_write_and_is_trimmed_by_size_and_age() {
         cluster.scheduler.sleep(Duration::from_secs(20)).await;
         assert_eq!(fixture.feed_row_counts(), [50; 3]);
 
-        // A row counts as about 120 bytes.
-        alter_feed(cluster, FeedOptions { retention_ms: None, max_bytes: Some(1300) }).await;
+        // A row counts as about 100 bytes.
+        alter_feed(cluster, FeedOptions { retention_ms: None, max_bytes: Some(1060) }).await;
         fixture.wait_for_feed_rows(|rows| rows == 10).await;
         cluster.scheduler.sleep(Duration::from_secs(10)).await;
         fixture.restart(0..3);

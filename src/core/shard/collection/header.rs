@@ -2,6 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::codec::codec_newtypes;
 use crate::listing::KeyRange;
 use crate::shard::procedure::rows::{COLLECTION_ID_BYTES, Value, collection_id_bytes};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
@@ -36,6 +37,8 @@ const GARBAGE_PREFIX: u8 = 0xff;
 
 /// The first byte of a staging marker's key.
 const STAGING_PREFIX: u8 = 0xfe;
+
+codec_newtypes! { CollectionId }
 
 impl CollectionId {
     /// The length of an ID.

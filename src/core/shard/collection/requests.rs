@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
-use crate::shard::codec::{DecodeError, Reader, put_bytes, put_list, put_option};
+use crate::codec::{DecodeError, Format, Reader, codec_discriminants, codec_enum, codec_structs};
 use crate::shard::collection::elements::{Element, append, read_page};
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
 use crate::shard::collection::summary::CollectionSummary;
@@ -13,7 +13,8 @@ use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const VERSION: u8 = 1;
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 2 };
+const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 2 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
 pub const MAX_PAGE_ELEMENTS: u32 = 1000;
@@ -198,148 +199,60 @@ fn put(
 impl ElementRequest {
     /// Encodes the request as the input of the procedure.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        put_bytes(self.key.as_bytes(), &mut out);
-        match &self.operation {
-            ElementOperation::List { cursor, limit } => {
-                out.put_u8(0);
-                put_cursor(*cursor, &mut out);
-                out.put_u32_le(*limit);
-            }
-            ElementOperation::Put(batch) => {
-                out.put_slice(&[1, batch.collection_type as u8]);
-                out.put_u64_le(batch.offset);
-                put_expiry(batch.expires_at, &mut out);
-                put_list(batch.elements.iter(), &mut out, put_element);
-            }
-        }
-        out.into()
+        REQUEST_FORMAT.encode(self)
     }
 
     fn decode(input: &Bytes) -> Result<ElementRequest, DecodeError> {
-        let what = "a request for elements";
-        let mut reader = Reader::with_version_check(what, VERSION, input)?.sharing(input);
-        let key = Key::new(reader.read_slice()?);
-        let operation = match reader.read_u8()? {
-            0 => ElementOperation::List {
-                cursor: read_cursor(&mut reader)?,
-                limit: reader.read_u32()?,
-            },
-            1 => ElementOperation::Put(ElementBatch {
-                collection_type: read_type(&mut reader)?,
-                offset: reader.read_u64()?,
-                expires_at: reader.read_option("an expiry", Reader::read_expiry)?,
-                elements: reader.read_list(read_element)?,
-            }),
-            kind => return Err(DecodeError::UnknownKind { what, kind }),
-        };
-        reader.finish(ElementRequest { key, operation })
+        REQUEST_FORMAT.decode(Reader::sharing(input))
     }
 }
 
 impl ElementReply {
     fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            ElementReply::Page(page) => {
-                out.put_slice(&[0, page.summary.collection_type as u8]);
-                out.put_u64_le(page.summary.len);
-                put_expiry(page.expires_at, &mut out);
-                put_list(page.elements.iter(), &mut out, put_element);
-                put_cursor(page.cursor, &mut out);
-            }
-            ElementReply::Written => out.put_u8(1),
-            ElementReply::Missing => out.put_u8(2),
-            ElementReply::NotACollection => out.put_u8(3),
-            ElementReply::Failed(reason) => {
-                out.put_u8(4);
-                put_bytes(reason.as_bytes(), &mut out);
-            }
-        }
-        out.into()
+        REPLY_FORMAT.encode(self)
     }
 
     /// Decodes the procedure's reply, or returns `None` if it is malformed.
     pub fn decode(reply: &Bytes) -> Option<ElementReply> {
-        ElementReply::read(reply).ok()
-    }
-
-    fn read(reply: &Bytes) -> Result<ElementReply, DecodeError> {
-        let what = "a reply with elements";
-        let mut reader = Reader::with_version_check(what, VERSION, reply)?.sharing(reply);
-        let reply = match reader.read_u8()? {
-            0 => ElementReply::Page(CollectionPage {
-                summary: CollectionSummary {
-                    collection_type: read_type(&mut reader)?,
-                    len: reader.read_u64()?,
-                },
-                expires_at: reader.read_option("an expiry", Reader::read_expiry)?,
-                elements: reader.read_list(read_element)?,
-                cursor: read_cursor(&mut reader)?,
-            }),
-            1 => ElementReply::Written,
-            2 => ElementReply::Missing,
-            3 => ElementReply::NotACollection,
-            4 => ElementReply::Failed(String::from_utf8_lossy(reader.read_slice()?).into_owned()),
-            kind => return Err(DecodeError::UnknownKind { what, kind }),
-        };
-        reader.finish(reply)
+        REPLY_FORMAT.decode(Reader::sharing(reply)).ok()
     }
 }
 
-fn put_expiry(expires_at: Option<Expiry>, out: &mut Vec<u8>) {
-    put_option(expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
+codec_structs! {
+    ElementRequest { key, operation }
+    ElementCursor { collection, position }
+    ElementBatch { collection_type, offset, expires_at, elements }
+    CollectionPage { summary, expires_at, elements, cursor }
+    CollectionSummary { collection_type, len }
 }
 
-fn put_cursor(cursor: Option<ElementCursor>, out: &mut Vec<u8>) {
-    put_option(cursor.as_ref(), out, |cursor, out| {
-        out.put_u64_le(cursor.collection);
-        out.put_u64_le(cursor.position);
-    });
-}
+codec_discriminants! { CollectionType }
 
-fn read_cursor(reader: &mut Reader<'_>) -> Result<Option<ElementCursor>, DecodeError> {
-    reader.read_option("a cursor", |reader| {
-        Ok(ElementCursor { collection: reader.read_u64()?, position: reader.read_u64()? })
-    })
-}
+codec_enum! { ElementOperation {
+    0 => (ElementOperation::List { cursor, limit }) cursor, limit;
+    1 => (ElementOperation::Put(batch)) batch;
+} }
 
-fn read_type(reader: &mut Reader<'_>) -> Result<CollectionType, DecodeError> {
-    let kind = reader.read_u8()?;
-    let unknown = DecodeError::UnknownKind { what: "a collection", kind };
-    CollectionType::ALL.get(usize::from(kind)).copied().ok_or(unknown)
-}
+codec_enum! { ElementReply {
+    0 => (ElementReply::Page(page)) page;
+    1 => (ElementReply::Written);
+    2 => (ElementReply::Missing);
+    3 => (ElementReply::NotACollection);
+    4 => (ElementReply::Failed(reason)) reason;
+} }
 
-fn put_element(element: &Element, out: &mut Vec<u8>) {
-    out.put_u8(element.collection_type() as u8);
-    match element {
-        Element::Field { name, value } => {
-            put_bytes(name, out);
-            put_bytes(value, out);
-        }
-        Element::Item(bytes) | Element::Member(bytes) => put_bytes(bytes, out),
-        Element::Scored { member, score } => {
-            put_bytes(member, out);
-            out.put_u64_le(score.to_bits());
-        }
+codec_enum! { Element {
+    0 => (Element::Field { name, value }) name, value;
+    1 => (Element::Item(item)) item;
+    2 => (Element::Member(member)) member;
+    3 => (Element::Scored { member, score }) member, score then check_score;
+} }
+
+fn check_score(score: f64) -> Result<f64, DecodeError> {
+    if score.is_nan() {
+        return Err(DecodeError::Invalid { field: "a score", problem: "is not a number" });
     }
-}
-
-fn read_element(reader: &mut Reader<'_>) -> Result<Element, DecodeError> {
-    let collection_type = read_type(reader)?;
-    let bytes = reader.read_bytes()?;
-    Ok(match collection_type {
-        CollectionType::Hash => Element::Field { name: bytes, value: reader.read_bytes()? },
-        CollectionType::List => Element::Item(bytes),
-        CollectionType::Set => Element::Member(bytes),
-        CollectionType::SortedSet => {
-            let score = f64::from_bits(reader.read_u64()?);
-            if score.is_nan() {
-                return Err(DecodeError::Malformed { reason: "a score is not a number" });
-            }
-            Element::Scored { member: bytes, score }
-        }
-    })
+    Ok(score)
 }
 
 #[cfg(test)]

@@ -13,18 +13,17 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
+use crate::codec::{DecodeError, Format, Reader, codec_enum};
 use crate::listing::Direction;
-use crate::shard::codec::{DecodeError, Reader, put_bytes, put_list, put_option};
 use crate::shard::collection::header::CollectionId;
 use crate::shard::procedure::rows::{Modified, Value};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::procedure::{Procedure, ProcedureOutput};
-use crate::shard::stored::ValueKind;
 use crate::types::{Key, Revision};
 
-const VERSION: u8 = 1;
+const FORMAT: Format = Format { name: "a step of a restore", version: 2 };
 
 /// The maximum number of staging markers that one call discards.
 const MAX_DISCARDED_MARKERS: usize = 256;
@@ -133,60 +132,20 @@ impl StagingStep {
 
     /// Encodes the step as the input of the procedure.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            StagingStep::Open(ids) => {
-                out.put_u8(0);
-                put_list(ids.iter(), &mut out, |id, out| put_bytes(&id.0, out));
-            }
-            StagingStep::Write(rows) => {
-                out.put_u8(1);
-                put_list(rows.iter(), &mut out, |(key, value), out| {
-                    put_bytes(key.as_bytes(), out);
-                    put_option(value.as_ref(), out, |value, out| put_bytes(value, out));
-                });
-            }
-            StagingStep::Publish { fence, headers } => {
-                out.put_u8(2);
-                out.put_u64_le(fence.0);
-                put_list(headers.iter(), &mut out, |(key, header), out| {
-                    put_bytes(key.as_bytes(), out);
-                    put_bytes(&header.bytes, out);
-                    put_option(header.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
-                });
-            }
-            StagingStep::DiscardAll => out.put_u8(3),
-        }
-        out.into()
+        FORMAT.encode(self)
     }
 
     fn decode(input: &Bytes) -> Result<StagingStep, DecodeError> {
-        let what = "a step of a restore";
-        let mut reader = Reader::with_version_check(what, VERSION, input)?.sharing(input);
-        let step = match reader.read_u8()? {
-            0 => StagingStep::Open(reader.read_list(|reader| {
-                let id = reader.read_slice()?.try_into().map(CollectionId);
-                id.map_err(|_| DecodeError::Malformed { reason: "an ID has the wrong length" })
-            })?),
-            1 => StagingStep::Write(reader.read_list(|reader| {
-                let key = Key::new(reader.read_slice()?);
-                Ok((key, reader.read_option("an element", Reader::read_bytes)?))
-            })?),
-            2 => StagingStep::Publish {
-                fence: Revision(reader.read_u64()?),
-                headers: reader.read_list(|reader| {
-                    let key = Key::new(reader.read_slice()?);
-                    let bytes = reader.read_bytes()?;
-                    let expires_at = reader.read_option("an expiry", Reader::read_expiry)?;
-                    Ok((key, Value { bytes, kind: ValueKind::Collection, expires_at }))
-                })?,
-            },
-            3 => StagingStep::DiscardAll,
-            kind => return Err(DecodeError::UnknownKind { what, kind }),
-        };
-        reader.finish(step)
+        FORMAT.decode(Reader::sharing(input))
     }
 }
+
+codec_enum! { StagingStep {
+    0 => (StagingStep::Open(ids)) ids;
+    1 => (StagingStep::Write(rows)) rows;
+    2 => (StagingStep::Publish { fence, headers }) fence, headers;
+    3 => (StagingStep::DiscardAll);
+} }
 
 /// Returns `id` if it has a staging marker.
 fn check_is_staged(

@@ -136,7 +136,8 @@ proptest! {
     ) {
         let bytes = command.encode();
         let cut = cut.index(bytes.len());
-        prop_assert_eq!(Command::decode(&bytes[..cut]), Err(DecodeError::UnexpectedEnd));
+        let is_missing = matches!(Command::decode(&bytes[..cut]), Err(DecodeError::Missing { .. }));
+        prop_assert!(is_missing);
     }
 
     #[test]
@@ -152,7 +153,7 @@ proptest! {
         use_valid_version in any::<bool>(),
     ) {
         if use_valid_version && !bytes.is_empty() {
-            bytes[0] = VERSION;
+            bytes[0] = FORMAT.version;
         }
         if let Ok(command) = Command::decode(&bytes) {
             prop_assert_eq!(&command.encode()[..], &bytes[..]);
@@ -179,17 +180,16 @@ fn decode_error_reports_unknown_version_or_kind() {
         decode_with_byte(0, 7),
         error("a command has format version 7, which this binary does not support")
     );
-    assert_eq!(decode_with_byte(21, 2), error("a command's session has unknown kind 2"));
-    assert_eq!(decode_with_byte(22, 99), error("a command's operation has unknown kind 99"));
+    assert_eq!(decode_with_byte(18, 2), error("Command.session has unknown value 2"));
+    assert_eq!(decode_with_byte(19, 99), error("Command.operation has unknown value 99"));
 }
 
 #[test]
 fn decoding_huge_operation_count_fails_without_allocating() {
-    let mut bytes = vec![VERSION; 1];
-    bytes.extend_from_slice(&[0; 21]);
-    bytes.push(OPERATION_WRITE);
-    bytes.extend_from_slice(&u32::MAX.to_le_bytes());
-    assert_eq!(Command::decode(&bytes), Err(DecodeError::UnexpectedEnd));
+    let mut bytes = Command::new(Operation::Write(TxnOps::new())).encode().to_vec();
+    bytes.pop();
+    u32::MAX.write(&mut Writer::new(&mut bytes));
+    assert_eq!(Command::decode(&bytes), Err(DecodeError::Missing { field: "TxnOp.keyspace" }));
 }
 
 fn command_with_session(actions: Vec<Action>) -> Command {
@@ -231,8 +231,8 @@ fn non_utf8_set_element_is_rejected() {
     let add = BTreeSet::from([Bytes::from_static(&[0xff])]);
     let command =
         command_with_session(vec![Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() })]);
-    let reason = "a set element is not valid UTF-8";
-    assert_eq!(Command::decode(&command.encode()), Err(DecodeError::Malformed { reason }));
+    let error = DecodeError::Invalid { field: "a set element", problem: "is not valid UTF-8" };
+    assert_eq!(Command::decode(&command.encode()), Err(error));
 }
 
 #[test]
@@ -243,17 +243,16 @@ fn command_encoding_is_stable() {
     command.session.as_mut().unwrap().request = Some(RequestFingerprint { user: 4, operation: 5 });
     let expected = [
         // The format version, the timestamp, the start of TTLs and the maximum value size.
-        &[3, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0][..],
+        &[4, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9][..],
         // The session and its fingerprint.
-        &[1, 7, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0],
-        &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
-        &[1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 7, 0, 0, 0, 0, 0, 0, 0, 6, 1, 0],
+        &[1, 4, 5],
         // A write with three operations.
-        &[1, 3, 0, 0, 0],
-        &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
-        &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 2],
-        &[1, 0, 0, 0, 1, 0, 0, 0, b'k', 11],
-        &[0; 16 + 4 + 4],
+        &[1, 3],
+        &[1, 1, b'k', 1, 1, b'v'],
+        &[1, 1, b'k', 2],
+        &[1, 1, b'k', 11],
+        &[0; 16 + 1 + 1],
     ];
     assert_eq!(command.encode(), expected.concat());
 }

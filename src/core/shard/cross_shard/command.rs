@@ -1,12 +1,10 @@
 //! The commands and replies of the two-phase commit protocol, and their encoding.
 
-use bytes::BufMut;
-
-use crate::shard::codec::{DecodeError, Reader, put_list, put_option};
-use crate::shard::command::{TxnOp, TxnOps, put_txn_op, read_txn_op};
+use crate::codec::{DecodeError, codec_enum, codec_structs};
+use crate::shard::command::{TxnOp, TxnOps};
 use crate::shard::cross_shard::{TransactionActivity, TransactionId};
 use crate::shard::rejection::WriteRejection;
-use crate::shard::reply::{CommandReply, TxnOpResult, put_txn_op_result, read_txn_op_result};
+use crate::shard::reply::{CommandReply, TxnOpResult};
 use crate::types::{PartitionId, Revision, Timestamp};
 
 /// One step of a transaction across shards, as a command for one shard.
@@ -99,19 +97,6 @@ pub enum CrossShardReply {
     Activity(TransactionActivity),
 }
 
-const COMMAND_PREPARE: u8 = 1;
-const COMMAND_COMMIT: u8 = 2;
-const COMMAND_REJECT: u8 = 3;
-const COMMAND_RECOVER: u8 = 4;
-const COMMAND_RESOLVE: u8 = 5;
-const COMMAND_FORGET: u8 = 6;
-const COMMAND_PAUSE: u8 = 7;
-
-const REPLY_DECIDED: u8 = 1;
-const REPLY_FENCED: u8 = 2;
-const REPLY_RECOVERED: u8 = 3;
-const REPLY_ACTIVITY: u8 = 4;
-
 impl CrossShardCommand {
     /// Returns the operations that the command evaluates.
     pub(crate) fn ops(&self) -> &[TxnOp] {
@@ -120,179 +105,51 @@ impl CrossShardCommand {
             _ => &[],
         }
     }
+}
 
-    pub(in crate::shard) fn encoded_len(&self) -> usize {
-        let mut out = Vec::new();
-        self.encode(&mut out);
-        out.len()
+codec_enum! { CrossShardCommand {
+    1 => (CrossShardCommand::Prepare { id, home, ops }) id, home, ops;
+    2 => (CrossShardCommand::Commit { id, participants, ops, results })
+        id, participants, ops, results;
+    3 => (CrossShardCommand::Reject(rejection)) rejection;
+    4 => (CrossShardCommand::Recover { id, shard }) id, shard;
+    5 => (CrossShardCommand::Resolve(resolutions)) resolutions;
+    6 => (CrossShardCommand::Forget(ids)) ids;
+    7 => (CrossShardCommand::Pause(duration_ms)) duration_ms;
+} }
+
+codec_enum! { CrossShardReply {
+    1 => (CrossShardReply::Decided { is_committed, reply })
+        is_committed, reply then check_is_for_client;
+    2 => (CrossShardReply::Fenced(fence)) fence;
+    3 => (CrossShardReply::Recovered(committed)) committed;
+    4 => (CrossShardReply::Activity(activity)) activity;
+} }
+
+codec_structs! {
+    TransactionId { started, nonce }
+    Resolution { id, committed }
+    Participant { shard, prepared_at }
+    TransactionActivity { last_commit, prepared }
+}
+
+/// Checks that a decoded commit has one missing result for each of its operations.
+pub(in crate::shard) fn check_commit_results(
+    command: Box<CrossShardCommand>,
+) -> Result<Box<CrossShardCommand>, DecodeError> {
+    if let CrossShardCommand::Commit { ops, results, .. } = &*command
+        && results.iter().filter(|result| result.is_none()).count() != ops.len()
+    {
+        let problem = "does not have one missing result for each operation";
+        return Err(DecodeError::Invalid { field: "CrossShardCommand.results", problem });
     }
+    Ok(command)
+}
 
-    pub(in crate::shard) fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            CrossShardCommand::Prepare { id, home, ops } => {
-                out.put_u8(COMMAND_PREPARE);
-                put_id(id, out);
-                put_shard(home, out);
-                put_list(ops.iter(), out, put_txn_op);
-            }
-            CrossShardCommand::Commit { id, participants, ops, results } => {
-                out.put_u8(COMMAND_COMMIT);
-                put_id(id, out);
-                put_list(participants.iter(), out, put_participant);
-                put_list(ops.iter(), out, put_txn_op);
-                put_list(results.iter(), out, |result, out| {
-                    put_option(result.as_ref(), out, put_txn_op_result);
-                });
-            }
-            CrossShardCommand::Reject(rejection) => {
-                out.put_u8(COMMAND_REJECT);
-                rejection.encode(out);
-            }
-            CrossShardCommand::Recover { id, shard } => {
-                out.put_u8(COMMAND_RECOVER);
-                put_id(id, out);
-                put_shard(shard, out);
-            }
-            CrossShardCommand::Resolve(resolutions) => {
-                out.put_u8(COMMAND_RESOLVE);
-                put_list(resolutions.iter(), out, |resolution, out| {
-                    put_id(&resolution.id, out);
-                    put_committed(resolution.committed, out);
-                });
-            }
-            CrossShardCommand::Forget(ids) => {
-                out.put_u8(COMMAND_FORGET);
-                put_list(ids.iter(), out, put_id);
-            }
-            CrossShardCommand::Pause(duration_ms) => {
-                out.put_u8(COMMAND_PAUSE);
-                out.put_u32_le(*duration_ms);
-            }
-        }
+fn check_is_for_client(reply: Box<CommandReply>) -> Result<Box<CommandReply>, DecodeError> {
+    if matches!(*reply, CommandReply::CrossShard(_)) {
+        let problem = "is not a reply for a client";
+        return Err(DecodeError::Invalid { field: "CrossShardReply.reply", problem });
     }
-
-    pub(in crate::shard) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(match reader.read_u8()? {
-            COMMAND_PREPARE => CrossShardCommand::Prepare {
-                id: read_id(reader)?,
-                home: read_shard(reader)?,
-                ops: reader.read_list(read_txn_op)?,
-            },
-            COMMAND_COMMIT => {
-                let id = read_id(reader)?;
-                let participants = reader.read_list(read_participant)?;
-                let ops: TxnOps = reader.read_list(read_txn_op)?;
-                let results: Vec<_> = reader.read_list(|reader| {
-                    reader.read_option("a participant's result", read_txn_op_result)
-                })?;
-                if results.iter().filter(|result| result.is_none()).count() != ops.len() {
-                    let reason = "a commit does not have one missing result for each operation";
-                    return Err(DecodeError::Malformed { reason });
-                }
-                CrossShardCommand::Commit { id, participants, ops, results }
-            }
-            COMMAND_REJECT => {
-                let kind = reader.read_u8()?;
-                CrossShardCommand::Reject(WriteRejection::decode(kind, reader)?)
-            }
-            COMMAND_RECOVER => {
-                CrossShardCommand::Recover { id: read_id(reader)?, shard: read_shard(reader)? }
-            }
-            COMMAND_RESOLVE => CrossShardCommand::Resolve(reader.read_list(|reader| {
-                let id = read_id(reader)?;
-                Ok(Resolution { id, committed: read_committed(reader)? })
-            })?),
-            COMMAND_FORGET => CrossShardCommand::Forget(reader.read_list(read_id)?),
-            COMMAND_PAUSE => CrossShardCommand::Pause(reader.read_u32()?),
-            kind => return Err(DecodeError::UnknownKind { what: "a transaction command", kind }),
-        })
-    }
-}
-
-impl CrossShardReply {
-    pub(in crate::shard) fn encoded_len(&self) -> usize {
-        1 + match self {
-            CrossShardReply::Decided { reply, .. } => 1 + reply.encoded_len(),
-            CrossShardReply::Fenced(_) => 8,
-            CrossShardReply::Recovered(committed) => 1 + committed.map_or(0, |_| 8),
-            CrossShardReply::Activity(_) => 2 * 8,
-        }
-    }
-
-    pub(in crate::shard) fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            CrossShardReply::Decided { is_committed, reply } => {
-                out.put_u8(REPLY_DECIDED);
-                out.put_u8(u8::from(*is_committed));
-                reply.encode_into(out);
-            }
-            CrossShardReply::Fenced(fence) => {
-                out.put_u8(REPLY_FENCED);
-                out.put_u64_le(fence.0);
-            }
-            CrossShardReply::Recovered(committed) => {
-                out.put_u8(REPLY_RECOVERED);
-                put_committed(*committed, out);
-            }
-            CrossShardReply::Activity(activity) => {
-                out.put_u8(REPLY_ACTIVITY);
-                out.put_u64_le(activity.last_commit.0);
-                out.put_u64_le(activity.prepared);
-            }
-        }
-    }
-
-    /// Decodes the rest of the input.
-    pub(in crate::shard) fn decode(mut reader: Reader<'_>) -> Result<Self, DecodeError> {
-        let reply = match reader.read_u8()? {
-            REPLY_DECIDED => {
-                let is_committed = reader.read_flag("a decision")?;
-                let reply = CommandReply::decode_for_client(reader.into_remaining())?;
-                return Ok(CrossShardReply::Decided { is_committed, reply: Box::new(reply) });
-            }
-            REPLY_FENCED => CrossShardReply::Fenced(Timestamp(reader.read_u64()?)),
-            REPLY_RECOVERED => CrossShardReply::Recovered(read_committed(&mut reader)?),
-            REPLY_ACTIVITY => CrossShardReply::Activity(TransactionActivity {
-                last_commit: Revision(reader.read_u64()?),
-                prepared: reader.read_u64()?,
-            }),
-            kind => return Err(DecodeError::UnknownKind { what: "a transaction reply", kind }),
-        };
-        reader.finish(reply)
-    }
-}
-
-fn put_committed(committed: Option<Revision>, out: &mut Vec<u8>) {
-    put_option(committed.as_ref(), out, |revision, out| out.put_u64_le(revision.0));
-}
-
-fn read_committed(reader: &mut Reader<'_>) -> Result<Option<Revision>, DecodeError> {
-    reader.read_option("a decision", |reader| reader.read_u64().map(Revision))
-}
-
-pub(super) fn put_participant(participant: &Participant, out: &mut Vec<u8>) {
-    put_shard(&participant.shard, out);
-    out.put_u64_le(participant.prepared_at.0);
-}
-
-pub(super) fn read_participant(reader: &mut Reader<'_>) -> Result<Participant, DecodeError> {
-    Ok(Participant { shard: read_shard(reader)?, prepared_at: Revision(reader.read_u64()?) })
-}
-
-pub(super) fn put_id(id: &TransactionId, out: &mut Vec<u8>) {
-    out.put_u64_le(id.started.0);
-    out.put_u64_le(id.nonce);
-}
-
-pub(super) fn read_id(reader: &mut Reader<'_>) -> Result<TransactionId, DecodeError> {
-    Ok(TransactionId { started: Timestamp(reader.read_u64()?), nonce: reader.read_u64()? })
-}
-
-pub(super) fn put_shard(shard: &PartitionId, out: &mut Vec<u8>) {
-    out.put_u32_le(u32::from(shard.0));
-}
-
-pub(super) fn read_shard(reader: &mut Reader<'_>) -> Result<PartitionId, DecodeError> {
-    let shard = u16::try_from(reader.read_u32()?);
-    shard.map(PartitionId).or(Err(DecodeError::Malformed { reason: "a shard is out of range" }))
+    Ok(reply)
 }

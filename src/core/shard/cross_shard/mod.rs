@@ -28,6 +28,7 @@ mod table;
 
 use std::fmt;
 
+pub(super) use self::command::check_commit_results;
 pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution};
 pub use self::plan::{PreparedParts, TransactionPlan};
 pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};

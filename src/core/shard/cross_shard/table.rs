@@ -7,18 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
+use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs, encode_to_vec};
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
-use crate::shard::codec::{DecodeError, Reader, RowError, put_bytes, put_list};
 use crate::shard::command::TxnOp;
-use crate::shard::cross_shard::command::{
-    put_id, put_participant, put_shard, read_id, read_participant, read_shard,
-};
 use crate::shard::cross_shard::{Participant, Resolution, TransactionActivity, TransactionId};
 use crate::shard::digest::StateDigest;
-use crate::shard::rejection::{put_stored_value, read_stored_value};
+use crate::shard::row_error::RowError;
 use crate::shard::stored::{StoredValue, encode_internal_record};
 use crate::types::{Expiry, Key, KeyspaceId, PartitionId, Record, Revision, Row, Timestamp};
 
@@ -31,14 +26,16 @@ const LOCK_OVERHEAD_BYTES: usize = 256;
 /// The longest pause. It bounds the effect of a pause that was dated by a wrong clock.
 const MAX_PAUSE_MS: u64 = 10_000;
 
-const DESCRIPTION: &str = "the state of a transaction";
-const VERSION: u8 = 1;
+const FORMAT: Format = Format { name: "the state of a transaction", version: 2 };
 
 // The first byte of a row's key. An ID follows, except for the marks. The keys thus have 1 or 17
 // bytes, and those of sessions have 8 or 16.
 const ROW_PREPARED: u8 = 1;
 const ROW_DECISION: u8 = 2;
 const ROW_MARKS: u8 = 3;
+
+/// What errors call the key of a row.
+const ROW_KEY_FIELD: &str = "the row's key";
 
 /// The lock of a prepared transaction on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +129,13 @@ struct Marks {
     paused_until_ms: u64,
 }
 
+codec_structs! {
+    PreparedTransaction { home, locks, writes }
+    PreparedWrite { keyspace, key, stored }
+    KeyLock { is_exclusive, expires_at }
+    Marks { fence, last_commit, paused_until_ms }
+}
+
 /// The transactions across shards in which one shard takes part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransactionTable {
@@ -157,9 +161,9 @@ impl TransactionTable {
     /// Fails if the row is not a valid row of this table.
     pub fn load_row(&mut self, row: &Row) -> Result<(), RowError> {
         let stored = StoredValue::from_record(&row.record)
-            .map_err(|source| RowError::Record { what: DESCRIPTION, source })?;
+            .map_err(|source| RowError::Record { what: FORMAT.name, source })?;
         self.decode_row(&row.key, &stored)
-            .map_err(|source| RowError::Value { what: DESCRIPTION, source })
+            .map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
 
     fn decode_row(&mut self, key: &Key, stored: &StoredValue) -> Result<(), DecodeError> {
@@ -167,29 +171,21 @@ impl TransactionTable {
         let revision = stored.modified;
         let digest = StateDigest::of_value_in(KeyspaceId::SESSIONS, key, stored);
         let mut key = Reader::new(key.as_bytes());
-        let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
-        match key.read_u8()? {
+        let value = Reader::new(value);
+        match key.read_byte(ROW_KEY_FIELD)? {
             ROW_PREPARED => {
-                let state = read_prepared(&mut reader)?;
+                let state = FORMAT.decode(value)?;
                 self.insert_prepared(read_id(&mut key)?, TableEntry { state, revision, digest });
             }
             ROW_DECISION => {
-                let state = reader.read_list(read_participant)?;
+                let state = FORMAT.decode(value)?;
                 self.decisions.insert(read_id(&mut key)?, TableEntry { state, revision, digest });
             }
-            ROW_MARKS => {
-                let state = Marks {
-                    fence: Timestamp(reader.read_u64()?),
-                    last_commit: Revision(reader.read_u64()?),
-                    paused_until_ms: reader.read_u64()?,
-                };
-                self.marks = TableEntry { state, revision, digest };
-            }
-            kind => return Err(DecodeError::UnknownKind { what: DESCRIPTION, kind }),
+            ROW_MARKS => self.marks = TableEntry { state: FORMAT.decode(value)?, revision, digest },
+            kind => return Err(DecodeError::Unknown { field: ROW_KEY_FIELD, value: kind.into() }),
         }
         self.digest += digest;
-        key.finish(())?;
-        reader.finish(())
+        key.finish()
     }
 
     /// Returns the number of prepared transactions and the revision of the last commit.
@@ -314,7 +310,7 @@ impl TransactionTable {
         changed: &mut EntryRows,
     ) {
         let key = row_key(ROW_PREPARED, id);
-        let digest = self.write_row(key, revision, changed, |out| put_prepared(&state, out));
+        let digest = self.write_row(key, revision, changed, &|writer| state.write(writer));
         self.insert_prepared(id, TableEntry { state, revision, digest });
     }
 
@@ -354,8 +350,8 @@ impl TransactionTable {
         revision: Revision,
         changed: &mut EntryRows,
     ) {
-        let digest = self.write_row(row_key(ROW_DECISION, id), revision, changed, |out| {
-            put_list(participants.iter(), out, put_participant);
+        let digest = self.write_row(row_key(ROW_DECISION, id), revision, changed, &|writer| {
+            participants.write(writer)
         });
         let earlier =
             self.decisions.insert(id, TableEntry { state: participants, revision, digest });
@@ -409,11 +405,8 @@ impl TransactionTable {
             return;
         }
         self.digest -= self.marks.digest;
-        let digest = self.write_row(Key::new(&[ROW_MARKS]), revision, changed, |out| {
-            out.put_u64_le(state.fence.0);
-            out.put_u64_le(state.last_commit.0);
-            out.put_u64_le(state.paused_until_ms);
-        });
+        let digest = self
+            .write_row(Key::new(&[ROW_MARKS]), revision, changed, &|writer| state.write(writer));
         self.marks = TableEntry { state, revision, digest };
     }
 
@@ -423,13 +416,9 @@ impl TransactionTable {
         key: Key,
         revision: Revision,
         changed: &mut EntryRows,
-        encode: impl FnOnce(&mut Vec<u8>),
+        write: &dyn Fn(&mut Writer<'_>),
     ) -> StateDigest {
-        const TYPICAL_BYTES: usize = 32;
-        let record = encode_internal_record(revision, revision, TYPICAL_BYTES, |out| {
-            out.put_u8(VERSION);
-            encode(out);
-        });
+        let record = encode_internal_record(revision, revision, FORMAT, write);
         let digest = StateDigest::of_record(KeyspaceId::SESSIONS, &key, &record);
         self.digest += digest;
         changed.push(Row { keyspace: KeyspaceId::SESSIONS, key, record });
@@ -449,39 +438,17 @@ impl TransactionTable {
     }
 }
 
+/// Returns the key of a transaction's row. The ID has a fixed size here, because the length of a
+/// key distinguishes it from that of a session.
 fn row_key(kind: u8, id: TransactionId) -> Key {
-    let mut bytes = vec![kind];
-    put_id(&id, &mut bytes);
-    Key::new(&bytes)
+    Key::new(&encode_to_vec(&|writer| {
+        writer.write_byte(kind);
+        writer.write_fixed(id.started.0);
+        writer.write_fixed(id.nonce);
+    }))
 }
 
-fn put_prepared(prepared: &PreparedTransaction, out: &mut Vec<u8>) {
-    put_shard(&prepared.home, out);
-    put_list(prepared.locks.iter(), out, |(key, lock), out| {
-        put_bytes(key.as_bytes(), out);
-        out.put_u8(u8::from(lock.is_exclusive));
-        // The value had not expired when it was locked, so 0 cannot be its expiry time.
-        out.put_u64_le(lock.expires_at.map_or(0, |expiry| expiry.0));
-    });
-    put_list(prepared.writes.iter(), out, |PreparedWrite { keyspace, key, stored }, out| {
-        out.put_u32_le(keyspace.0);
-        put_bytes(key.as_bytes(), out);
-        put_stored_value(stored, out);
-    });
-}
-
-fn read_prepared(reader: &mut Reader<'_>) -> Result<PreparedTransaction, DecodeError> {
-    let home = read_shard(reader)?;
-    let locks = reader.read_list(|reader| {
-        let key = Key::new(reader.read_slice()?);
-        let is_exclusive = reader.read_u8()? != 0;
-        let expires_at = Some(Expiry(reader.read_u64()?)).filter(|expiry| expiry.0 != 0);
-        Ok((key, KeyLock { is_exclusive, expires_at }))
-    })?;
-    let writes = reader.read_list(|reader| {
-        let keyspace = KeyspaceId(reader.read_u32()?);
-        let key = Key::new(reader.read_slice()?);
-        Ok(PreparedWrite { keyspace, key, stored: read_stored_value(reader)? })
-    })?;
-    Ok(PreparedTransaction { home, locks, writes })
+fn read_id(key: &mut Reader<'_>) -> Result<TransactionId, DecodeError> {
+    let started = Timestamp(key.read_fixed(ROW_KEY_FIELD)?);
+    Ok(TransactionId { started, nonce: key.read_fixed(ROW_KEY_FIELD)? })
 }

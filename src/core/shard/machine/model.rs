@@ -342,8 +342,9 @@ impl ReferenceModel {
 
     fn total_cached_reply_bytes(&self) -> usize {
         let replies = self.sessions.values().flat_map(|session| session.replies.values());
-        // The generated commands have no fingerprint, whose absence is encoded in one byte.
-        replies.map(|reply| 1 + reply.encode().len()).sum()
+        // The generated commands have no fingerprint, whose absence is encoded in one byte. A
+        // cached reply omits its version byte.
+        replies.map(|reply| reply.encode().len()).sum()
     }
 
     fn expire_sessions(&mut self, should_expire: impl Fn(&ModelSession) -> bool) {

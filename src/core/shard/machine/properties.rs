@@ -23,7 +23,7 @@ use crate::types::{ClientId, Expiry, ReplicaId, Term};
 
 /// Session limits that are small enough for the generated logs to exceed them.
 const LIMITS: SessionLimits =
-    SessionLimits { max_sessions: 3, max_replies_bytes: 250, max_reply_bytes: 45 };
+    SessionLimits { max_sessions: 3, max_replies_bytes: 180, max_reply_bytes: 36 };
 
 fn any_value() -> impl Strategy<Value = Bytes> {
     vec(select(&b"xy"[..]), 0..5).prop_map(Bytes::from)

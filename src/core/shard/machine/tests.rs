@@ -400,11 +400,11 @@ fn malformed_command_is_rejected_with_reason() {
     let mut replica = new_replica();
     let mut too_long = write_command(1, vec![put_op("k", "v")]).encode().to_vec();
     too_long.push(0);
-    let unknown = "a command has format version 4, which this binary does not support";
+    let unknown = "a command has format version 3, which this binary does not support";
     let cases = [
-        (vec![], "unexpected end of data"),
-        (vec![3, 2], "unexpected end of data"),
-        (vec![4, 0], unknown),
+        (vec![], "a command is missing"),
+        (vec![4, 2], "Command.timestamp is missing"),
+        (vec![3, 0], unknown),
     ];
     for (bytes, detail) in
         cases.into_iter().chain([(too_long, "1 trailing bytes after the end of the data")])

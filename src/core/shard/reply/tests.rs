@@ -103,13 +103,15 @@ proptest! {
     fn incomplete_reply_is_rejected(reply in any_reply(), cut in any::<prop::sample::Index>()) {
         let bytes = reply.encode();
         let cut = cut.index(bytes.len());
-        prop_assert_eq!(CommandReply::decode(&bytes[..cut]), Err(DecodeError::UnexpectedEnd));
+        let decoded = CommandReply::decode(&bytes[..cut]);
+        let is_missing = matches!(decoded, Err(DecodeError::Missing { .. }));
+        prop_assert!(is_missing);
     }
 
     #[test]
     fn decoding_arbitrary_bytes_does_not_panic(mut bytes in vec(any::<u8>(), 0..80), use_valid_version in any::<bool>()) {
         if use_valid_version && !bytes.is_empty() {
-            bytes[0] = VERSION;
+            bytes[0] = FORMAT.version;
         }
         if let Ok(reply) = CommandReply::decode(&bytes) {
             prop_assert_eq!(&reply.encode()[..], &bytes[..]);
@@ -133,9 +135,9 @@ proptest! {
 #[test]
 fn decode_error_reports_unknown_version_or_kind() {
     let decode = |bytes: &[u8]| CommandReply::decode(bytes).map_err(|error| error.to_string());
-    let expected = "a reply has format version 2, which this binary does not support";
-    assert_eq!(decode(&[2, 1]), Err(expected.to_owned()));
-    assert_eq!(decode(&[1, 99]), Err("a reply has unknown kind 99".to_owned()));
+    let expected = "a reply has format version 1, which this binary does not support";
+    assert_eq!(decode(&[1, 1]), Err(expected.to_owned()));
+    assert_eq!(decode(&[2, 99]), Err("a reply has unknown value 99".to_owned()));
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn reply_truncation_drops_values_before_operation_results() {
     let full = written(vec![op_result(Some(Bytes::from_static(&[7; 100])))]);
     assert_eq!(full.clone().truncated_to_fit(50), written(vec![op_result(None)]));
     assert_eq!(full.clone().truncated_to_fit(200), full);
-    assert_eq!(full.truncated_to_fit(20), written(Vec::new()));
+    assert_eq!(full.truncated_to_fit(18), written(Vec::new()));
 }
 
 #[test]
@@ -184,12 +186,12 @@ fn reply_encoding_is_stable() {
         CommandReply::Written { revision: Revision(7), results: vec![minimal, full].into() };
     let expected = [
         // The format version, the kind, the revision and the number of results.
-        &[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0][..],
+        &[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2][..],
         // The minimal result.
-        &[1, 5, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 0, 5, 0, 0, 0, 0, 0],
         // The full result.
-        &[0x3f, 5, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'v'],
-        &[6, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0],
+        &[1, 1, 2, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, b'v'],
+        &[1, 6, 4, 1, 6, 0, 0, 0, 0, 0, 0, 0],
     ];
     assert_eq!(reply.encode(), expected.concat());
 }

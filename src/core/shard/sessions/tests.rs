@@ -382,8 +382,10 @@ proptest! {
         // Truncate only after the eight-byte header of the stored value, so that the error comes
         // from decoding the session and not the header.
         let cut = value.slice(..8 + cut.index(value.len() - 8));
-        let error = RowError::Value { what: SESSION_ROW_DESCRIPTION, source: DecodeError::UnexpectedEnd };
-        prop_assert_eq!(Session::from_row(&row_with_value(&row, cut)), Err(error));
+        let error = Session::from_row(&row_with_value(&row, cut)).unwrap_err();
+        let is_missing =
+            matches!(error, RowError::Value { source: DecodeError::Missing { .. }, .. });
+        prop_assert!(is_missing, "{}", error);
     }
 
     #[test]
@@ -445,8 +447,8 @@ fn invalid_session_row_is_rejected_with_reason() {
     assert!(error.contains("corrupt") && error.contains("4 bytes"), "{error}");
     let outside = Session { acknowledged: 1, ..session };
     let source =
-        DecodeError::Malformed { reason: "a cached reply is outside the session's window" };
-    let error = RowError::Value { what: SESSION_ROW_DESCRIPTION, source };
+        DecodeError::Invalid { field: "Session.replies", problem: "exceeds the session's window" };
+    let error = RowError::Value { what: FORMAT.name, source };
     assert_eq!(Session::from_row(&outside.to_row()), Err(error));
     let tombstone = Row { record: Record { value: None, ..row.record.clone() }, ..row };
     assert_eq!(Session::from_row(&tombstone), Ok(None), "the session has expired");

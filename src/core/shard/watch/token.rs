@@ -8,21 +8,13 @@
 //! Positions are meaningful only within one history of a keyspace, which a [`WatchOrigin`]
 //! identifies. Another cluster has other logs, and a restore replaces the keyspace's contents.
 //!
-//! A token is the hex encoding of these fields, with sizes in bytes: version (1), keyspace (4),
-//! CRC32C of the watched key or prefix (4), cluster ID (8), the index of the keyspace's last restore
-//! (a protobuf varint, 1 to 10), one position per watched partition (also a varint), the number of
-//! partly delivered entries followed by the partition and the delivered events of each (all varints),
-//! and the CRC32C of all preceding bytes (4). A token has about 50 characters for a key.
-//!
-//! During the initial snapshot, the [`SnapshotProgress`] precedes the checksum: the number of
-//! pending partitions and the revision of each (all varints), and the last key that was read.
+//! A token has the same header and checksum as a [listing cursor](crate::listing::cursor). It omits
+//! the numbers of the watched partitions, which follow from the watched key or prefix.
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, Bytes};
-use prost::{decode_length_delimiter, encode_length_delimiter};
-
-use crate::listing::cursor::{CursorError, decode_payload, encode_header, encode_with_checksum};
+use crate::codec::codec_structs;
+use crate::listing::cursor::{CursorError, CursorHeader};
 use crate::ring::Partitioning;
 use crate::shard::watch::{KeySelection, WatchTarget};
 use crate::types::{ClusterId, Key, LogIndex, PartitionId, Revision};
@@ -61,24 +53,40 @@ pub struct SnapshotProgress {
     pub after: Option<Key>,
 }
 
+/// The payload of a token.
+struct TokenPayload {
+    origin: WatchOrigin,
+    /// The position in each watched partition, in order.
+    positions: Vec<LogIndex>,
+    delivered_events: BTreeMap<PartitionId, usize>,
+    snapshot: Option<SnapshotPayload>,
+}
+
+/// The [`SnapshotProgress`] in a token.
+struct SnapshotPayload {
+    /// The revisions of the pending partitions, which are the last of the watched ones.
+    revisions: Vec<Revision>,
+    after: Option<Key>,
+}
+
+codec_structs! {
+    TokenPayload { origin, positions, delivered_events, snapshot }
+    WatchOrigin { cluster, last_restore }
+    SnapshotPayload { revisions, after }
+}
+
 /// Encodes the state of a watch as a resume token.
 pub fn encode(target: &WatchTarget, origin: WatchOrigin, point: &ResumePoint) -> String {
-    let mut bytes = encode_header(target.keyspace, selection_checksum(&target.selection));
-    bytes.extend(origin.cluster.0.to_be_bytes());
-    for index in std::iter::once(&origin.last_restore).chain(point.positions.values()) {
-        put_varint(index.0, &mut bytes);
-    }
-    put_varint(point.delivered_events.len() as u64, &mut bytes);
-    for (partition, count) in &point.delivered_events {
-        put_varint(partition.0.into(), &mut bytes);
-        put_varint(*count as u64, &mut bytes);
-    }
-    if let Some(SnapshotProgress { pending, after }) = &point.snapshot {
-        put_varint(pending.len() as u64, &mut bytes);
-        pending.values().for_each(|revision| put_varint(revision.0, &mut bytes));
-        bytes.extend(after.iter().flat_map(Key::as_bytes));
-    }
-    encode_with_checksum(bytes)
+    let snapshot = point.snapshot.as_ref().map(|progress| SnapshotPayload {
+        revisions: progress.pending.values().copied().collect(),
+        after: progress.after.clone(),
+    });
+    header_for(target).encode(&TokenPayload {
+        origin,
+        positions: point.positions.values().copied().collect(),
+        delivered_events: point.delivered_events.clone(),
+        snapshot,
+    })
 }
 
 /// Decodes a resume token. Returns `None` if the token has another origin, in which case the watch
@@ -92,49 +100,36 @@ pub fn decode(
     origin: WatchOrigin,
     partitioning: Partitioning,
 ) -> Result<Option<ResumePoint>, CursorError> {
-    let (header, mut rest) = decode_payload(text)?;
-    let cluster = ClusterId(rest.try_get_u64()?);
+    let (header, payload) = CursorHeader::decode::<TokenPayload>(text)?;
     // Compare the origin first, because a restored keyspace may have a new ID.
-    if (WatchOrigin { cluster, last_restore: LogIndex(take_varint(&mut rest)?) }) != origin {
+    if payload.origin != origin {
         return Ok(None);
     }
-    header.check_matches(target.keyspace, selection_checksum(&target.selection))?;
-    let mut positions = WatchPositions::new();
-    for partition in target.selection.candidate_partitions(partitioning) {
-        positions.insert(partition, LogIndex(take_varint(&mut rest)?));
+    header.check_matches(header_for(target))?;
+    let partitions = Vec::from_iter(target.selection.candidate_partitions(partitioning));
+    let TokenPayload { positions, delivered_events, snapshot, .. } = payload;
+    let is_watched = |partition: &PartitionId| partitions.contains(partition);
+    if positions.len() != partitions.len() || !delivered_events.keys().all(is_watched) {
+        return Err(CursorError::Malformed);
     }
-    let mut delivered_events = BTreeMap::new();
-    for _ in 0..take_varint(&mut rest)? {
-        let partition = u16::try_from(take_varint(&mut rest)?).ok().map(PartitionId);
-        let partition = partition.filter(|partition| positions.contains_key(partition));
-        let count = take_varint(&mut rest)? as usize;
-        delivered_events.insert(partition.ok_or(CursorError::Malformed)?, count);
-    }
-    let snapshot = (!rest.is_empty()).then(|| decode_snapshot(rest, &positions)).transpose()?;
+    let positions = partitions.into_iter().zip(positions).collect();
+    let snapshot = snapshot.map(|snapshot| decode_snapshot(snapshot, &positions)).transpose()?;
     Ok(Some(ResumePoint { positions, delivered_events, snapshot }))
 }
 
 fn decode_snapshot(
-    mut bytes: Bytes,
+    snapshot: SnapshotPayload,
     positions: &WatchPositions,
 ) -> Result<SnapshotProgress, CursorError> {
-    let count = take_varint(&mut bytes)? as usize;
-    let finished = positions.len().checked_sub(count).ok_or(CursorError::Malformed)?;
-    let mut pending = BTreeMap::new();
-    for partition in positions.keys().skip(finished) {
-        pending.insert(*partition, Revision(take_varint(&mut bytes)?));
-    }
-    Ok(SnapshotProgress { pending, after: (!bytes.is_empty()).then(|| Key::from(bytes)) })
+    let SnapshotPayload { revisions, after } = snapshot;
+    let finished = positions.len().checked_sub(revisions.len()).ok_or(CursorError::Malformed)?;
+    let pending = positions.keys().copied().skip(finished).zip(revisions).collect();
+    Ok(SnapshotProgress { pending, after })
 }
 
-fn put_varint(number: u64, bytes: &mut Vec<u8>) {
-    encode_length_delimiter(number as usize, bytes)
-        .expect("invariant: writing to a Vec cannot fail");
-}
-
-fn take_varint(bytes: &mut Bytes) -> Result<u64, CursorError> {
-    let number = decode_length_delimiter(bytes).map_err(|_| CursorError::Malformed)?;
-    Ok(number as u64)
+fn header_for(target: &WatchTarget) -> CursorHeader {
+    let selection_checksum = selection_checksum(&target.selection);
+    CursorHeader { keyspace: target.keyspace, selection_checksum }
 }
 
 /// Returns a checksum of the watched key or prefix, which ties a resume token to its watch. A key

@@ -69,7 +69,7 @@ fn membership_must_map_each_replica_to_exactly_one_node() {
         roles[index] = &[4];
         assert_eq!(
             decode_error_for_membership(&[1, 2], roles),
-            format!("Membership.nodes does not contain 4 from Membership.{role}")
+            format!("Membership.{role} contains a replica without a node")
         );
     }
 }

@@ -1,0 +1,295 @@
+//! The binary encoding of peer messages, Raft commands, WAL records, internal rows, procedure calls
+//! and cursors (decision 0105).
+//!
+//! A type implements [`Codec`], normally by listing its fields in [`codec_structs!`] or its
+//! variants in [`codec_enum!`]. That one list generates the encoder and the decoder, and the
+//! compiler rejects a list that omits a field or a variant. A length is measured by running the
+//! encoder without a buffer ([`encoded_len`]).
+//!
+//! # Format
+//!
+//! | Value | Encoding |
+//! |---|---|
+//! | Struct, tuple | Its fields, in the order in which they are listed |
+//! | Enum, `Option`, `Result`, `bool` | One byte that identifies the variant, then its fields |
+//! | Unsigned integer, `Duration` in microseconds | A varint (unsigned LEB128) |
+//! | Signed integer | A varint, after zigzag encoding |
+//! | Random ID, timestamp, revision, `f64` | 8 bytes, little-endian |
+//! | `u128` | 16 bytes, little-endian |
+//! | List, set, map | The number of items as a varint, then the items, with keys in order |
+//! | Key, value, string | The length as a varint, then the bytes |
+//!
+//! There are no field names or defaults, so a decoder cannot skip what it does not know. To change
+//! a format, add a variant with a new tag or raise the version of its [`Format`]. Write the new
+//! form only when the cluster's active protocol version includes it.
+//!
+//! # Guarantees
+//!
+//! * Equal values have equal encodings, so replicas can hash and compare them.
+//! * No input makes a decoder panic. Memory use is proportional to the size of the input, whatever
+//!   lengths it declares, and recursion is limited to [`MAX_DEPTH`] levels.
+//!
+//! # Examples
+//!
+//! ```
+//! use coterie_core::codec::{Format, Reader, codec_structs};
+//!
+//! #[derive(Debug, PartialEq)]
+//! struct Quota {
+//!     max_keys: u64,
+//!     owner: Option<String>,
+//! }
+//!
+//! codec_structs! { Quota { max_keys, owner } }
+//!
+//! const FORMAT: Format = Format { name: "a quota", version: 1 };
+//!
+//! let quota = Quota { max_keys: 300, owner: None };
+//! let bytes = FORMAT.encode(&quota);
+//! assert_eq!(bytes, [1_u8, 0xac, 0x02, 0].as_slice());
+//! assert_eq!(FORMAT.decode(Reader::new(&bytes)), Ok(quota));
+//! ```
+
+mod reader;
+mod std_types;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use bytes::Bytes;
+
+pub use self::reader::{MAX_DEPTH, Reader};
+pub use self::writer::{MIN_LARGE_VALUE_BYTES, Writer, encode_to_vec, encoded_len};
+pub use crate::{codec_enum, codec_structs};
+
+/// A value that has a binary encoding.
+pub trait Codec: Sized {
+    /// Writes the value.
+    fn write(&self, writer: &mut Writer<'_>);
+
+    /// Reads a value. `field` is the name to use for it in errors.
+    ///
+    /// # Errors
+    /// Fails if the input does not continue with a valid encoding.
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError>;
+}
+
+/// The reason why bytes cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The data starts with another version than that of its [`Format`].
+    #[error("{format} has format version {version}, which this binary does not support")]
+    UnknownVersion {
+        /// The name of the format.
+        format: &'static str,
+        /// The version in the data.
+        version: u8,
+    },
+    /// The input ends before or within a field, or a required field is absent.
+    #[error("{field} is missing")]
+    Missing {
+        /// The name of the field.
+        field: &'static str,
+    },
+    /// A number is out of range, or is not the tag of a known variant.
+    #[error("{field} has unknown value {value}")]
+    Unknown {
+        /// The name of the field.
+        field: &'static str,
+        /// The value of the field.
+        value: u64,
+    },
+    /// A field violates another rule of the format.
+    #[error("{field} {problem}")]
+    Invalid {
+        /// The name of the field.
+        field: &'static str,
+        /// What is wrong with the field.
+        problem: &'static str,
+    },
+    /// The input continues after the last field.
+    #[error("{bytes} trailing bytes after the end of the data")]
+    TrailingBytes {
+        /// The number of bytes that were not read.
+        bytes: usize,
+    },
+}
+
+/// A kind of data whose encoding starts with a version byte.
+#[derive(Clone, Copy, Debug)]
+pub struct Format {
+    /// What errors call the data, such as "a command".
+    pub name: &'static str,
+    /// The only version that this binary reads and writes.
+    pub version: u8,
+}
+
+impl Format {
+    /// Encodes the version and `value` into a buffer without spare capacity.
+    pub fn encode(self, value: &impl Codec) -> Bytes {
+        self.encode_with(&|writer| value.write(writer))
+    }
+
+    /// Like [`Format::encode`], for a value that `write` writes from borrowed parts.
+    pub fn encode_with(self, write: &dyn Fn(&mut Writer<'_>)) -> Bytes {
+        Bytes::from(encode_to_vec(&|writer| {
+            writer.write_byte(self.version);
+            write(writer);
+        }))
+    }
+
+    /// Decodes the whole input of `reader`.
+    ///
+    /// # Errors
+    /// Fails if the input has another version, is malformed, or continues after the value.
+    pub fn decode<T: Codec>(self, mut reader: Reader<'_>) -> Result<T, DecodeError> {
+        self.read_version(&mut reader)?;
+        let value = T::read(&mut reader, self.name)?;
+        reader.finish()?;
+        Ok(value)
+    }
+
+    /// Reads the version byte.
+    ///
+    /// # Errors
+    /// Fails if the byte is missing or is not the format's version.
+    pub fn read_version(self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        match reader.read_byte(self.name)? {
+            version if version == self.version => Ok(()),
+            version => Err(DecodeError::UnknownVersion { format: self.name, version }),
+        }
+    }
+}
+
+/// Implements [`crate::codec::Codec`] for structs.
+///
+/// All fields must be listed, and are encoded in the listed order. A field that is followed by
+/// `then function` is passed through that function after it is read, which may change it or reject
+/// it.
+#[macro_export]
+macro_rules! codec_structs {
+    ($($name:ident { $($field:ident $(then $function:ident)?),* $(,)? })*) => {$(
+        impl $crate::codec::Codec for $name {
+            fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
+                let $name { $($field),* } = self;
+                $($crate::codec::Codec::write($field, writer);)*
+            }
+
+            fn read(
+                reader: &mut $crate::codec::Reader<'_>,
+                _: &'static str,
+            ) -> ::std::result::Result<Self, $crate::codec::DecodeError> {
+                $(
+                    let name = concat!(stringify!($name), ".", stringify!($field));
+                    let $field = $crate::codec::Codec::read(reader, name)?;
+                    $(let $field = $function($field)?;)?
+                )*
+                Ok($name { $($field),* })
+            }
+        }
+    )*};
+}
+
+/// Implements [`crate::codec::Codec`] for an enum.
+///
+/// Each rule has the form `tag => (variant) fields;`. The variant is used both as a pattern and as
+/// an expression, and `fields` lists its variables as in [`codec_structs!`]. A tag must never be
+/// reused for another variant.
+#[macro_export]
+macro_rules! codec_enum {
+    ($name:ident {$(
+        $tag:literal => ($($variant:tt)*) $($field:ident $(then $function:ident)?),*;
+    )*}) => {
+        impl $crate::codec::Codec for $name {
+            fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
+                match self {$(
+                    $($variant)* => {
+                        writer.write_byte($tag);
+                        $($crate::codec::Codec::write($field, writer);)*
+                    }
+                )*}
+            }
+
+            fn read(
+                reader: &mut $crate::codec::Reader<'_>,
+                field: &'static str,
+            ) -> ::std::result::Result<Self, $crate::codec::DecodeError> {
+                match reader.read_byte(field)? {
+                    $($tag => {
+                        $(
+                            let name = concat!(stringify!($name), ".", stringify!($field));
+                            let $field = $crate::codec::Codec::read(reader, name)?;
+                            $(let $field = $function($field)?;)?
+                        )*
+                        Ok($($variant)*)
+                    })*
+                    tag => Err($crate::codec::DecodeError::Unknown { field, value: tag.into() }),
+                }
+            }
+        }
+    };
+}
+
+/// Implements [`Codec`] for enums without fields that have an `ALL` constant. A variant is encoded
+/// as its discriminant.
+macro_rules! codec_discriminants {
+    ($($name:ident)*) => {$(
+        impl $crate::codec::Codec for $name {
+            fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
+                writer.write_byte(*self as u8);
+            }
+
+            fn read(
+                reader: &mut $crate::codec::Reader<'_>,
+                field: &'static str,
+            ) -> Result<Self, $crate::codec::DecodeError> {
+                let tag = reader.read_byte(field)?;
+                let known = $name::ALL.into_iter().find(|variant| *variant as u8 == tag);
+                known.ok_or($crate::codec::DecodeError::Unknown { field, value: tag.into() })
+            }
+        }
+    )*};
+}
+pub(crate) use codec_discriminants;
+
+/// Implements [`Codec`] for newtypes, which are encoded like the type that they wrap.
+macro_rules! codec_newtypes {
+    ($($name:ident)*) => {$(
+        impl $crate::codec::Codec for $name {
+            #[inline]
+            fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
+                $crate::codec::Codec::write(&self.0, writer);
+            }
+
+            #[inline]
+            fn read(
+                reader: &mut $crate::codec::Reader<'_>,
+                field: &'static str,
+            ) -> Result<Self, $crate::codec::DecodeError> {
+                $crate::codec::Codec::read(reader, field).map($name)
+            }
+        }
+    )*};
+}
+pub(crate) use codec_newtypes;
+
+/// Implements [`Codec`] for `u64` newtypes whose values are usually large, as 8 bytes.
+macro_rules! codec_fixed_newtypes {
+    ($($name:ident)*) => {$(
+        impl $crate::codec::Codec for $name {
+            #[inline]
+            fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
+                writer.write_fixed(self.0);
+            }
+
+            #[inline]
+            fn read(
+                reader: &mut $crate::codec::Reader<'_>,
+                field: &'static str,
+            ) -> Result<Self, $crate::codec::DecodeError> {
+                reader.read_fixed(field).map($name)
+            }
+        }
+    )*};
+}
+pub(crate) use codec_fixed_newtypes;

@@ -1,0 +1,292 @@
+//! The binary encodings of peer messages, and of the types that only they carry.
+
+use bytes::Bytes;
+
+use crate::cluster::access::KeyPermissions;
+use crate::cluster::reaping::UnverifiedSender;
+use crate::cluster::rollback::{RunPosition, RunReport};
+use crate::codec::{
+    Codec, DecodeError, Reader, Writer, codec_discriminants, codec_enum, codec_fixed_newtypes,
+    codec_newtypes, codec_structs,
+};
+use crate::listing::{Direction, ListRange};
+use crate::load::admission::TrafficClass;
+use crate::message::{
+    Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
+    FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage, GroupRequest,
+    GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
+    RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, ReplicaRejection,
+    RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage, VersionRank, Write,
+    WriteAck, WriteReply,
+};
+use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
+use crate::shard::ForwardRejection;
+use crate::shard::procedure::ProcedureId;
+use crate::shard::procedure::call::{Call, CallResponse};
+use crate::shard::procedure::transaction::DeniedAccess;
+use crate::shard::verification::{DigestSample, ReplicaReport, RowCondition};
+use crate::shard::watch::{
+    KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
+};
+use crate::time::clock_skew::ClockReading;
+use crate::types::consistency::Consistency;
+use crate::types::trace::TraceParent;
+use crate::version::dvv::Context;
+use crate::version::merging::CrdtChange;
+
+codec_enum! { Message {
+    1 => (Message::ClockReading(reading)) reading;
+    2 => (Message::Write(write)) write;
+    // Nearly all write replies are plain acknowledgments, so those have a shorter form.
+    3 => (Message::WriteReply(WriteReply {
+        request,
+        outcome: Ok(WriteAck { conflict: None, rank: VersionRank::Newest }),
+    })) request;
+    4 => (Message::WriteReply(reply)) reply;
+    5 => (Message::CrdtUpdate(update)) update;
+    6 => (Message::CrdtUpdateReply(reply)) reply;
+    7 => (Message::Read(read)) read;
+    8 => (Message::ReadReply(reply)) reply;
+    9 => (Message::Scan(scan)) scan;
+    10 => (Message::ScanReply(reply)) reply;
+    11 => (Message::TreeRequest(request)) request;
+    12 => (Message::TreeReply(reply)) reply;
+    13 => (Message::List(list)) list;
+    14 => (Message::ListReply(reply)) reply;
+    15 => (Message::Group(message)) message;
+    16 => (Message::NodeHeartbeat(heartbeat)) heartbeat;
+    17 => (Message::Forward(forward)) forward;
+    18 => (Message::ForwardReply(reply)) reply;
+    19 => (Message::Snapshot(chunk)) chunk then check_snapshot_chunk;
+    20 => (Message::SnapshotReply(reply)) reply;
+    21 => (Message::BackupTask(task)) task;
+    22 => (Message::BackupTaskReply(reply)) reply;
+    23 => (Message::Report(request)) request;
+    24 => (Message::ReportReply(reply)) reply;
+    25 => (Message::AccessRevision(request)) request;
+    26 => (Message::AccessRevisionReply(reply)) reply;
+    27 => (Message::Trace(request, TraceParent { trace: [high, low], span, sampled }))
+        request, high, low, span, sampled;
+    28 => (Message::FanOutWrite(write)) write;
+    29 => (Message::ForwardedWrite(write)) write;
+    30 => (Message::FanOutFailure(failure)) failure;
+    31 => (Message::MissedWrites(missed)) missed;
+    32 => (Message::Broadcast(broadcast)) broadcast;
+    33 => (Message::BroadcastReply(reply)) reply;
+    34 => (Message::SystemState(request)) request;
+    35 => (Message::SystemStateReply(reply)) reply;
+    36 => (Message::RunReport(report)) report;
+} }
+
+codec_structs! {
+    ClockReading { wall_ms, sent_at, echo }
+    OpaqueMessage { request, body }
+    RunPosition { generation, lsn }
+    RunReport { sender, receiver }
+}
+
+codec_fixed_newtypes! { RequestId }
+
+codec_newtypes! { Namespace ProcedureId }
+
+codec_discriminants! { TrafficClass ReplicaRejection SnapshotRejection RowCondition }
+
+// Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
+
+codec_structs! {
+    Write { request, row, epoch, hint_for, seen, class, time_left, unverified }
+    UnverifiedSender { fence, epoch }
+    WriteReply { request, outcome }
+    WriteAck { conflict, rank }
+    FanOutWrite { write, targets }
+    ForwardedWrite { coordinator, write }
+    FanOutFailure { request, targets }
+    MissedWrite { pair, since_ms }
+    CrdtUpdate { request, keyspace, key, change, context, epoch, time_left, floor, unverified }
+    CrdtUpdateReply { request, outcome }
+
+    Read { request, keyspace, key, mode, epoch, time_left, floor }
+    ReadReply { request, outcome }
+    ReplicaReadResult { record, complete }
+
+    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
+    RangeDigest { up_to, digest }
+    ScanReply { request, outcome, complete }
+    ScanPage { rows, done, same, corrupt_keys }
+
+    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified }
+    ListRange { keys, direction, max_rows, max_bytes, keys_only }
+    ListReply { request, outcome }
+    ListPage { rows, reached }
+
+    TreeRequest { request, keyspace, partition, epoch, query }
+    TreeReply { request, outcome, complete, fence }
+    VersionPage { rows, reached }
+}
+
+codec_enum! { Direction {
+    0 => (Direction::Forward);
+    1 => (Direction::Reverse);
+} }
+
+codec_enum! { VersionRank {
+    0 => (VersionRank::Newest);
+    1 => (VersionRank::SupersededBy(newer)) newer;
+    2 => (VersionRank::Unknown);
+} }
+
+codec_enum! { CrdtChange {
+    0 => (CrdtChange::Put(value)) value;
+    1 => (CrdtChange::Delete);
+    2 => (CrdtChange::Add(delta)) delta;
+    3 => (CrdtChange::Elements { added, removed }) added, removed;
+} }
+
+codec_enum! { ReadMode {
+    0 => (ReadMode::Value);
+    1 => (ReadMode::Version);
+} }
+
+codec_enum! { RecordOrVersion {
+    0 => (RecordOrVersion::Record(record)) record;
+    1 => (RecordOrVersion::Version(version)) version;
+} }
+
+codec_enum! { TreeQuery {
+    0 => (TreeQuery::Root);
+    1 => (TreeQuery::Branches);
+    2 => (TreeQuery::Buckets(branches)) branches;
+    3 => (TreeQuery::Rows { buckets, after }) buckets, after;
+} }
+
+codec_enum! { TreeResult {
+    0 => (TreeResult::Hashes(hashes)) hashes;
+    1 => (TreeResult::Rows(page)) page;
+} }
+
+impl Codec for Context {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.encode().write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        let context = Context::decode(Bytes::read(reader, field)?);
+        context.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid context" })
+    }
+}
+
+// Raft messages and snapshots.
+
+codec_structs! {
+    GroupMessage { group, message }
+    SnapshotChunk { group, to, from, transfer, number, log_start, start, rows, checksum, last }
+    SnapshotReply { group, to, from, transfer, next, outcome }
+}
+
+fn check_snapshot_chunk(chunk: SnapshotChunk) -> Result<SnapshotChunk, DecodeError> {
+    match &chunk.start {
+        Some(start) => check_replicas_have_nodes(&start.membership)?,
+        None if chunk.last => return Err(DecodeError::Missing { field: "SnapshotChunk.start" }),
+        None => {}
+    }
+    Ok(chunk)
+}
+
+// Client requests that are forwarded to Raft groups, and their responses.
+
+codec_structs! {
+    Forward { request, group, time_left, operation, relay }
+    ForwardReply { request, outcome }
+
+    WatchPoll { target, after, max_bytes, wait }
+    WatchTarget { keyspace, selection }
+    WatchEntry { index, revision, events }
+    WatchEvent { key, value, is_expired, is_collection }
+
+    ReplicaReport { replica, condition, samples }
+    DigestSample { index, digest }
+
+    Call { procedure, input, permissions, session, is_retry, max_wait, time_left }
+    DeniedAccess { key, is_write }
+}
+
+codec_enum! { KeyPermissions {
+    0 => (KeyPermissions::All);
+    1 => (KeyPermissions::ReadAll);
+    2 => (KeyPermissions::Prefixes { read, write }) read, write;
+} }
+
+codec_enum! { CallResponse {
+    0 => (CallResponse::Replied { reply, denied, is_logged }) reply, denied, is_logged;
+    1 => (CallResponse::ReplyDiscarded);
+    2 => (CallResponse::Locked);
+    3 => (CallResponse::SessionRejected(error)) error;
+    4 => (CallResponse::Failed);
+} }
+
+codec_enum! { GroupRequest {
+    0 => (GroupRequest::Propose(command)) command then copy_command;
+    1 => (GroupRequest::Read { keyspace, key, consistency }) keyspace, key, consistency;
+    2 => (GroupRequest::List { keyspace, range, consistency }) keyspace, range, consistency;
+    3 => (GroupRequest::Watch(poll)) poll;
+    4 => (GroupRequest::Digests);
+    5 => (GroupRequest::Call(call)) call;
+    6 => (GroupRequest::CancelCall(tag)) tag;
+    7 => (GroupRequest::ReadSet { key, id, consistency }) key, id, consistency;
+} }
+
+codec_enum! { GroupResponse {
+    0 => (GroupResponse::Proposed(result)) result;
+    1 => (GroupResponse::Read { record, applied, revision }) record, applied, revision;
+    2 => (GroupResponse::Listed { page, kinds }) page, kinds;
+    3 => (GroupResponse::Watched(page)) page;
+    4 => (GroupResponse::Digests(report)) report;
+    5 => (GroupResponse::Called(response)) response;
+} }
+
+codec_enum! { ForwardRejection {
+    1 => (ForwardRejection::NotLeader { leader }) leader;
+    2 => (ForwardRejection::NotReplica);
+    3 => (ForwardRejection::Overloaded);
+    4 => (ForwardRejection::Expired);
+    5 => (ForwardRejection::Unknown);
+    6 => (ForwardRejection::Storage);
+    7 => (ForwardRejection::NotServing);
+    8 => (ForwardRejection::Lost);
+    9 => (ForwardRejection::TimeUnconfirmed);
+    10 => (ForwardRejection::ResponseDropped);
+    11 => (ForwardRejection::DiskFull);
+} }
+
+codec_enum! { Consistency {
+    1 => (Consistency::Linearizable);
+    2 => (Consistency::Lease);
+    3 => (Consistency::Stale { max_staleness }) max_staleness;
+} }
+
+codec_enum! { KeySelection {
+    0 => (KeySelection::Key(key)) key;
+    1 => (KeySelection::Prefix(prefix)) prefix;
+} }
+
+codec_enum! { WatchPage {
+    0 => (WatchPage::Changed { entries, through }) entries, through;
+    1 => (WatchPage::Gone { oldest }) oldest;
+} }
+
+// Broadcasts.
+
+codec_enum! { BroadcastOperation {
+    1 => (BroadcastOperation::Publish(messages)) messages;
+    2 => (BroadcastOperation::CountSubscribers(topics)) topics;
+    3 => (BroadcastOperation::ListTopics(prefix)) prefix;
+    4 => (BroadcastOperation::ListPatterns);
+} }
+
+codec_structs! {
+    TopicMessage { topic, payload }
+    Broadcast { request, namespace, operation }
+    BroadcastResult { counts, names }
+    BroadcastReply { request, result }
+}
