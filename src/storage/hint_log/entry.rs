@@ -17,13 +17,13 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
+use coterie_core::codec::{Codec, Reader, Writer, encoded_len};
 use coterie_core::types::{NodeId, Row};
 
 use crate::encryption::Cipher;
 use crate::files::Files;
 use crate::hint_log::Hint;
-use crate::wal::encoding::{CRC_BYTES, decode_header, encode_header, encoded_len};
-use crate::wal::record::{decode_row, encode_row};
+use crate::wal::encoding::{CRC_BYTES, decode_header, encode_header};
 
 pub(crate) const HINTS_DIR: &str = "hints";
 /// The format version of plaintext hint segments. Segments with encrypted rows use
@@ -141,7 +141,7 @@ impl SegmentId {
         out.put_bytes(0, 2 * CRC_BYTES);
         out.put_u64_le(hint.sequence);
         out.put_u64_le(hint.created_wall_ms);
-        encode_row(&hint.row, out);
+        hint.row.write(&mut Writer::new(out));
         if let Some(cipher) = cipher {
             cipher.encrypt(&self.associated_data(hint.sequence), out, start + ENTRY_HEADER_BYTES);
         }
@@ -175,9 +175,10 @@ impl SegmentId {
             0 => None,
             _ => Some(cipher?.decrypt(&self.associated_data(sequence), row)?),
         };
-        let mut row = decrypted.as_deref().unwrap_or(row);
-        let hint = Hint { sequence, row: decode_row(&mut row).ok()?, created_wall_ms };
-        row.is_empty().then_some((hint, entry_bytes))
+        let mut reader = Reader::new(decrypted.as_deref().unwrap_or(row));
+        let row = Row::read(&mut reader, "Hint.row").ok()?;
+        reader.finish().ok()?;
+        Some((Hint { sequence, row, created_wall_ms }, entry_bytes))
     }
 
     /// Returns the AEAD associated data for a hint: its target node, segment number and sequence
@@ -197,7 +198,7 @@ impl SegmentId {
 
 /// Returns the encoded size of a hint entry that holds `row`, excluding encryption overhead.
 pub(super) fn encoded_entry_size(row: &Row) -> usize {
-    ENTRY_HEADER_BYTES + encoded_len(|out| encode_row(row, out))
+    ENTRY_HEADER_BYTES + encoded_len(&|writer| row.write(writer))
 }
 
 #[cfg(test)]

@@ -186,7 +186,7 @@ impl Block {
         if let Some(cipher) = cipher {
             bytes = cipher.decrypt(&associated_data(file, offset), &bytes).ok_or_else(corrupt)?;
         }
-        match WalRecord::decode(&mut &bytes[..]) {
+        match WalRecord::decode(&bytes) {
             Ok(WalRecord::Group(GroupRecord { change: GroupChange::Entries(entries), .. }))
                 if entries.last().map(Entry::position) == Some(self.last) =>
             {

@@ -21,7 +21,7 @@ fn position(index: u64) -> LogPosition {
 }
 
 fn entry(index: u64) -> Entry {
-    let payload = Payload::Command(Bytes::from(format!("secret {index:093}")));
+    let payload = Payload::Command(Bytes::from(format!("secret {index:0111}")));
     Entry { term: Term(1), index: LogIndex(index), payload }
 }
 

@@ -47,7 +47,7 @@ fn recover_segment(segment: Vec<u8>) {
     let _ = recover(&files, Lsn(0), &mut |_, record| {
         let mut encoded = Vec::new();
         record.encode(&mut encoded);
-        assert_eq!(WalRecord::decode(&mut &encoded[..]).ok(), Some(record));
+        assert_eq!(WalRecord::decode(&encoded).ok(), Some(record));
         Ok(())
     });
 }

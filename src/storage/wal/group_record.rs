@@ -3,14 +3,9 @@
 //! Every record carries a replica ID. Replica IDs are never reused, so the records of a group's
 //! previous replica can be distinguished from those of the current one.
 
-use bytes::Buf;
-use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
-use coterie_core::raft::membership::Membership;
-use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
-
-use crate::wal::encoding::{
-    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
-};
+use coterie_core::codec::{Codec, codec_enum, codec_structs, encoded_len};
+use coterie_core::raft::entry::{Entry, HardState, LogStart};
+use coterie_core::types::{GroupId, LogIndex, ReplicaId};
 
 /// A change to the persistent Raft state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,25 +51,20 @@ pub enum GroupChange {
     BaseEntries(Vec<Entry>),
 }
 
-/// The kind bytes that identify Raft group records in the WAL. A value must never be reused for a
-/// different kind.
-const KIND_ENTRIES: u8 = 16;
-const KIND_HARD_STATE: u8 = 17;
-const KIND_START: u8 = 18;
-const KIND_REMOVED: u8 = 19;
-const KIND_BASE: u8 = 20;
-const KIND_BASE_ENTRIES: u8 = 21;
+codec_structs! { GroupRecord { group, replica, change } }
 
-const TAG_EMPTY: u8 = 0;
-const TAG_COMMAND: u8 = 1;
-const TAG_MEMBERSHIP: u8 = 2;
+codec_enum! { GroupChange {
+    1 => (GroupChange::Entries(entries)) entries;
+    2 => (GroupChange::HardState(hard_state)) hard_state;
+    3 => (GroupChange::Start(start)) start;
+    4 => (GroupChange::Removed);
+    5 => (GroupChange::Base { hard_state, start, last }) hard_state, start, last;
+    6 => (GroupChange::BaseEntries(entries)) entries;
+} }
 
-const TAG_NO_VOTE: u8 = 0;
-const TAG_VOTE: u8 = 1;
-
-/// The encoded size of the fields that precede the entries in a record of Raft log entries: kind,
-/// group, replica and entry count.
-const ENTRIES_HEADER_BYTES: usize = 1 + 8 + 8 + 4;
+/// An upper bound on the size of the fields that precede the entries in a WAL record of Raft log
+/// entries: the record's kind, the group, the replica, the kind of change and the entry count.
+const MAX_ENTRIES_HEADER_BYTES: usize = 1 + 10 + 10 + 1 + 5;
 
 impl GroupRecord {
     /// Returns the first WAL record of a new Raft replica, whose log has no entries yet.
@@ -101,9 +91,9 @@ impl GroupRecord {
         max_record_bytes: usize,
     ) -> impl Iterator<Item = Vec<Entry>> {
         std::iter::from_fn(move || {
-            let mut bytes = ENTRIES_HEADER_BYTES;
+            let mut bytes = MAX_ENTRIES_HEADER_BYTES;
             let first_excess = entries.iter().position(|entry| {
-                bytes += encoded_len(|out| encode_entry(entry, out));
+                bytes += encoded_len(&|writer| entry.write(writer));
                 bytes > max_record_bytes
             });
             match first_excess {
@@ -113,164 +103,21 @@ impl GroupRecord {
         })
     }
 
-    /// Returns the size of the encoded record in bytes.
+    /// Returns the size of the WAL record in bytes, including its kind.
     pub(crate) fn encoded_len(&self) -> usize {
-        encoded_len(|out| self.encode(out))
+        1 + encoded_len(&|writer| self.write(writer))
     }
-
-    pub(super) fn encode(&self, out: &mut impl ByteSink) {
-        out.put(&[match self.change {
-            GroupChange::Entries(_) => KIND_ENTRIES,
-            GroupChange::HardState(_) => KIND_HARD_STATE,
-            GroupChange::Start(_) => KIND_START,
-            GroupChange::Removed => KIND_REMOVED,
-            GroupChange::Base { .. } => KIND_BASE,
-            GroupChange::BaseEntries(_) => KIND_BASE_ENTRIES,
-        }]);
-        out.put(&self.group.to_bits().to_le_bytes());
-        out.put(&self.replica.0.to_le_bytes());
-        match &self.change {
-            GroupChange::Entries(entries) | GroupChange::BaseEntries(entries) => {
-                put_count(entries.len(), out);
-                entries.iter().for_each(|entry| encode_entry(entry, out));
-            }
-            GroupChange::HardState(hard_state) => encode_hard_state(hard_state, out),
-            GroupChange::Start(start) => encode_log_start(start, out),
-            GroupChange::Removed => {}
-            GroupChange::Base { hard_state, start, last } => {
-                encode_hard_state(hard_state, out);
-                encode_log_start(start, out);
-                out.put(&last.0.to_le_bytes());
-            }
-        }
-    }
-
-    /// Decodes the body of a record of the given kind and advances `bytes` past it.
-    pub(super) fn decode(kind: u8, bytes: &mut &[u8]) -> Result<GroupRecord, RecordDecodeError> {
-        if !(KIND_ENTRIES..=KIND_BASE_ENTRIES).contains(&kind) {
-            return Err(RecordDecodeError::UnknownKind { kind });
-        }
-        let group = GroupId::from_bits(bytes.try_get_u64_le()?)
-            .ok_or(RecordDecodeError::Malformed { reason: "a Raft group ID is out of range" })?;
-        let replica = ReplicaId(bytes.try_get_u64_le()?);
-        let change = match kind {
-            KIND_ENTRIES => GroupChange::Entries(take_list(bytes, decode_entry)?),
-            KIND_HARD_STATE => GroupChange::HardState(decode_hard_state(bytes)?),
-            KIND_START => GroupChange::Start(decode_log_start(bytes)?),
-            KIND_REMOVED => GroupChange::Removed,
-            KIND_BASE => GroupChange::Base {
-                hard_state: decode_hard_state(bytes)?,
-                start: decode_log_start(bytes)?,
-                last: LogIndex(bytes.try_get_u64_le()?),
-            },
-            _ => GroupChange::BaseEntries(take_list(bytes, decode_entry)?),
-        };
-        Ok(GroupRecord { group, replica, change })
-    }
-}
-
-fn encode_entry(entry: &Entry, out: &mut impl ByteSink) {
-    out.put(&entry.term.0.to_le_bytes());
-    out.put(&entry.index.0.to_le_bytes());
-    match &entry.payload {
-        Payload::Empty => out.put(&[TAG_EMPTY]),
-        Payload::Command(command) => {
-            out.put(&[TAG_COMMAND]);
-            put_bytes(command, out);
-        }
-        Payload::Membership(membership) => {
-            out.put(&[TAG_MEMBERSHIP]);
-            encode_membership(membership, out);
-        }
-    }
-}
-
-fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, RecordDecodeError> {
-    let term = Term(bytes.try_get_u64_le()?);
-    let index = LogIndex(bytes.try_get_u64_le()?);
-    let payload = match bytes.try_get_u8()? {
-        TAG_EMPTY => Payload::Empty,
-        TAG_COMMAND => Payload::Command(take_bytes(bytes)?),
-        TAG_MEMBERSHIP => Payload::Membership(decode_membership(bytes)?),
-        _ => {
-            return Err(RecordDecodeError::Malformed {
-                reason: "a Raft log entry has an unknown payload type",
-            });
-        }
-    };
-    Ok(Entry { term, index, payload })
-}
-
-fn encode_hard_state(hard_state: &HardState, out: &mut impl ByteSink) {
-    out.put(&hard_state.term.0.to_le_bytes());
-    out.put(&hard_state.commit.0.to_le_bytes());
-    match hard_state.voted_for {
-        None => out.put(&[TAG_NO_VOTE]),
-        Some(replica) => {
-            out.put(&[TAG_VOTE]);
-            out.put(&replica.0.to_le_bytes());
-        }
-    }
-}
-
-fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, RecordDecodeError> {
-    let term = Term(bytes.try_get_u64_le()?);
-    let commit = LogIndex(bytes.try_get_u64_le()?);
-    let voted_for = match bytes.try_get_u8()? {
-        TAG_NO_VOTE => None,
-        TAG_VOTE => Some(ReplicaId(bytes.try_get_u64_le()?)),
-        _ => {
-            return Err(RecordDecodeError::Malformed {
-                reason: "the Raft hard state has an invalid tag for its vote",
-            });
-        }
-    };
-    Ok(HardState { term, voted_for, commit })
-}
-
-fn encode_log_start(start: &LogStart, out: &mut impl ByteSink) {
-    out.put(&start.position.index.0.to_le_bytes());
-    out.put(&start.position.term.0.to_le_bytes());
-    out.put(&start.membership_index.0.to_le_bytes());
-    encode_membership(&start.membership, out);
-}
-
-fn decode_log_start(bytes: &mut &[u8]) -> Result<LogStart, RecordDecodeError> {
-    let index = LogIndex(bytes.try_get_u64_le()?);
-    let term = Term(bytes.try_get_u64_le()?);
-    let membership_index = LogIndex(bytes.try_get_u64_le()?);
-    let membership = decode_membership(bytes)?;
-    Ok(LogStart { position: LogPosition { index, term }, membership, membership_index })
-}
-
-fn encode_membership(membership: &Membership, out: &mut impl ByteSink) {
-    for set in [&membership.voters, &membership.outgoing, &membership.learners] {
-        put_count(set.len(), out);
-        set.iter().for_each(|replica| out.put(&replica.0.to_le_bytes()));
-    }
-    put_count(membership.nodes.len(), out);
-    for (replica, node) in &membership.nodes {
-        out.put(&replica.0.to_le_bytes());
-        out.put(&node.0.to_le_bytes());
-    }
-}
-
-fn decode_membership(bytes: &mut &[u8]) -> Result<Membership, RecordDecodeError> {
-    let replica = |bytes: &mut &[u8]| Ok(ReplicaId(bytes.try_get_u64_le()?));
-    Ok(Membership {
-        voters: take_list(bytes, replica)?,
-        outgoing: take_list(bytes, replica)?,
-        learners: take_list(bytes, replica)?,
-        nodes: take_list(bytes, |bytes| Ok((replica(bytes)?, NodeId(bytes.try_get_u64_le()?))))?,
-    })
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use coterie_core::types::{KeyspaceId, PartitionId};
     use std::collections::BTreeSet;
 
     use bytes::Bytes;
+    use coterie_core::codec::{DecodeError, Reader, encode_to_vec};
+    use coterie_core::raft::entry::{LogPosition, Payload};
+    use coterie_core::raft::membership::Membership;
+    use coterie_core::types::{KeyspaceId, NodeId, PartitionId, Term};
     use proptest::collection::{btree_map, btree_set, vec};
     use proptest::prelude::*;
 
@@ -339,12 +186,11 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn encoded_len_matches_entry_encoding(entries in any_entries()) {
-            for entry in entries {
-                let mut bytes = Vec::new();
-                encode_entry(&entry, &mut bytes);
-                prop_assert_eq!(bytes.len(), encoded_len(|out| encode_entry(&entry, out)));
-            }
+        fn encoded_len_matches_the_wal_record(record in any_group_record()) {
+            let expected = record.encoded_len();
+            let mut bytes = Vec::new();
+            crate::wal::WalRecord::Group(record).encode(&mut bytes);
+            prop_assert_eq!(bytes.len(), expected);
         }
 
         #[test]
@@ -352,8 +198,8 @@ pub(crate) mod tests {
             entries in any_entries(),
             max_record_bytes in 1..400usize,
         ) {
-            let group = GroupId::for_test(1);
-            let replica = ReplicaId(1);
+            let group = GroupId::new(KeyspaceId(u32::MAX), PartitionId(1023));
+            let replica = ReplicaId(u64::MAX);
             let bytes = |entries: &[Entry]| {
                 let change = GroupChange::BaseEntries(entries.to_vec());
                 GroupRecord { group, replica, change }.encoded_len()
@@ -364,24 +210,59 @@ pub(crate) mod tests {
             for batch in &batches {
                 prop_assert!(batch.len() == 1 || bytes(batch) <= max_record_bytes);
             }
+            // A batch reserves space for the largest possible header.
+            let unused_bytes = MAX_ENTRIES_HEADER_BYTES - bytes(&[]);
             for pair in batches.windows(2) {
-                prop_assert!(bytes(&[&pair[0][..], &pair[1][..1]].concat()) > max_record_bytes);
+                let extended = [&pair[0][..], &pair[1][..1]].concat();
+                prop_assert!(bytes(&extended) + unused_bytes > max_record_bytes);
             }
         }
 
         #[test]
-        fn decoding_arbitrary_bytes_does_not_panic(kind in 16u8..22, bytes in vec(any::<u8>(), 0..64)) {
-            let _ = GroupRecord::decode(kind, &mut &bytes[..]);
+        fn decoding_arbitrary_bytes_does_not_panic(
+            kind in 1..7_u8,
+            bytes in vec(any::<u8>(), 0..64),
+        ) {
+            let _ = decode_change(&[vec![kind], bytes].concat());
         }
+    }
+
+    fn decode_change(bytes: &[u8]) -> Result<GroupChange, DecodeError> {
+        GroupChange::read(&mut Reader::new(bytes), "GroupRecord.change")
     }
 
     #[test]
     fn oversized_count_is_rejected_without_allocating() {
-        for kind in [KIND_ENTRIES, KIND_START, KIND_BASE_ENTRIES] {
-            let mut bytes = [0xff; 200];
-            bytes[..8].copy_from_slice(&GroupId::SYSTEM.to_bits().to_le_bytes());
-            let decoded = GroupRecord::decode(kind, &mut &bytes[..]);
-            assert!(matches!(decoded, Err(RecordDecodeError::Malformed { .. })), "kind {kind}");
+        let count = encode_to_vec(&|writer| u32::MAX.write(writer));
+        // What precedes the first count in `Entries`, `Start` and `BaseEntries`.
+        for prefix in [&[1][..], &[3, 0, 0], &[6]] {
+            let decoded = decode_change(&[prefix, count.as_slice()].concat());
+            assert!(matches!(decoded, Err(DecodeError::Missing { .. })), "{prefix:?}");
         }
+    }
+
+    #[test]
+    fn encoding_of_base_and_entries_is_stable() {
+        let hard_state =
+            HardState { term: Term(2), voted_for: Some(ReplicaId(3)), commit: LogIndex(4) };
+        let start = LogStart {
+            position: LogPosition { index: LogIndex(5), term: Term(6) },
+            membership: Membership::initial([(ReplicaId(7), NodeId(8))].into()),
+            membership_index: LogIndex(9),
+        };
+        let base = GroupChange::Base { hard_state, start, last: LogIndex(10) };
+        let expected = [
+            // The kind and the hard state.
+            &[5, 2, 1, 3, 4][..],
+            // The position, the nodes, the three roles and the membership's index.
+            &[5, 6, 1, 7, 8, 0, 0, 0, 0, 0, 0, 0, 1, 7, 0, 0, 9],
+            &[10],
+        ];
+        assert_eq!(encode_to_vec(&|writer| base.write(writer)), expected.concat());
+
+        let payload = Payload::Command(Bytes::from_static(b"c"));
+        let entries =
+            GroupChange::Entries(vec![Entry { term: Term(2), index: LogIndex(3), payload }]);
+        assert_eq!(encode_to_vec(&|writer| entries.write(writer)), [1, 1, 2, 3, 1, 1, b'c']);
     }
 }

@@ -24,6 +24,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use coterie_core::codec::Writer;
 use coterie_core::plant;
 use coterie_core::types::Lsn;
 
@@ -321,7 +322,7 @@ impl Wal {
         frame::start_frame(&mut self.buffer);
         let mut count = 0;
         for record in records {
-            record.encode(&mut self.buffer);
+            record.write(&mut Writer::new(&mut self.buffer));
             count += 1;
         }
         debug_assert_eq!(

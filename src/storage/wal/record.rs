@@ -2,17 +2,12 @@
 //!
 //! A row record contains the row that resulted from a write, never a conditional operation, so
 //! replaying it is idempotent. Raft group records must be replayed in order. A record is a kind
-//! byte followed by a kind-specific body with little-endian integers. The enclosing frame provides
-//! the checksum.
+//! byte followed by its fields, in the encoding of [`coterie_core::codec`]. The enclosing frame
+//! provides the checksum, and the format of the data directory covers the version.
 
-use bytes::Buf;
-use coterie_core::types::{
-    Expiry, Incarnation, Key, KeyspaceId, Lsn, PartitionId, Record, Row, Timestamp, Version,
-};
+use coterie_core::codec::{Codec, DecodeError, Reader, Writer, codec_enum, encoded_len};
+use coterie_core::types::{KeyspaceId, Lsn, PartitionId, Row};
 
-use crate::wal::encoding::{
-    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
-};
 use crate::wal::group_record::GroupRecord;
 
 /// A record in the WAL.
@@ -30,6 +25,17 @@ pub enum WalRecord {
     /// A change to a replica's persistent Raft state.
     Group(GroupRecord),
 }
+
+codec_enum! { WalRecord {
+    1 => (WalRecord::Row(row)) row;
+    2 => (WalRecord::DropKeyspace(keyspace)) keyspace;
+    3 => (WalRecord::Rows(rows)) rows;
+    4 => (WalRecord::DropPartition(keyspace, partition)) keyspace, partition;
+    5 => (WalRecord::Group(record)) record;
+} }
+
+/// The tag of [`WalRecord::Row`].
+const KIND_ROW: u8 = 1;
 
 /// A borrowed [`WalRecord`]. It lets a commit encode records from wherever their owners keep them,
 /// without first moving or cloning them into one list.
@@ -50,28 +56,19 @@ impl<'a> From<&'a WalRecord> for WalRecordRef<'a> {
 impl WalRecordRef<'_> {
     /// Returns the size of the encoded record in bytes.
     pub(super) fn encoded_len(self) -> usize {
-        encoded_len(|out| self.encode(out))
+        encoded_len(&|writer| self.write(writer))
     }
 
-    pub(super) fn encode(self, out: &mut impl ByteSink) {
+    pub(super) fn write(self, writer: &mut Writer<'_>) {
         match self {
-            WalRecordRef::Row(row) => encode_row_record(row, out),
-            WalRecordRef::Record(record) => record.encode(out),
+            WalRecordRef::Row(row) => {
+                writer.write_byte(KIND_ROW);
+                row.write(writer);
+            }
+            WalRecordRef::Record(record) => record.write(writer),
         }
     }
 }
-
-/// The kind bytes that identify WAL records. A value must never be reused for a different kind, and
-/// 16 to 31 are reserved for [`GroupRecord`].
-const KIND_ROW: u8 = 1;
-const KIND_DROP_KEYSPACE: u8 = 2;
-const KIND_ROWS: u8 = 3;
-const KIND_DROP_PARTITION: u8 = 4;
-
-/// Bit flags for the optional fields of an encoded row. Each flag marks a field as present. The
-/// fields follow the key: first the expiry, then the value. A row without a value is a tombstone.
-const TAG_VALUE: u8 = 1;
-const TAG_EXPIRY: u8 = 2;
 
 impl WalRecord {
     /// Returns whether this record, at `lsn`, must be replayed when the engine has applied the WAL
@@ -89,97 +86,39 @@ impl WalRecord {
         WalRecordRef::from(self).encoded_len()
     }
 
-    pub(crate) fn encode(&self, out: &mut impl ByteSink) {
-        match self {
-            WalRecord::Row(row) => encode_row_record(row, out),
-            WalRecord::DropKeyspace(keyspace) => {
-                out.put(&[KIND_DROP_KEYSPACE]);
-                out.put(&keyspace.0.to_le_bytes());
+    /// Appends the encoded record to `out`.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.write(&mut Writer::new(out));
+    }
+
+    /// Decodes a record that fills `bytes`.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<WalRecord, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        let record = WalRecord::read_next(&mut reader)?;
+        reader.finish()?;
+        Ok(record)
+    }
+
+    /// Decodes the next record of a frame.
+    pub(super) fn read_next(reader: &mut Reader<'_>) -> Result<WalRecord, DecodeError> {
+        WalRecord::read(reader, "WalRecord")
+    }
+
+    /// Returns the kind of a record that could not be decoded because a newer version wrote it.
+    pub(super) fn unknown_kind(error: DecodeError) -> Option<u8> {
+        match error {
+            DecodeError::Unknown { field: "WalRecord" | "GroupRecord.change", value } => {
+                u8::try_from(value).ok()
             }
-            WalRecord::DropPartition(keyspace, partition) => {
-                out.put(&[KIND_DROP_PARTITION]);
-                out.put(&keyspace.0.to_le_bytes());
-                out.put(&partition.0.to_le_bytes());
-            }
-            WalRecord::Rows(rows) => {
-                out.put(&[KIND_ROWS]);
-                put_count(rows.len(), out);
-                for (partition, row) in rows {
-                    out.put(&partition.0.to_le_bytes());
-                    encode_row(row, out);
-                }
-            }
-            WalRecord::Group(record) => record.encode(out),
+            _ => None,
         }
     }
-
-    pub(crate) fn decode(bytes: &mut &[u8]) -> Result<WalRecord, RecordDecodeError> {
-        match bytes.try_get_u8()? {
-            KIND_ROW => decode_row(bytes).map(WalRecord::Row),
-            KIND_DROP_KEYSPACE => Ok(WalRecord::DropKeyspace(KeyspaceId(bytes.try_get_u32_le()?))),
-            KIND_DROP_PARTITION => {
-                let keyspace = KeyspaceId(bytes.try_get_u32_le()?);
-                Ok(WalRecord::DropPartition(keyspace, PartitionId(bytes.try_get_u16_le()?)))
-            }
-            KIND_ROWS => {
-                let row = |bytes: &mut &[u8]| {
-                    Ok((PartitionId(bytes.try_get_u16_le()?), decode_row(bytes)?))
-                };
-                take_list(bytes, row).map(WalRecord::Rows)
-            }
-            kind => GroupRecord::decode(kind, bytes).map(WalRecord::Group),
-        }
-    }
-}
-
-fn encode_row_record(row: &Row, out: &mut impl ByteSink) {
-    out.put(&[KIND_ROW]);
-    encode_row(row, out);
-}
-
-/// Encodes a row. The hint log uses the same encoding.
-pub(crate) fn encode_row(row: &Row, out: &mut impl ByteSink) {
-    out.put(&row.keyspace.0.to_le_bytes());
-    out.put(&row.record.version.timestamp.0.to_le_bytes());
-    out.put(&row.record.version.incarnation.0.to_le_bytes());
-    put_bytes(row.key.as_bytes(), out);
-    let Record { value, expires_at, .. } = &row.record;
-    let value_tag = value.as_ref().map_or(0, |_| TAG_VALUE);
-    let expiry_tag = expires_at.map_or(0, |_| TAG_EXPIRY);
-    out.put(&[value_tag | expiry_tag]);
-    if let Some(Expiry(expiry)) = expires_at {
-        out.put(&expiry.to_le_bytes());
-    }
-    if let Some(value) = value {
-        put_bytes(value, out);
-    }
-}
-
-pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordDecodeError> {
-    let keyspace = KeyspaceId(bytes.try_get_u32_le()?);
-    let version = Version {
-        timestamp: Timestamp(bytes.try_get_u64_le()?),
-        incarnation: Incarnation(bytes.try_get_u64_le()?),
-    };
-    let key = Key::from(take_bytes(bytes)?);
-    let tag = bytes.try_get_u8()?;
-    if tag & !(TAG_VALUE | TAG_EXPIRY) != 0 {
-        return Err(RecordDecodeError::Malformed { reason: "a row has unknown flags" });
-    }
-    let expires_at = match tag & TAG_EXPIRY {
-        0 => None,
-        _ => Some(Expiry(bytes.try_get_u64_le()?)),
-    };
-    let value = match tag & TAG_VALUE {
-        0 => None,
-        _ => Some(take_bytes(bytes)?),
-    };
-    Ok(Row { keyspace, key, record: Record { version, value, expires_at } })
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use coterie_core::types::{Expiry, Incarnation, Key, Record, Timestamp, Version};
     use proptest::prelude::*;
 
     use super::*;
@@ -218,9 +157,9 @@ mod tests {
             record.encode(&mut bytes);
             prop_assert_eq!(bytes.len(), record.encoded_len());
             bytes.extend_from_slice(&rest);
-            let mut remaining = &bytes[..];
-            prop_assert_eq!(WalRecord::decode(&mut remaining), Ok(record));
-            prop_assert_eq!(remaining, &rest[..]);
+            let mut reader = Reader::new(&bytes);
+            prop_assert_eq!(WalRecord::read_next(&mut reader), Ok(record));
+            prop_assert_eq!(reader.finish(), Err(DecodeError::TrailingBytes { bytes: rest.len() }));
         }
 
         #[test]
@@ -231,16 +170,14 @@ mod tests {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
             let cut = cut.index(bytes.len());
-            let malformed = matches!(
-                WalRecord::decode(&mut &bytes[..cut]),
-                Err(RecordDecodeError::Malformed { .. })
-            );
+            let malformed =
+                matches!(WalRecord::decode(&bytes[..cut]), Err(DecodeError::Missing { .. }));
             prop_assert!(malformed);
         }
 
         #[test]
         fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = WalRecord::decode(&mut &bytes[..]);
+            let _ = WalRecord::decode(&bytes);
         }
     }
 
@@ -255,8 +192,9 @@ mod tests {
         let mut bytes = Vec::new();
         WalRecord::Row(sample_row(None)).encode(&mut bytes);
         let expected = [
-            &[1, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0][..],
-            &[1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
+            &[1, 1, 1, b'k'][..],
+            &[2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 1, b'v', 0],
         ];
         assert_eq!(bytes, expected.concat());
     }
@@ -265,9 +203,9 @@ mod tests {
     fn borrowed_row_is_decoded_as_row_record() {
         let row = sample_row(Some(Expiry(9)));
         let mut bytes = Vec::new();
-        WalRecordRef::Row(&row).encode(&mut bytes);
+        WalRecordRef::Row(&row).write(&mut Writer::new(&mut bytes));
         assert_eq!(bytes.len(), WalRecordRef::Row(&row).encoded_len());
-        assert_eq!(WalRecord::decode(&mut &bytes[..]), Ok(WalRecord::Row(row)));
+        assert_eq!(WalRecord::decode(&bytes), Ok(WalRecord::Row(row)));
     }
 
     #[test]
@@ -275,16 +213,19 @@ mod tests {
         let mut bytes = Vec::new();
         WalRecord::Rows(vec![(PartitionId(7), sample_row(Some(Expiry(9))))]).encode(&mut bytes);
         let expected = [
-            &[3, 1, 0, 0, 0, 7, 0][..],
-            &[1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
-            &[1, 0, 0, 0, b'k', 3, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'v'],
+            &[3, 1, 7, 1, 1, b'k'][..],
+            &[2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 1, b'v', 1, 9, 0, 0, 0, 0, 0, 0, 0],
         ];
         assert_eq!(bytes, expected.concat());
     }
 
     #[test]
     fn unknown_record_kind_is_reported() {
-        let decoded = WalRecord::decode(&mut &[32, 0, 0][..]);
-        assert_eq!(decoded, Err(RecordDecodeError::UnknownKind { kind: 32 }));
+        let unknown_kind =
+            |bytes: &[u8]| WalRecord::unknown_kind(WalRecord::decode(bytes).unwrap_err());
+        assert_eq!(unknown_kind(&[32, 0, 0]), Some(32));
+        assert_eq!(unknown_kind(&[5, 0, 1, 33]), Some(33), "a change to a Raft group");
+        assert_eq!(unknown_kind(&[5, 0, 1, 2, 0, 34]), None, "a malformed vote");
     }
 }

@@ -22,11 +22,12 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
+use coterie_core::codec::Reader;
 use coterie_core::types::Lsn;
 use tracing::warn;
 
 use crate::files::{FileHandle, Files};
-use crate::wal::encoding::{RecordDecodeError, SEGMENT_HEADER_BYTES};
+use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::wal::error::{ReplayError, WalError};
 use crate::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
 use crate::wal::record::WalRecord;
@@ -241,20 +242,25 @@ impl RecoveryScan<'_> {
     ) -> Result<(), WalError> {
         let segment = header.segment;
         let decrypted = self.decrypt_payload(header, position, frame)?;
-        let mut payload = &decrypted[..];
+        let mut payload = Reader::new(&decrypted);
         // The frame passed its checksum, so a decoding error here cannot be a torn write.
         for _ in 0..frame.records {
-            let record = WalRecord::decode(&mut payload).map_err(|error| match error {
-                RecordDecodeError::UnknownKind { kind } => {
-                    WalError::UnknownRecord { segment, offset: position as u64, kind }
-                }
-                RecordDecodeError::Malformed { .. } => {
-                    corruption_error(segment, position, error.to_string())
-                }
-            })?;
+            let record =
+                WalRecord::read_next(&mut payload).map_err(
+                    |error| match WalRecord::unknown_kind(error) {
+                        Some(kind) => {
+                            WalError::UnknownRecord { segment, offset: position as u64, kind }
+                        }
+                        None => corruption_error(
+                            segment,
+                            position,
+                            format!("malformed record: {error}"),
+                        ),
+                    },
+                )?;
             self.replay_record(record)?;
         }
-        if !payload.is_empty() {
+        if payload.finish().is_err() {
             return Err(corruption_error(
                 segment,
                 position,

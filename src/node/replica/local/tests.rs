@@ -114,7 +114,7 @@ impl LocalStorageFixture {
 
 fn numbered_row(number: u64) -> Row {
     let version = Version { timestamp: Timestamp(number), incarnation: Incarnation(1) };
-    let value = Some(Bytes::from(format!("value {number}").repeat(20)));
+    let value = Some(Bytes::from(format!("value {number}").repeat(21)));
     let record = Record::new(version, value);
     Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(format!("key {number}")), record }
 }

@@ -15,7 +15,7 @@ use super::*;
 
 /// Size limit for the WAL records that rewrite a Raft log. It is small enough that even a few
 /// entries are split across several records.
-const MAX_RECORD_BYTES: usize = 150;
+const MAX_RECORD_BYTES: usize = 80;
 
 const GROUP: GroupId = GroupId::for_test(7);
 const REPLICA: ReplicaId = ReplicaId(70);

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::types::{Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 use super::*;
 use crate::files::testing::MemoryFiles;
@@ -19,7 +19,7 @@ mod faults;
 const SEGMENT_BYTES: u64 = 512;
 
 /// Returns a row record that encodes `number` in its key and timestamp, and whose value is
-/// `value_bytes` bytes long.
+/// `value_bytes` bytes long. Its last byte is not zero, so tests can find the end of a frame.
 fn row_record(number: u64, value_bytes: usize) -> WalRecord {
     WalRecord::Row(Row {
         keyspace: KeyspaceId(0),
@@ -27,7 +27,8 @@ fn row_record(number: u64, value_bytes: usize) -> WalRecord {
         record: Record::new(
             Version { timestamp: Timestamp(number), incarnation: Incarnation(1) },
             Some(Bytes::from(vec![b'a' + (number % 26) as u8; value_bytes])),
-        ),
+        )
+        .with_expiry(Some(Expiry(u64::MAX))),
     })
 }
 
