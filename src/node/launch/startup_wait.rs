@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use coterie_core::plant;
 use coterie_core::types::GroupId;
+use coterie_proto::v1::ReplicaReport;
 
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
@@ -34,12 +35,32 @@ enum Obstacle {
     NoContact(String),
 }
 
+/// The replicas that have caught up since the node started, by group and replica ID.
+///
+/// A replica has to catch up only once. The replicas of a busy group are briefly behind again and
+/// again, which would otherwise extend the wait for unreachable nodes without a limit.
+#[derive(Default)]
+struct CaughtUpReplicas(BTreeSet<(GroupId, u64)>);
+
+impl CaughtUpReplicas {
+    /// Records `report`, and returns whether its replica has caught up and kept its rows since.
+    fn observe(&mut self, report: &ReplicaReport) -> bool {
+        let replica = (group_of(report), report.replica);
+        if report.caught_up {
+            self.0.insert(replica);
+        } else if report.needs_snapshot {
+            self.0.remove(&replica);
+        }
+        self.0.contains(&replica)
+    }
+}
+
 /// Updates [`ClusterComponents::startup_wait`] until the node has caught up, and then clears it.
 pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: Arc<ReportService>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let env = &attached.ownership.env;
     let mut deadline = env.now() + CONTACT_TIMEOUT;
-    let mut caught_up = BTreeSet::new();
+    let mut caught_up = CaughtUpReplicas::default();
     loop {
         let reason = match find_obstacle(attached, &reports, &mut caught_up).await {
             Some(Obstacle::CatchingUp(reason)) => {
@@ -63,14 +84,11 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
     *attached.startup_wait.lock() = None;
 }
 
-/// Returns what the node still waits for, and adds the groups that have caught up to `caught_up`.
-///
-/// A group has to catch up only once. The replicas of a busy group are briefly behind again and
-/// again, which would otherwise extend the wait for unreachable nodes without a limit.
+/// Returns what the node still waits for, and updates `caught_up`.
 async fn find_obstacle(
     attached: &ClusterComponents,
     reports: &ReportService,
-    caught_up: &mut BTreeSet<GroupId>,
+    caught_up: &mut CaughtUpReplicas,
 ) -> Option<Obstacle> {
     let gateway = &attached.groups.gateway;
     let local = &attached.ownership.replica;
@@ -89,13 +107,10 @@ async fn find_obstacle(
     let mut behind = Vec::new();
     let mut leaderless = Vec::new();
     for group in shards.map(|(id, _)| *id).chain([GroupId::SYSTEM]) {
-        match replicas.get(&group).filter(|replica| replica.has_leader) {
-            _ if caught_up.contains(&group) => {}
-            Some(replica) if replica.caught_up => {
-                caught_up.insert(group);
-            }
-            Some(_) => behind.push(state.group_name(group)),
-            None => leaderless.push(state.group_name(group)),
+        match replicas.get(&group) {
+            Some(replica) if caught_up.observe(replica) => {}
+            Some(replica) if replica.has_leader => behind.push(state.group_name(group)),
+            _ => leaderless.push(state.group_name(group)),
         }
     }
     plant!(ReadyBeforeCatchingUp, behind.clear());
@@ -113,4 +128,21 @@ async fn find_obstacle(
         return None;
     };
     Some(Obstacle::NoContact(reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_stays_caught_up_until_it_is_replaced_or_loses_its_rows() {
+        let behind = |replica| ReplicaReport { replica, ..ReplicaReport::default() };
+        let mut replicas = CaughtUpReplicas::default();
+        assert!(!replicas.observe(&behind(1)));
+        assert!(replicas.observe(&ReplicaReport { caught_up: true, ..behind(1) }));
+        assert!(replicas.observe(&behind(1)));
+        assert!(!replicas.observe(&behind(2)));
+        assert!(!replicas.observe(&ReplicaReport { needs_snapshot: true, ..behind(1) }));
+        assert!(!replicas.observe(&behind(1)));
+    }
 }
