@@ -178,7 +178,7 @@ impl GroupReplica {
 
     /// Proposes a command that advances the group's time to `now_ms`, which must be a confirmed
     /// time, and removes the values that have expired by then.
-    fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
+    pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
         match self.calls_holding_proposals() {
             Some(calls) => _ = calls.hold(HeldProposal::ExpiredValues { now_ms }),
             None => self.append_removal_of_expired_values(now_ms),
