@@ -324,7 +324,7 @@ async fn send_step(
             max_wait: Duration::ZERO,
             timeout: STEP_TIMEOUT,
         };
-        match worker.procedures.call(call).await {
+        match worker.procedures.call(&call).await {
             Err(error) if error.outcome() != Outcome::Unknown && env.now() < deadline => {
                 env.sleep_until(env.now() + RETRY_BACKOFF).await;
             }

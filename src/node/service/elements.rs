@@ -142,7 +142,7 @@ async fn execute(
         max_wait: Duration::ZERO,
         timeout: admitted.timeout,
     };
-    match ElementReply::decode(&call_leader(&admitted, call).await?) {
+    match ElementReply::decode(&call_leader(&admitted, &call).await?) {
         Some(ElementReply::NotACollection) => {
             let problem = ValueError::NotACollection;
             Err(RequestError::WrongValue { operation_index: None, problem })

@@ -126,13 +126,13 @@ async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, 
         max_wait: call.max_wait.min(MAX_CALL_WAIT),
         timeout: admitted.timeout,
     };
-    call_leader(&admitted, shard_call).await
+    call_leader(&admitted, &shard_call).await
 }
 
 /// Executes an admitted call at the shard's leader, and returns the procedure's reply.
 pub(super) async fn call_leader(
     admitted: &Admitted<'_>,
-    call: ShardCall,
+    call: &ShardCall,
 ) -> Result<Bytes, RequestError> {
     let group = call.group;
     let attached = admitted.attached;

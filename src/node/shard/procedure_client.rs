@@ -136,14 +136,14 @@ impl ProcedureClient {
     ///
     /// # Errors
     /// Any [`RequestError`]. Its outcome indicates whether the call may have taken effect.
-    pub(crate) async fn call(&self, call: ShardCall) -> Result<CallReply, RequestError> {
+    pub(crate) async fn call(&self, call: &ShardCall) -> Result<CallReply, RequestError> {
         let started = self.client.env.now();
         let deadline = started + call.max_wait + call.timeout;
         let mut request = CallInFlight {
             owner: self,
-            call: &call,
+            call,
             started,
-            lease: call.has_session.then(|| self.lease_session(&call, started)),
+            lease: call.has_session.then(|| self.lease_session(call, started)),
             may_extend_deadline: call.has_session,
             renewals: 0,
         };
