@@ -38,7 +38,7 @@ use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
-use crate::faults::{FAULT_KINDS_WITH_RAFT, inject_faults, plan_faults};
+use crate::faults::{FAULT_KINDS_WITH_RAFT, Fault, inject_faults, plan_faults};
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
@@ -63,6 +63,9 @@ struct Fixture {
     remote_key: Key,
     /// The start time of the sessions of all transactions.
     started_ms: u64,
+    /// Whether the commands of a request are sent as a transaction, which never blocks. A full disk
+    /// could otherwise accept a pop and reject its entry in the journal.
+    uses_transactions: bool,
 }
 
 impl Fixture {
@@ -80,7 +83,7 @@ impl Fixture {
         let mut keys = (0..).map(|number| Key::from(format!("remote-{number}")));
         let remote_key = keys.find(|key| group_of(&cluster, key) != group).expect("two shards");
         let started_ms = cluster.machine(0).wall_ms();
-        Fixture { cluster, group, remote_key, started_ms }
+        Fixture { cluster, group, remote_key, started_ms, uses_transactions: false }
     }
 
     /// Returns the machine that leads the shard of the lists.
@@ -101,9 +104,12 @@ impl Fixture {
         commands: &[String],
     ) -> Result<BatchReply, RequestError> {
         let to_argument = |word: &str| Argument::new(word.as_bytes());
-        let to_unit =
-            |command: &String| Unit::Command(command.split(' ').map(to_argument).collect());
-        let batch = Batch { units: commands.iter().map(to_unit).collect(), script_limits: None };
+        let parsed = commands.iter().map(|command| command.split(' ').map(to_argument).collect());
+        let units = match self.uses_transactions {
+            true => vec![Unit::Transaction { watched: Vec::new(), commands: parsed.collect() }],
+            false => parsed.map(Unit::Command).collect(),
+        };
+        let batch = Batch { units, script_limits: None };
         let call = ProcedureCall {
             procedure: ProcedureId::REDIS,
             shard: self.group.shard,
@@ -193,7 +199,14 @@ impl Fixture {
         };
         commands.extend([command, last_command]);
         let reply = self.call(node, mode, max_wait, &commands).await?;
-        Ok(match &reply.replies[..] {
+        let replies = match &reply.replies[..] {
+            [RespValue::Array(replies)] if self.uses_transactions => &replies[..],
+            replies => replies,
+        };
+        Ok(match replies {
+            [RespValue::Error(error)] if error.starts_with("OOM disk is full") => {
+                Response::NoEffect
+            }
             [_] if reply.blocked.is_some() => Response::NoEffect,
             [.., reply, RespValue::Integer(bytes)] => Response::Replied {
                 reply: flatten(reply),
@@ -215,7 +228,11 @@ impl Fixture {
             }
             let id = events.len() as u64 * CLIENTS + client;
             let machine = rng.random_index(self.cluster.spec.machines);
-            events.push(self.send(machine, id, random_request(&mut rng)).await);
+            let request = match random_request(&mut rng) {
+                Request::BlockingPop(list) if self.uses_transactions => Request::Pop(list),
+                request => request,
+            };
+            events.push(self.send(machine, id, request).await);
         }
         events
     }
@@ -321,10 +338,12 @@ fn run_seed(seed: u64, bug: Option<PlantedBug>) -> Result<(), String> {
     PlantedBug::set(bug);
     let result = run_in_virtual_time(async {
         let rng = SimRng::new(seed);
-        let fixture = Fixture::new(&rng).await;
-        let cluster = &fixture.cluster;
-        let machines = cluster.spec.machines;
+        let mut fixture = Fixture::new(&rng).await;
+        let machines = fixture.cluster.spec.machines;
         let plan = plan_faults(&mut rng.fork("faults"), machines, PHASE, FAULT_KINDS_WITH_RAFT);
+        fixture.uses_transactions =
+            plan.iter().any(|it| matches!(it.fault, Fault::FullDisk { .. }));
+        let cluster = &fixture.cluster;
         let clients = (0..CLIENTS)
             .map(|client| fixture.run_client(client, rng.fork(&format!("client {client}"))));
         let faults = inject_faults(cluster.clone(), plan, cluster.scheduler.now());
