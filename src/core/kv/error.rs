@@ -285,8 +285,7 @@ pub enum RequestError {
     /// The request was forwarded to the leader, but it timed out or the leader was lost before a
     /// response arrived. A write may or may not have been applied.
     #[error(
-        "no response from {} after {waited_ms} ms: the request timed out or the leader was lost; \
-         a write may or may not have been applied",
+        "no response from {} after {waited_ms} ms: the request timed out or the leader was lost",
         format_group(group)
     )]
     OutcomeUnknown {
