@@ -174,13 +174,20 @@ async fn execute_group<K>(database: &Database<'_>, group: &mut [Slot<'_, K>]) {
 /// Executes a multi-key command as one request for each key.
 async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>) -> RespValue {
     let parts: Vec<_> = command.parts().collect();
+    let is_write = matches!(command.operation, QuorumOperation::Write(_));
+    let requests = database.client.node.requests();
+    for part in &parts {
+        if let Err(error) = requests.check_key_size(&to_key(part.key), is_write, &database.options)
+        {
+            return error_reply(error);
+        }
+    }
     let mut replies = Vec::new();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
     let succeeded = replies.iter().filter(|reply| reply.error_text().is_none()).count();
     if command.returns_array() && succeeded == parts.len() {
         return RespValue::Array(replies);
     }
-    let is_write = matches!(command.operation, QuorumOperation::Write(_));
     combine_parts(replies, if is_write { succeeded } else { 0 }, parts.len())
 }
 

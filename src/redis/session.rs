@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coterie_core::cluster::access::{Caller, RequiredAccess};
-use coterie_core::kv::RequestError;
+use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::TopicMessage;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
@@ -344,8 +344,13 @@ impl<'a> Session<'a> {
         // Check each command here, because rejecting a batch would fail the commands around it too.
         let max = node.limits().max_key_bytes;
         if let Some(key) = command.key_arguments(arguments).find(|key| key.len() > max) {
-            let limit = "--max-key-size";
-            return Err(error_reply(RequestError::TooLarge { limit, max, got: key.len() }));
+            let options = RequestOptions {
+                keyspace: Some(Arc::clone(&self.database.keyspace)),
+                caller: Some(Arc::clone(&self.caller)),
+                ..RequestOptions::default()
+            };
+            let writes = command.effect != Effect::Read;
+            node.requests().check_key_size(&to_key(key), writes, &options).map_err(error_reply)?;
         }
         if self.transaction.queue.is_some() {
             self.validate_in_transaction(command, arguments)?;

@@ -94,6 +94,68 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
     assert!(text.contains("condition_failed"), "{text}");
 }
 
+#[test]
+fn redis_commands_are_audited_with_their_own_outcomes() {
+    let limits = ["--max-key-size=256", "--max-value-size=49152", "--warn-value-size=49152"];
+    let mut cluster = Cluster::prepare(1, &limits);
+    let log = cluster.root.path().join("audit");
+    cluster.nodes[0].spec.arguments.extend([
+        format!("--audit-log={}", log.display()),
+        "--audit-writes=*".to_owned(),
+        "--partitions=8".to_owned(),
+    ]);
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &mut cluster.nodes[0];
+    let run = |command: &str| run_coterie_cli(node, &command.split(' ').collect::<Vec<_>>()).0;
+    assert_eq!(run("keyspace create s --mode strong --shards 1"), 0);
+    wait_until("the strong keyspace serves", WAIT_TIMEOUT, || match run("put -k s ready v") {
+        0 => Ok(()),
+        code => Err(code),
+    });
+    let long_key = "k".repeat(257);
+    let long_value = "v".repeat(49153);
+    let commands: &[&[&str]] = &[
+        &["SELECT", "s"],
+        &["SET", "small", "v"],
+        &["SET", "large", long_value.as_str()],
+        &["MULTI"],
+        &["SET", "mixed", "v"],
+        &["INCR", "mixed"],
+        &["EXEC"],
+        &["SELECT", "default"],
+        &["SET", long_key.as_str(), "v"],
+        &["SET", "quorum", long_value.as_str()],
+        &["DEL", "", "kept"],
+        &["QUIT"],
+    ];
+    let mut redis = TcpStream::connect(node.spec.client_address).expect("a connection");
+    for command in commands {
+        let mut encoded = format!("*{}\r\n", command.len());
+        for argument in *command {
+            encoded += &format!("${}\r\n{argument}\r\n", argument.len());
+        }
+        redis.write_all(encoded.as_bytes()).expect("sent");
+    }
+    redis.read_to_end(&mut Vec::new()).expect("the replies");
+    drop(redis);
+    assert!(node.terminate().success());
+
+    let text = fs::read_to_string(&log).expect("a log");
+    let events: Vec<Value> =
+        text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let outcomes = |key: &str| -> Vec<String> {
+        let of_key = events.iter().filter(|event| event["key"] == key);
+        of_key.map(|event| event["outcome"].as_str().expect("an outcome").to_owned()).collect()
+    };
+    assert_eq!(outcomes("small"), ["done"], "{text}");
+    assert_eq!(outcomes("large"), ["failed"], "{text}");
+    assert_eq!(outcomes("mixed"), ["partial", "partial"], "{text}");
+    assert_eq!(outcomes(&long_key), ["too_large"], "{text}");
+    assert_eq!(outcomes("quorum"), ["too_large"], "{text}");
+    assert!(outcomes("kept").is_empty(), "{text}");
+}
+
 /// Converts an expected field to JSON. An empty string means that the field is absent.
 fn expected_json_field(field: &str) -> Value {
     if field.is_empty() { Value::Null } else { field.into() }

@@ -66,6 +66,10 @@ const MAX_WRITE_BYTES: usize = 4096;
 
 /// Outcome of a successful request.
 pub const OUTCOME_DONE: &str = "done";
+/// The outcome of a part of a call that failed, and changed nothing.
+pub const OUTCOME_FAILED: &str = "failed";
+/// The outcome of a part of a call that reported an error, but may have changed keys.
+pub const OUTCOME_PARTIAL: &str = "partial";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub const OUTCOME_REJECTED: &str = "rejected";
 /// The logged outcome of a request that was canceled before it finished, for example because its
@@ -77,6 +81,15 @@ const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", "per
 /// Names of the events that report missing lines. The first reports lines that were dropped because
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
 const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
+
+/// A part of a call to a procedure that has its own outcome, such as one Redis command.
+#[derive(Debug)]
+pub struct CallPart {
+    /// The keys that the part declares.
+    pub keys: Vec<Key>,
+    /// [`OUTCOME_DONE`], [`OUTCOME_FAILED`] or [`OUTCOME_PARTIAL`].
+    pub outcome: &'static str,
+}
 
 /// An audited action. It is logged when dropped, so that requests canceled by the client are
 /// recorded too.
@@ -138,6 +151,16 @@ impl AuditEvent {
         self.outcome = self.outcome.and(Some(code));
     }
 
+    /// Logs each part of a call in place of this event.
+    pub(crate) fn log_parts(&mut self, parts: Vec<CallPart>) {
+        for CallPart { keys, outcome } in parts {
+            self.keys = keys;
+            self.outcome = Some(outcome);
+            self.push_lines();
+        }
+        self.outcome = None;
+    }
+
     /// Formats the log line for `key`.
     fn format_line(&self, wall_ms: u64, key: Option<&Key>) -> String {
         // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
@@ -164,10 +187,9 @@ impl AuditEvent {
         ];
         format_json_line(wall_ms, &self.log.node, &fields)
     }
-}
 
-impl Drop for AuditEvent {
-    fn drop(&mut self) {
+    /// Queues one line for each key, unless the event has no outcome or is suppressed.
+    fn push_lines(&self) {
         let Some(outcome) = self.outcome else { return };
         let wall_ms = self.log.env.wall_ms();
         if REJECTION_OUTCOMES.contains(&outcome) {
@@ -186,6 +208,12 @@ impl Drop for AuditEvent {
                 keys.iter().for_each(|key| self.log.push(&self.format_line(wall_ms, Some(key))))
             }
         }
+    }
+}
+
+impl Drop for AuditEvent {
+    fn drop(&mut self) {
+        self.push_lines();
     }
 }
 

@@ -16,6 +16,7 @@ use coterie_core::shard::procedure::call::{CallMode, MAX_CALL_WAIT};
 use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 
+use crate::context::audit::CallPart;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallReply, ShardCall};
 use crate::telemetry::OperationKind;
@@ -97,9 +98,16 @@ impl ProcedureService {
     ///
     /// Dropping the future cancels the call if it is parked.
     ///
+    /// Only the caller understands the reply, so `parts` must tell the audit log which parts of the
+    /// call were executed, and with what outcome. It is not called unless the keyspace is audited.
+    ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the call may have taken effect.
-    pub async fn call(&self, call: ProcedureCall) -> Result<Bytes, RequestError> {
+    pub async fn call(
+        &self,
+        call: ProcedureCall,
+        parts: &(dyn Fn(&Bytes) -> Vec<CallPart> + Sync),
+    ) -> Result<Bytes, RequestError> {
         let writes = call.mode != CallMode::ReadOnly;
         let described = DataRequest {
             operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
@@ -112,11 +120,15 @@ impl ProcedureService {
                 max_wait: call.max_wait.min(MAX_CALL_WAIT),
             },
         };
-        self.requests.serve(&described, |admitted| execute(admitted, &call)).await
+        self.requests.serve(&described, |admitted| execute(admitted, &call, parts)).await
     }
 }
 
-async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, RequestError> {
+async fn execute(
+    admitted: Admitted<'_>,
+    call: &ProcedureCall,
+    parts: &(dyn Fn(&Bytes) -> Vec<CallPart> + Sync),
+) -> Result<Bytes, RequestError> {
     let shard_call = ShardCall {
         group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
         procedure: call.procedure,
@@ -126,7 +138,9 @@ async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, 
         max_wait: call.max_wait.min(MAX_CALL_WAIT),
         timeout: admitted.timeout,
     };
-    call_leader(&admitted, &shard_call).await
+    let reply = call_leader(&admitted, &shard_call).await?;
+    admitted.audit_parts(&|| parts(&reply));
+    Ok(reply)
 }
 
 /// Executes an admitted call at the shard's leader, and returns the procedure's reply.

@@ -39,7 +39,7 @@ pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use crate::config::Config;
-use crate::context::audit::AuditEvent;
+use crate::context::audit::{AuditEvent, CallPart};
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
@@ -49,6 +49,7 @@ use crate::service::access::AccessService;
 use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
+use crate::telemetry::OperationKind;
 
 /// Admits and records the requests of all data services.
 pub struct RequestService {
@@ -234,6 +235,27 @@ impl RequestService {
         Ok(())
     }
 
+    /// Applies the rule on key sizes to a command before it is queued, batched or divided into
+    /// requests. A rejection is counted and audited like that of a call.
+    ///
+    /// # Errors
+    /// Fails if the key is empty or too large.
+    pub fn check_key_size(
+        &self,
+        key: &Key,
+        writes: bool,
+        options: &RequestOptions,
+    ) -> Result<(), RequestError> {
+        let access = DataAccess { reads: true, writes };
+        let scope = Scope::Key { key, access, input_bytes: 0, largest_value_bytes: 0 };
+        scope.check_sizes(&self.config.limits).inspect_err(|error| {
+            let operation = if writes { OperationKind::WriteCall } else { OperationKind::ReadCall };
+            let request = DataRequest { operation, options, scope };
+            let audit_event = self.start_audit_event(&request);
+            self.record_outcome(&request, self.local.env.now(), audit_event, Some(error));
+        })
+    }
+
     /// Samples the keys of a request for hot key detection, and warns about large values.
     fn observe_keys(&self, keyspace: KeyspaceId, scope: Scope<'_>) {
         scope.for_each_key(&mut |key, value_bytes| {
@@ -310,6 +332,10 @@ impl RequestService {
         self.local.metrics.requests.record(keyspace, request.operation, error, latency);
         if let Some(mut audit_event) = audit_event {
             audit_event.set_outcome(error);
+            // A reply does not mean that a call succeeded. `Admitted::audit_parts` has logged it.
+            if error.is_none() && matches!(request.scope, Scope::Call { .. }) {
+                audit_event.outcome = None;
+            }
         }
     }
 
@@ -387,6 +413,15 @@ impl<'r> Admitted<'r> {
         };
         let writes = self.request.scope.access(Some(&self.keyspace)).writes;
         Ok(if writes { permissions } else { permissions.into_read_only() })
+    }
+
+    /// Audits the parts of a call that the leader executed. Calls `parts` only if they are logged.
+    pub(super) fn audit_parts(&self, parts: &dyn Fn() -> Vec<CallPart>) {
+        if let Some(mut audit_event) = self.service.start_audit_event(self.request)
+            && audit_event.outcome.is_some()
+        {
+            audit_event.log_parts(parts());
+        }
     }
 
     /// Audits an access that the shard's leader denied. The rest of the call may have taken effect,
