@@ -4,6 +4,8 @@
 //! be lost. Writes must resume without a restart once space is freed.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -102,6 +104,41 @@ fn fill_and_drop_keyspace(mode: &str) {
             if reply.status == 200 { Ok(()) } else { Err((key, accepted, reply.text())) }
         });
     }
+}
+
+/// Regression test: each change of a TTL writes the value to the WAL again, but does not make the
+/// memtable grow. Nothing truncated the WAL, so such changes used up the whole reserve.
+#[test]
+fn changes_of_a_ttl_do_not_use_up_the_reserve() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut spec = NodeSpec::new(root.path(), "n1", &[]);
+    spec.arguments = ["--disk-reserve=48MiB", "--wal-segment-size=4MiB"].map(str::to_owned).into();
+    let disk = FaultyDisk::attach(&mut spec, false);
+    disk.inject_fault("size", &DISK_BYTES.to_string());
+    let mut node = NodeProcess::new(spec);
+    node.start();
+    node.wait_ready();
+    let create = ["keyspace", "create", "locks", "--mode=strong", "--shards=1"];
+    assert_eq!(run_coterie_cli(&node, &create).0, 0);
+    assert!(put_until_full(&node, "locks", 2000) < 2000, "the disk did not fill up");
+
+    let stream = TcpStream::connect(node.spec.client_address).expect("the node accepts clients");
+    let mut replies = BufReader::new(&stream).lines();
+    let mut send = |command: &str| {
+        (&stream).write_all(format!("{command}\r\n").as_bytes()).expect("the connection is open");
+        replies.next().expect("a reply").expect("the connection is open")
+    };
+    assert_eq!(send("SELECT locks"), "+OK");
+    // Together, these write twice the size of the disk.
+    for seconds in 1000..1250 {
+        wait_until("the TTL is changed", WAIT_TIMEOUT, || {
+            let reply = send(&format!("EXPIRE 0 {seconds}"));
+            assert!(reply == ":1" || reply.starts_with("-OOM"), "{reply}");
+            if reply == ":1" { Ok(()) } else { Err(reply) }
+        });
+    }
+    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "locks", "--yes"]);
+    assert_eq!(dropped.0, 0, "{dropped:?}");
 }
 
 /// When a node's disk is full, the other nodes must take over the Raft groups that it leads.

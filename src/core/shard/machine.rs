@@ -190,13 +190,17 @@ impl StateMachine {
 
     /// Returns whether `command` must be rejected if the disk is full: it can add data, and its
     /// session lets it execute. Otherwise it may be a retry, whose reply the session determines.
+    /// If `is_reserve_exhausted`, every write counts as adding data, because of its log entry.
     ///
     /// Commands without operations on keys never need space. They remove data, or finish work that
     /// was admitted earlier, such as a prepared transaction.
-    pub fn needs_disk_space(&self, command: &Command) -> bool {
+    pub fn needs_disk_space(&self, command: &Command, is_reserve_exhausted: bool) -> bool {
         // The entry will advance the group's time, so no session counts as started in the future.
         let is_new = |tag| self.check_session(tag, u64::MAX).is_none();
-        command.operation.ops().iter().any(|op| op.action.adds_data())
+        let needs_space = |action: &Action| {
+            action.adds_data() || (is_reserve_exhausted && !action.is_read_only())
+        };
+        command.operation.ops().iter().any(|op| needs_space(&op.action))
             && command.session.is_none_or(is_new)
     }
 

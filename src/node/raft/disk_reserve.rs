@@ -45,7 +45,7 @@ fn depends_on_full_disk(
 }
 
 /// Rejects a command that adds data, if this node leads shard `id` and the shard is full. Rejects
-/// every write if there is no space to flush the memtables, and they are full too.
+/// every write once the reserve is exhausted, which leaves the rest for dropping keyspaces.
 pub(super) fn check_disk_space(
     deps: &RaftDriverDependencies,
     host: &GroupHost,
@@ -63,13 +63,14 @@ pub(super) fn check_disk_space(
     if !group.raft.is_leader() || !is_shard_full(deps, group.raft.log().membership()) {
         return Ok(());
     }
-    // Backpressure would report this as an overload, but waiting does not end it.
     let space = deps.local.health.check_disk_space(DiskSpace::ReserveOnly);
-    if space == Err(ReplicaRejection::DiskFull) && host.is_engine_behind(id) {
+    let is_exhausted = space == Err(ReplicaRejection::DiskFull);
+    if is_exhausted && matches!(request, GroupRequest::Call(_)) {
         return Err(ForwardRejection::DiskFull);
     }
     let command = command.and_then(|command| Command::decode_shared(command).ok());
-    let Some(command) = command.filter(|command| machine.needs_disk_space(command)) else {
+    let Some(command) = command.filter(|command| machine.needs_disk_space(command, is_exhausted))
+    else {
         return Ok(());
     };
     // A new leader recognizes a retry only once it has applied the entries of earlier terms.

@@ -71,6 +71,11 @@ impl LocalNode {
                 let prepared = run_blocking(&*self.env, move || preparer.prepare()).await;
                 let prepared = prepared.map_err(|error| FlushError::Log(error.into()));
                 self.handle_background_result("cannot preallocate a WAL segment", prepared);
+                // Fast writers could use up the reserve between two of the periodic checks.
+                self.refresh_disk_space_state();
+                if self.health.is_disk_full() {
+                    self.committer.memtable_full.notify_one();
+                }
             }
             // If preallocation failed, for example on a full disk, retry after the check interval.
             let retry = self.env.now() + CHECK_INTERVAL;
@@ -105,7 +110,7 @@ impl LocalNode {
     ///
     /// - The memtable is too large or too old.
     /// - An earlier flush is unfinished.
-    /// - The disk is full, and the flush would free the space of a dropped keyspace.
+    /// - The disk is full, and the flush would free the space of a dropped keyspace or of the WAL.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
     async fn needs_flush(&self) -> bool {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
@@ -115,10 +120,20 @@ impl LocalNode {
         let is_needed = aged
             || large
             || self.store.frozen_memtable_bytes() > 0
-            || (self.health.is_disk_full() && self.store.has_unflushed_keyspace_drop())
+            || (self.health.is_disk_full()
+                && (self.store.has_unflushed_keyspace_drop() || self.would_flush_shrink_wal()))
             || (self.has_plaintext_data()
                 && self.committer.has_leftover_plaintext_segments().await);
         is_needed && !self.health.is_failed()
+    }
+
+    /// Returns whether a flush would free more space in the WAL than its rows take in the engine.
+    /// Writes that replace or delete recent rows make the WAL grow, but not the memtable.
+    fn would_flush_shrink_wal(&self) -> bool {
+        let wal = self.committer.wal_stats();
+        let unflushed = self.store.unflushed_bytes() as u64;
+        // The active segment cannot be deleted.
+        unflushed > 0 && wal.segments > 1 && wal.bytes > 2 * unflushed
     }
 
     /// Updates the node's disk space state. Returns true if there is enough space to flush.
@@ -134,10 +149,13 @@ impl LocalNode {
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
                 // Only a flush frees the space of a dropped keyspace, and it skips that keyspace's
-                // rows. It may therefore use most of the remaining reserve.
+                // rows. It may therefore use most of the remaining reserve. So may a flush that
+                // shrinks the WAL, if all of its rows fit.
                 let for_drops = (reserve / 8).max(engine.min_reserve_bytes / 2);
                 space != DiskSpace::Exhausted
                     || (free >= for_drops && self.store.has_unflushed_keyspace_drop())
+                    || (free >= for_drops.saturating_add(2 * unflushed)
+                        && self.would_flush_shrink_wal())
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot determine the free disk space of the data directory; assuming that \

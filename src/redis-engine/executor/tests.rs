@@ -238,6 +238,7 @@ fn full_disk_rejects_commands_that_add_data() {
         "ZADD zset 3 c",
         "SUNIONSTORE new set",
         "EVAL return(redis.call('set',KEYS[1],'v')) 1 new",
+        &format!("RENAME k {}", "k".repeat(200)),
     ] {
         let mut database = database_with_full_disk();
         database.check(line, "!OOM");

@@ -14,6 +14,9 @@ use crate::types::{Key, ROW_OVERHEAD_BYTES};
 /// The number of elements of a removed collection that are read at a time.
 const PAGE_ROWS: usize = 16;
 
+/// The length up to which the name of a key does not count as data.
+const UNCOUNTED_KEY_BYTES: usize = 128;
+
 /// The values of one row before and after some writes.
 pub(super) struct RowChange<'a> {
     pub(super) table: Table,
@@ -61,12 +64,13 @@ pub(super) fn adds_data(
 
 /// Returns the size of the data in a row.
 ///
-/// The names of keys and the headers of collections are not counted, so that a value can move to a
+/// Short names of keys and the headers of collections are not counted, so that a value can move to a
 /// longer name, and an element to a new collection. Both are bounded by the number of counted rows.
 fn data_bytes(table: Table, key: &Key, value: &Value) -> usize {
+    let name_bytes = key.as_bytes().len().saturating_sub(UNCOUNTED_KEY_BYTES);
     match table {
-        Table::Keys if value.element_prefix().is_some() => 0,
-        Table::Keys => value.bytes.len() + ROW_OVERHEAD_BYTES,
+        Table::Keys if value.element_prefix().is_some() => name_bytes,
+        Table::Keys => name_bytes + value.bytes.len() + ROW_OVERHEAD_BYTES,
         Table::Elements => key.as_bytes().len() + value.bytes.len() + ROW_OVERHEAD_BYTES,
     }
 }

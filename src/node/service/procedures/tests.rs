@@ -182,7 +182,8 @@ impl Fixture {
 
     async fn fill_disk(&self) {
         let local = &self.node.local;
-        local.live.disk_reserve_bytes.set(u64::MAX);
+        // Leave more than half of the reserve.
+        local.live.disk_reserve_bytes.set(local.files.free_bytes().unwrap() / 3 * 4);
         wait_until(|| local.health.is_disk_full()).await;
     }
 }
@@ -276,6 +277,22 @@ async fn full_disk_rejects_only_writes_that_add_data() {
     fixture.request("a", Operation::Transact(expire)).await;
     assert_eq!(fixture.take("a").await, "x");
     fixture.request("a", Operation::Delete).await;
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn exhausted_reserve_rejects_every_write() {
+    let fixture = Fixture::new().await;
+    fixture.call("a", "append").await;
+    let local = &fixture.node.local;
+    local.live.disk_reserve_bytes.set(u64::MAX);
+    wait_until(|| local.health.is_disk_full()).await;
+    let transaction = |action| Operation::Transact(vec![(Key::from("k"), action)]);
+    for operation in [Operation::Delete, transaction(Action::SetTtl(3_600_000))] {
+        assert_disk_full(fixture.try_request(options("a"), operation).await);
+    }
+    assert_disk_full(fixture.try_call("a", "take").await.map(drop));
+    fixture.request("a", transaction(Action::Read)).await;
     fixture.node.stop().await;
 }
 
