@@ -138,8 +138,11 @@ async fn execute(
         max_wait: call.max_wait.min(MAX_CALL_WAIT),
         timeout: admitted.timeout,
     };
+    let audit_event = admitted.start_audit_of_parts();
     let reply = call_leader(&admitted, &shard_call).await?;
-    admitted.audit_parts(&|| parts(&reply));
+    if let Some(mut audit_event) = audit_event {
+        audit_event.log_parts(parts(&reply));
+    }
     Ok(reply)
 }
 

@@ -39,7 +39,7 @@ pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use crate::config::Config;
-use crate::context::audit::{AuditEvent, CallPart};
+use crate::context::audit::AuditEvent;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
@@ -332,7 +332,7 @@ impl RequestService {
         self.local.metrics.requests.record(keyspace, request.operation, error, latency);
         if let Some(mut audit_event) = audit_event {
             audit_event.set_outcome(error);
-            // A reply does not mean that a call succeeded. `Admitted::audit_parts` has logged it.
+            // A reply does not mean that a call succeeded. Its parts have been logged instead.
             if error.is_none() && matches!(request.scope, Scope::Call { .. }) {
                 audit_event.outcome = None;
             }
@@ -415,13 +415,12 @@ impl<'r> Admitted<'r> {
         Ok(if writes { permissions } else { permissions.into_read_only() })
     }
 
-    /// Audits the parts of a call that the leader executed. Calls `parts` only if they are logged.
-    pub(super) fn audit_parts(&self, parts: &dyn Fn() -> Vec<CallPart>) {
-        if let Some(mut audit_event) = self.service.start_audit_event(self.request)
-            && audit_event.outcome.is_some()
-        {
-            audit_event.log_parts(parts());
-        }
+    /// Returns the event in which to log the parts of a call, if the call is audited. It must be
+    /// created before the call, because the caller's token may be invalid afterward.
+    pub(super) fn start_audit_of_parts(&self) -> Option<Box<AuditEvent>> {
+        let mut audit_event = self.service.start_audit_event(self.request)?;
+        // If the call fails, the event of the whole request is logged instead.
+        audit_event.outcome.take().map(|_| audit_event)
     }
 
     /// Audits an access that the shard's leader denied. The rest of the call may have taken effect,
