@@ -45,7 +45,7 @@ fn depends_on_full_disk(
 }
 
 /// Rejects a command that adds data, if this node leads shard `id` and the shard is full. Rejects
-/// every write once the reserve is exhausted, which leaves the rest for dropping keyspaces.
+/// every write to a key once the reserve is exhausted, which leaves the rest for dropping keyspaces.
 pub(super) fn check_disk_space(
     deps: &RaftDriverDependencies,
     host: &GroupHost,

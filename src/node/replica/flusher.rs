@@ -70,9 +70,9 @@ impl LocalNode {
             if preparer.needs_segment() {
                 let prepared = run_blocking(&*self.env, move || preparer.prepare()).await;
                 let prepared = prepared.map_err(|error| FlushError::Log(error.into()));
-                self.handle_background_result("cannot preallocate a WAL segment", prepared);
                 // Fast writers could use up the reserve between two of the periodic checks.
                 self.refresh_disk_space_state();
+                self.handle_background_result("cannot preallocate a WAL segment", prepared);
                 if self.health.is_disk_full() {
                     self.committer.memtable_full.notify_one();
                 }
@@ -121,19 +121,24 @@ impl LocalNode {
             || large
             || self.store.frozen_memtable_bytes() > 0
             || (self.health.is_disk_full()
-                && (self.store.has_unflushed_keyspace_drop() || self.would_flush_shrink_wal()))
+                && (self.store.has_unflushed_keyspace_drop()
+                    || self.space_to_shrink_wal().is_some()))
             || (self.has_plaintext_data()
                 && self.committer.has_leftover_plaintext_segments().await);
         is_needed && !self.health.is_failed()
     }
 
-    /// Returns whether a flush would free more space in the WAL than its rows take in the engine.
-    /// Writes that replace or delete recent rows make the WAL grow, but not the memtable.
-    fn would_flush_shrink_wal(&self) -> bool {
+    /// Returns the disk space that a flush needs, in bytes, if it would free more than that in the
+    /// WAL. Writes that replace or delete recent rows make the WAL grow, but not the memtable.
+    fn space_to_shrink_wal(&self) -> Option<u64> {
         let wal = self.committer.wal_stats();
         let unflushed = self.store.unflushed_bytes() as u64;
+        // The Raft logs are rewritten before the old segments are deleted. The lock may be held
+        // during disk I/O, so a later check decides if it is taken.
+        let rewritten = self.committer.group_logs.try_lock()?.entry_bytes() as u64;
+        let needed = 2 * (unflushed + rewritten);
         // The active segment cannot be deleted.
-        unflushed > 0 && wal.segments > 1 && wal.bytes > 2 * unflushed
+        (unflushed > 0 && wal.segments > 1 && wal.bytes > needed).then_some(needed)
     }
 
     /// Updates the node's disk space state. Returns true if there is enough space to flush.
@@ -154,8 +159,7 @@ impl LocalNode {
                 let for_drops = (reserve / 8).max(engine.min_reserve_bytes / 2);
                 space != DiskSpace::Exhausted
                     || (free >= for_drops && self.store.has_unflushed_keyspace_drop())
-                    || (free >= for_drops.saturating_add(2 * unflushed)
-                        && self.would_flush_shrink_wal())
+                    || self.space_to_shrink_wal().is_some_and(|needed| free >= for_drops + needed)
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot determine the free disk space of the data directory; assuming that \
