@@ -112,9 +112,9 @@ fn fill_and_drop_keyspace(mode: &str) {
 fn changes_of_a_ttl_do_not_use_up_the_reserve() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
-    spec.arguments = ["--disk-reserve=48MiB", "--wal-segment-size=4MiB"].map(str::to_owned).into();
+    spec.arguments = vec!["--wal-segment-size=8MiB".to_owned()];
     let disk = FaultyDisk::attach(&mut spec, false);
-    disk.inject_fault("size", &DISK_BYTES.to_string());
+    disk.inject_fault("size", &(320 * MIB).to_string());
     let mut node = NodeProcess::new(spec);
     node.start();
     node.wait_ready();
@@ -129,8 +129,8 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
         replies.next().expect("a reply").expect("the connection is open")
     };
     assert_eq!(send("SELECT locks"), "+OK");
-    // Together, these write twice the size of the disk.
-    for seconds in 1000..1250 {
+    // Together, these write more than the size of the disk.
+    for seconds in 1000..1450 {
         wait_until("the TTL is changed", WAIT_TIMEOUT, || {
             let reply = send(&format!("EXPIRE 0 {seconds}"));
             assert!(reply == ":1" || reply.starts_with("-OOM"), "{reply}");
