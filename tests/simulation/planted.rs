@@ -240,7 +240,7 @@ pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str]); 5] = [
 /// and from the values that clients read. The search for each bug starts at the seed that last
 /// caught it, which saves several minutes.
 pub(crate) const REGION_BUGS: [(NodePlanted, &[&str], u64); 7] = [
-    (NodePlanted::LocalOneCountsRemoteReplica, WRONG_REGION_INVARIANTS, 17),
+    (NodePlanted::LocalOneCountsRemoteReplica, WRONG_REGION_INVARIANTS, 57),
     (NodePlanted::LocalQuorumCountsRemoteAcks, WRONG_REGION_INVARIANTS, 17),
     (NodePlanted::LocalQuorumCountsRemoteAcks, STALE_LOCAL_READ_INVARIANTS, 32),
     (NodePlanted::LocalQuorumReadsRemoteReplica, WRONG_REGION_INVARIANTS, 3),

@@ -305,13 +305,13 @@ fn planted_transaction_bugs_are_caught() {
     // The search for each bug starts at the seed that last caught it, which saves several minutes.
     let bugs = [
         (PlantedBug::DecisionForgottenEarly, 259),
-        (PlantedBug::TransactionRetryExecuted, 133),
+        (PlantedBug::TransactionRetryExecuted, 173),
         (PlantedBug::PreparedTransactionsNotLoaded, 0),
-        (PlantedBug::PreparedKeysReadable, 8),
+        (PlantedBug::PreparedKeysReadable, 68),
         (PlantedBug::WritesIgnoreLocks, 0),
         (PlantedBug::SharedLocksIgnored, 1),
-        (PlantedBug::TransactionFenceIgnored, 358),
-        (PlantedBug::RecoveryIgnoresDecision, 191),
+        (PlantedBug::TransactionFenceIgnored, 728),
+        (PlantedBug::RecoveryIgnoresDecision, 231),
     ];
     let mut missed = Vec::new();
     for (bug, first) in bugs {
