@@ -210,7 +210,7 @@ impl RaftDriver {
         copies.prune(host);
         host.divide_log_budget(&deps.topology.load().up);
         host.shrink_request_queues();
-        snapshots.request_snapshots_for_damaged_replicas(host);
+        snapshots.request_snapshots_for_corrupt_replicas(host);
         let Some(state) = host.system.latest(&deps.gateway) else {
             balancer.transfer_leadership_from_replicas_awaiting_snapshot(host, snapshots);
             return self.reporter.update_stats(host, snapshots);

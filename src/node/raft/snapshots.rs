@@ -184,7 +184,7 @@ impl Snapshots {
     /// installed rows.
     ///
     /// A replica that is already receiving a snapshot is skipped, unless that transfer has stalled.
-    pub(super) fn request_snapshots_for_damaged_replicas(&self, host: &mut GroupHost) {
+    pub(super) fn request_snapshots_for_corrupt_replicas(&self, host: &mut GroupHost) {
         let now = host.now;
         for group in host.groups.values_mut() {
             group.incoming.take_if(|incoming| {

@@ -98,7 +98,7 @@ impl ProcedureService {
     ///
     /// Dropping the future cancels the call if it is parked.
     ///
-    /// Only the caller understands the reply, so `parts` must tell the audit log which parts of the
+    /// Only the caller understands the reply, so `parts` must report to the audit log which parts of the
     /// call were executed, and with what outcome. It is not called unless the keyspace is audited.
     ///
     /// # Errors
