@@ -374,6 +374,9 @@ pub struct Context<'a, 'b> {
 impl Context<'_, '_> {
     /// Executes a command. If it fails, its writes and publications are discarded.
     ///
+    /// The memory that the command has reserved is released when it returns. A caller that keeps
+    /// the reply must reserve memory for it.
+    ///
     /// # Errors
     /// Fails if the command is unknown or fails.
     pub fn run(&mut self, arguments: &[Argument]) -> CommandResult {
@@ -382,6 +385,7 @@ impl Context<'_, '_> {
         let handler = command.handler.ok_or_else(unknown)?;
         let savepoint = self.transaction.savepoint();
         let publication_count = self.publications.len();
+        let _scope = self.transaction.environment().memory().enter_scope();
         let result = handler(self, arguments).and_then(|reply| {
             self.check_reply_size(reply.size_bytes())?;
             Ok(reply)
@@ -407,6 +411,11 @@ impl Context<'_, '_> {
     /// timeout. In a transaction or script, that reply is sent immediately.
     pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) {
         self.blocked = Some(Blocked { keys, timeout_ms });
+    }
+
+    /// Reserves working memory for a reply, or a part of one, until the innermost scope ends.
+    pub(crate) fn reserve_for(&self, reply: &RespValue) -> Result<(), CommandError> {
+        Ok(self.transaction.reserve_memory(reply.memory_bytes())?)
     }
 
     /// Checks the size of a reply. A command that builds a large reply calls this as the reply

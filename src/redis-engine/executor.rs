@@ -69,7 +69,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         let publication_count = context.publications.len();
         let result = execute_unit(&mut context, unit);
         let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
-        let is_out_of_space = result.as_ref().is_err_and(exceeds_write_limit);
+        let is_out_of_space = result.as_ref().is_err_and(exceeds_call_limit);
         let reply = result.unwrap_or_else(RespValue::from);
         reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
 
@@ -117,9 +117,9 @@ fn may_remove_elements(unit: &Unit, keys: &BTreeSet<Key>) -> bool {
     })
 }
 
-fn exceeds_write_limit(error: &CommandError) -> bool {
-    use TransactionError::{UndoLogTooLarge, WritesTooLarge};
-    matches!(error, CommandError::Transaction(WritesTooLarge { .. } | UndoLogTooLarge { .. }))
+fn exceeds_call_limit(error: &CommandError) -> bool {
+    use TransactionError::{MemoryLimitExceeded, WritesTooLarge};
+    matches!(error, CommandError::Transaction(WritesTooLarge { .. } | MemoryLimitExceeded { .. }))
 }
 
 /// Executes a unit. If it fails, it has no effect.
@@ -140,6 +140,10 @@ fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
     let result = result.and_then(|reply| {
         context.transaction.check_disk_space()?;
+        // The reply and the publications are kept until the batch is encoded, which copies them.
+        let published_bytes = context.published_bytes_since(publication_count);
+        let copied_bytes = reply.size_bytes() + 2 * published_bytes;
+        context.transaction.reserve_memory(reply.memory_bytes() + copied_bytes)?;
         Ok(reply)
     });
     if result.is_err() {
@@ -157,6 +161,7 @@ fn execute_transaction(
     context: &mut Context<'_, '_>,
     commands: &[CommandArguments],
 ) -> CommandResult {
+    let _scope = context.transaction.environment().memory().enter_scope();
     let mut replies = Vec::with_capacity(commands.len());
     let mut reply_bytes = 0;
     for arguments in commands {
@@ -166,8 +171,10 @@ fn execute_transaction(
             Err(error) if error.is_fatal() => return Err(error),
             result => result.unwrap_or_else(RespValue::from),
         };
-        reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
+        let published_bytes = context.published_bytes_since(publication_count);
+        reply_bytes += reply.size_bytes() + published_bytes;
         context.check_reply_size(reply_bytes)?;
+        context.transaction.reserve_memory(reply.memory_bytes() + published_bytes)?;
         replies.push(reply);
     }
     Ok(RespValue::Array(replies))

@@ -100,6 +100,25 @@ impl RespValue {
             }
     }
 
+    /// Returns an estimate of the memory that the value occupies.
+    pub fn memory_bytes(&self) -> usize {
+        /// The bookkeeping of the allocator, and the reference count of a shared buffer.
+        const ALLOCATION_BYTES: usize = 32;
+        size_of::<RespValue>()
+            + match self {
+                RespValue::Simple(Cow::Owned(text)) | RespValue::Error(text) => {
+                    ALLOCATION_BYTES + text.len()
+                }
+                RespValue::Bulk(bytes) => ALLOCATION_BYTES + bytes.len(),
+                RespValue::Array(values)
+                | RespValue::Set(values)
+                | RespValue::Map(values)
+                | RespValue::Pairs(values)
+                | RespValue::Push(values) => values.iter().map(RespValue::memory_bytes).sum(),
+                _ => 0,
+            }
+    }
+
     /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.
     pub fn write(&self, is_resp3: bool, out: &mut Vec<u8>) {
         match self {

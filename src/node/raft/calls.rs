@@ -27,7 +27,7 @@ use coterie_core::shard::procedure::tombstone_runs::TombstoneRuns;
 use coterie_core::shard::procedure::turn::{TurnContext, TurnTime};
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
-use coterie_core::types::{GroupId, KeyspaceId, NodeId, Row, Term};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, Row, Term};
 
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::disk_reserve::is_shard_full;
@@ -39,6 +39,7 @@ use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::timers::duration_to_ticks;
 use crate::raft::turn_job::{FinishedTurn, TurnJob};
+use crate::raft::turn_memory::TurnGrant;
 
 type Responses = Vec<(Requester, GroupResult)>;
 
@@ -112,6 +113,8 @@ pub(super) struct LeaderCalls {
     pub(super) tombstone_runs: ShardTombstoneRuns,
     /// Whether a call that reclaims garbage is queued or running.
     pub(super) is_reclaiming: bool,
+    /// The memory of the last turn, which is kept until the entry with this index is applied.
+    unapplied_turn: Option<(LogIndex, Arc<TurnGrant>)>,
 }
 
 impl LeaderCalls {
@@ -121,6 +124,7 @@ impl LeaderCalls {
             scheduler: CallScheduler::default(),
             tombstone_runs: ShardTombstoneRuns::default(),
             is_reclaiming: false,
+            unapplied_turn: None,
         }
     }
 
@@ -197,7 +201,8 @@ impl LeaderCalls {
     }
 
     /// Handles the rows that an applied entry has changed.
-    pub(super) fn on_rows_applied(&mut self, group: GroupId, rows: &[Row]) {
+    pub(super) fn on_rows_applied(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
+        self.unapplied_turn.take_if(|(last_index, _)| *last_index <= index);
         for row in rows.iter().filter(|row| row.record.value.is_some()) {
             if row.keyspace == group.keyspace {
                 self.scheduler.on_key_written(&row.key);
@@ -360,7 +365,7 @@ impl GroupReplica {
         turn: FinishedTurn,
         responses: &mut Responses,
     ) -> Option<AppendedTurn> {
-        let FinishedTurn { term, output, tombstone_runs, read_error, .. } = turn;
+        let FinishedTurn { term, output, tombstone_runs, read_error, grant, .. } = turn;
         // Without its leadership, the replica rejects the calls when it is next stepped.
         let calls = self.calls.as_mut();
         let calls = calls.filter(|calls| calls.term == term && calls.is_current(&self.raft))?;
@@ -379,7 +384,12 @@ impl GroupReplica {
                 self.machine.on_read_error(&error);
                 tracing::error!(group = %self.id, %error, "failed to read rows for a procedure");
             }
+            let base_index = self.raft.log().last_position().index;
             self.append_executed_calls(executed, responses);
+            let last_index = self.raft.log().last_position().index;
+            if last_index > base_index {
+                self.leader_calls().unapplied_turn = Some((last_index, grant));
+            }
         }
         self.append_held_proposals(responses);
         appended

@@ -66,5 +66,6 @@ pub(crate) mod system;
 mod system_state;
 mod timers;
 mod turn_job;
+mod turn_memory;
 pub(crate) mod verification;
 pub(crate) mod watches;

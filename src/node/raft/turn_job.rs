@@ -6,32 +6,41 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
+use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::procedure::ProcedureRegistry;
 use coterie_core::shard::procedure::rows::{
     Modified, ReadFailed, RowState, ShardRows, Table, Value,
 };
 use coterie_core::shard::procedure::transaction::CallLimits;
 use coterie_core::shard::procedure::turn::{
-    MAX_CALL_REPLY_BYTES, MAX_CALL_WRITE_BYTES, TurnCall, TurnContext, TurnOutput, TurnResources,
+    CallOutcome, MAX_CALL_REPLY_BYTES, MAX_CALL_WRITE_BYTES, TurnCall, TurnContext, TurnOutput,
+    TurnResources,
 };
+use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, ReplicaId, Revision, Term};
 use coterie_storage::store::Store;
 use tokio::sync::Semaphore;
 
 use crate::config::Limits;
+use crate::context::env::run_blocking;
 use crate::context::tasks::NodeTasks;
 use crate::raft::calls::ShardTombstoneRuns;
 use crate::raft::overlay::RowOverlay;
+use crate::raft::turn_memory::{TurnBudget, TurnGrant};
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
 
 /// The maximum number of turns that a node executes at once. The limit leaves threads free for WAL
 /// commits and reads.
 const MAX_CONCURRENT_TURNS: usize = 64;
+
+/// The maximum time for which a call waits for working memory. The shard's other requests wait too.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 /// The size at which a page that is read from the store ends.
 const MAX_PAGE_BYTES: u32 = 1 << 20;
@@ -59,6 +68,8 @@ pub(crate) struct FinishedTurn {
     pub(super) tombstone_runs: ShardTombstoneRuns,
     /// The first error from reading rows.
     pub(super) read_error: Option<GroupError>,
+    /// The memory of the turn's entries. It must be kept until they are applied.
+    pub(super) grant: Arc<TurnGrant>,
 }
 
 /// Runs the turns of all groups on a node.
@@ -66,6 +77,7 @@ pub(crate) struct TurnRunner {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
     running: Semaphore,
+    memory: TurnBudget,
     pub(super) procedures: ProcedureRegistry,
     pub(super) limits: CallLimits,
 }
@@ -81,6 +93,7 @@ impl TurnRunner {
             local: Arc::clone(local),
             tasks: Arc::clone(tasks),
             running: Semaphore::new(MAX_CONCURRENT_TURNS),
+            memory: TurnBudget::new(limits.effective_max_pending_bytes()),
             procedures,
             limits: CallLimits {
                 max_key_bytes: limits.max_key_bytes,
@@ -100,54 +113,92 @@ impl TurnRunner {
     ) {
         let runner = Arc::clone(self);
         self.tasks.spawn(async move {
-            // Acquiring cannot fail, because the semaphore is never closed.
-            let _permit = runner.running.acquire().await;
-            let local = Arc::clone(&runner.local);
-            runner.local.env.run_blocking(Box::new(move || deliver(job.run(&local)))).await;
+            let turn = runner.run(job).await;
+            deliver(turn);
         });
+    }
+
+    /// Executes a turn. If its first call lacks memory, it is executed again with the large grant.
+    async fn run(&self, job: TurnJob) -> FinishedTurn {
+        let (mut job, mut turn) = self.execute(job, self.memory.new_grant()).await;
+        if !turn.output.outcomes.is_empty() {
+            return turn;
+        }
+        // Release the memory before waiting for more, so that turns cannot deadlock.
+        turn.grant = self.memory.new_grant();
+        let env = &self.local.env;
+        let time_left = job.calls.first().map_or(Duration::ZERO, |first| first.call.time_left);
+        let grant = tokio::select! { biased;
+            grant = self.memory.acquire_large_grant() => grant,
+            () = env.sleep_until(env.now() + time_left.min(MAX_MEMORY_WAIT)) => {
+                turn.output.outcomes.push(CallOutcome::Rejected(Err(ForwardRejection::Overloaded)));
+                return turn;
+            }
+        };
+        job.tombstone_runs = turn.tombstone_runs;
+        self.execute(job, grant).await.1
+    }
+
+    async fn execute(&self, mut job: TurnJob, grant: Arc<TurnGrant>) -> (TurnJob, FinishedTurn) {
+        // Acquiring cannot fail, because the semaphore is never closed.
+        let _permit = self.running.acquire().await;
+        let local = Arc::clone(&self.local);
+        run_blocking(&*self.local.env, move || {
+            let turn = job.run(&local, grant);
+            (job, turn)
+        })
+        .await
     }
 }
 
 impl TurnJob {
     /// Executes the turn. Blocks on the disk and on the procedures.
-    fn run(self, local: &LocalNode) -> FinishedTurn {
-        let TurnJob { group, replica, term, context, calls, overlay, tombstone_runs, .. } = self;
+    fn run(&mut self, local: &LocalNode, grant: Arc<TurnGrant>) -> FinishedTurn {
+        let TurnJob { group, replica, term, .. } = *self;
         let rows = TurnRows {
             store: &local.store,
-            overlay,
+            overlay: &self.overlay,
             group,
             key_count: self.key_count,
             watermark: self.watermark,
-            tombstone_runs: RefCell::new(tombstone_runs),
+            tombstone_runs: RefCell::new(std::mem::take(&mut self.tombstone_runs)),
             read_error: OnceCell::new(),
         };
         let started = local.env.now();
-        let output = context.execute(&calls, &rows, &NodeResources(local));
+        let resources = NodeResources { local, memory: grant.working_memory() };
+        let output = self.context.execute(&self.calls, &rows, &resources);
         local.metrics.turn_seconds.observe(local.env.now().since(started));
         local.metrics.turns.inc();
         local.metrics.calls_executed.inc_by(output.outcomes.len() as u64);
         let tombstone_runs = rows.tombstone_runs.into_inner();
         let read_error = rows.read_error.into_inner();
-        FinishedTurn { group, replica, term, output, tombstone_runs, read_error }
+        FinishedTurn { group, replica, term, output, tombstone_runs, read_error, grant }
     }
 }
 
-struct NodeResources<'a>(&'a LocalNode);
+struct NodeResources<'a> {
+    local: &'a LocalNode,
+    memory: WorkingMemory,
+}
 
 impl TurnResources for NodeResources<'_> {
     fn now_ms(&self) -> u64 {
-        self.0.env.now().0 / 1000
+        self.local.env.now().0 / 1000
+    }
+
+    fn memory(&self) -> &WorkingMemory {
+        &self.memory
     }
 
     fn track_reply(&self, reply: Bytes) -> Option<Bytes> {
-        self.0.admission.values.track_value(reply).ok()
+        self.local.admission.values.track_value(reply).ok()
     }
 }
 
 /// The applied rows of a shard.
 struct TurnRows<'a> {
     store: &'a Store,
-    overlay: RowOverlay,
+    overlay: &'a RowOverlay,
     group: GroupId,
     key_count: u64,
     watermark: Revision,
@@ -231,8 +282,9 @@ impl ShardRows for TurnRows<'_> {
             };
             self.read_page(self.keyspace_of(table), &range)
         };
+        let size_bytes = |value: &Value| value.bytes.len();
         let mut runs = self.tombstone_runs.borrow_mut();
-        let values = runs.table_mut(table).scan(keys, direction, limit, read_page);
+        let values = runs.table_mut(table).scan(keys, direction, limit, size_bytes, read_page);
         values.map_err(|error| self.keep_error(error))
     }
 

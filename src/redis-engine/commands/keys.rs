@@ -3,7 +3,7 @@
 use coterie_core::cluster::access::Permission;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::shard::collection::header::CollectionHeader;
-use coterie_core::shard::procedure::rows::Value;
+use coterie_core::shard::procedure::rows::{Value, is_full_page};
 use coterie_core::shard::procedure::transaction::TransactionError;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
@@ -160,7 +160,9 @@ fn for_each_key(
                 visit(context, key, value)?;
             }
         }
-        let Some((last_key, _)) = page.get(PAGE_KEYS - 1) else { return Ok(()) };
+        let Some((last_key, _)) = page.last().filter(|_| is_full_page(&page, PAGE_KEYS)) else {
+            return Ok(());
+        };
         unread = unread.after(last_key, Direction::Forward);
     }
 }
@@ -178,6 +180,7 @@ fn matching_keys(
         if required_type.is_none_or(|required| required.eq_ignore_ascii_case(actual_type)) {
             let reply = RespValue::Bulk(key.to_bytes());
             reply_bytes += reply.size_bytes();
+            context.reserve_for(&reply)?;
             keys.push(reply);
         }
         context.check_reply_size(reply_bytes)

@@ -195,6 +195,7 @@ fn sort_elements(
     options: &SortOptions<'_>,
 ) -> Result<Vec<Bytes>, CommandError> {
     let mut budget = ReadBudget::new(transaction);
+    transaction.reserve_memory(elements.len() * size_of::<(Weight, Bytes)>())?;
     let mut weighted = Vec::with_capacity(elements.len());
     for element in elements {
         let text = match options.weight_pattern {
@@ -202,9 +203,11 @@ fn sort_elements(
             None => Some(element.clone()),
         };
         let weight = if options.compares_bytes {
-            budget.charge(text.as_ref().map_or(0, Bytes::len)).map_err(|_| {
-                let max_bytes = transaction.environment().limits().max_reply_bytes;
-                CommandError::SortWeightsTooLarge { max_bytes }
+            budget.charge(text.as_ref().map_or(0, Bytes::len)).map_err(|error| match error {
+                CollectionError::ReadTooLarge { max_bytes } => {
+                    CommandError::SortWeightsTooLarge { max_bytes }
+                }
+                error => error.into(),
             })?;
             Weight::Text(text)
         } else {

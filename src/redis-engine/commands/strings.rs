@@ -85,6 +85,7 @@ fn mget(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
         let reply = string_reply(value.filter(|value| value.kind == ValueKind::String));
         reply_bytes += reply.size_bytes();
         context.check_reply_size(reply_bytes)?;
+        context.reserve_for(&reply)?;
         replies.push(reply);
     }
     Ok(RespValue::Array(replies))

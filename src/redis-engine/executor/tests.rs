@@ -1,6 +1,7 @@
 //! Tests of batches and transactions.
 
 use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
+use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::types::{Key, Revision};
 
 use crate::batch::{BatchReply, Unit, WatchedKey};
@@ -149,10 +150,42 @@ fn transaction_does_not_delete_what_it_could_not_return() {
 #[test]
 fn transaction_cannot_retain_unlimited_versions_of_a_value() {
     let mut database = TestDatabase::default();
+    database.shard.memory = WorkingMemory::with_limit(64 << 20);
     let rewrites = transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200]);
     let replies = rendered(&database.execute(vec![rewrites]));
-    assert!(replies[0].starts_with("!ERR the request overwrites more than"), "{replies:?}");
+    assert!(replies[0].starts_with("!ERR the request needs more than"), "{replies:?}");
     database.check("EXISTS k", "0");
+}
+
+#[test]
+fn replies_are_limited_by_their_size_in_memory() {
+    const MAX_BYTES: usize = 1 << 20;
+    let mut database = TestDatabase::default();
+    database.shard.memory = WorkingMemory::with_limit(MAX_BYTES);
+    database.check("SADD set a", "1");
+    database.check("SETRANGE large 99999 x", "100000");
+    // Each of these replies is far below the limit on the size of a reply.
+    database.check("SRANDMEMBER set -20000", "!ERR the request needs more than");
+    database.check(&format!("MGET{}", " large".repeat(20)), "!ERR the request needs more than");
+    let reads = transaction(Vec::new(), &["GET large"; 20]);
+    let replies = rendered(&database.execute(vec![reads]));
+    assert!(replies[0].starts_with("!ERR the request needs more than"), "{replies:?}");
+    // Values that are only read are released after each command.
+    let lengths = transaction(Vec::new(), &["STRLEN large"; 20]);
+    assert!(rendered(&database.execute(vec![lengths]))[0].starts_with("[100000, "));
+    assert_eq!(database.shard.memory.free_bytes(), MAX_BYTES);
+}
+
+#[test]
+fn scans_continue_after_pages_of_large_rows() {
+    let mut database = TestDatabase::default();
+    let item = "x".repeat(600_000);
+    for number in 1..=5 {
+        database.check(&format!("SET key{number} {item}"), "OK");
+        database.check(&format!("RPUSH list {item}{number}"), &number.to_string());
+    }
+    database.check("KEYS key*", "[key1, key2, key3, key4, key5]");
+    database.check(&format!("LPOS list {item}5"), "4");
 }
 
 #[test]

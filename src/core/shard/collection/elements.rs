@@ -206,10 +206,9 @@ pub fn copy(
     let id = CollectionId::generate(transaction);
     let mut unread = header.id.element_range();
     loop {
-        let rows = transaction.scan_elements(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
-        let last_key = rows.get(COPY_PAGE_ROWS - 1).map(|(key, _)| key.clone());
-        id.put_copies(transaction, rows)?;
-        match last_key {
+        let page = transaction.scan_element_page(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
+        id.put_copies(transaction, page.rows)?;
+        match page.reached {
             Some(last_key) => unread = unread.after(&last_key, Direction::Forward),
             None => return Ok(CollectionHeader { id, ..header.clone() }),
         }

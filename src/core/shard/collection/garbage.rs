@@ -45,10 +45,9 @@ fn reclaim_batch(transaction: &mut ShardTransaction<'_>) -> Result<bool, Transac
             if transaction.writes().len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES {
                 return Ok(true);
             }
-            let page = transaction.scan_elements(&keys, Direction::Forward, PAGE_ROWS)?;
-            let last = page.last().filter(|_| page.len() == PAGE_ROWS);
-            unread = last.map(|(key, _)| keys.after(key, Direction::Forward));
-            for (key, value) in page {
+            let page = transaction.scan_element_page(&keys, Direction::Forward, PAGE_ROWS)?;
+            unread = page.reached.map(|key| keys.after(&key, Direction::Forward));
+            for (key, value) in page.rows {
                 bytes += key.as_bytes().len() + value.len();
                 transaction.delete_element(key)?;
             }

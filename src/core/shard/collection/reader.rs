@@ -4,18 +4,15 @@ use bytes::Bytes;
 
 use crate::listing::{Direction, KeyRange};
 use crate::shard::collection::header::CollectionError;
-use crate::shard::procedure::transaction::ShardTransaction;
+use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
-/// The number of rows in the first page of a [`RowReader`]. It is small because the reader does not
-/// know the size of the rows yet, and because many callers stop early.
+/// The number of rows in the first page of a [`RowReader`]. Many callers stop early.
 const MIN_PAGE_ROWS: usize = 16;
 
 /// The maximum number of rows in a page.
 const MAX_PAGE_ROWS: usize = 1024;
-
-/// Pages stop growing once they reach this size.
-const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// Optional writes use at most one in this many bytes of the call's remaining write limit.
 const MAINTENANCE_DIVISOR: usize = 4;
@@ -62,14 +59,17 @@ impl<'t> RowReader<'t> {
         self,
         max_bytes: usize,
     ) -> Result<Option<Vec<(Key, Bytes)>>, CollectionError> {
+        let transaction = self.transaction;
         let mut rows = Vec::new();
         let mut bytes = 0;
         for row in self {
             let (key, value) = row?;
-            bytes += key.as_bytes().len() + value.len() + ROW_OVERHEAD_BYTES;
+            let row_bytes = key.as_bytes().len() + value.len() + ROW_OVERHEAD_BYTES;
+            bytes += row_bytes;
             if bytes > max_bytes {
                 return Ok(None);
             }
+            transaction.reserve_memory(row_bytes)?;
             rows.push((key, value));
         }
         Ok(Some(rows))
@@ -79,15 +79,13 @@ impl<'t> RowReader<'t> {
         // The count is restored only after a full page, so an error or a short page is the end.
         let remaining_rows = std::mem::take(&mut self.remaining_rows);
         let limit = remaining_rows.min(self.page_rows as u64) as usize;
-        let page = self.transaction.scan_elements(&self.unread, self.direction, limit)?;
-        if let Some((last_key, _)) = page.last().filter(|_| page.len() == limit) {
+        let page = self.transaction.scan_element_page(&self.unread, self.direction, limit)?;
+        if let Some(last_key) = &page.reached {
             self.unread = self.unread.after(last_key, self.direction);
-            self.remaining_rows = remaining_rows - limit as u64;
+            self.remaining_rows = remaining_rows - page.rows.len() as u64;
         }
-        let page_bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
-        let page_rows = if page_bytes < MAX_PAGE_BYTES { limit * 2 } else { limit / 2 };
-        self.page_rows = page_rows.clamp(MIN_PAGE_ROWS, MAX_PAGE_ROWS);
-        self.page = page.into_iter();
+        self.page_rows = (2 * page.rows.len()).clamp(MIN_PAGE_ROWS, MAX_PAGE_ROWS);
+        self.page = page.rows.into_iter();
         Ok(())
     }
 }
@@ -107,20 +105,29 @@ impl Iterator for RowReader<'_> {
 }
 
 /// Limits the total size of the elements that an operation collects in memory. The limit is the
-/// maximum size of a reply.
+/// maximum size of a reply. The elements are also reserved in the current scope of working memory.
 #[derive(Debug)]
 pub struct ReadBudget {
     used_bytes: usize,
     max_bytes: usize,
+    memory: WorkingMemory,
 }
 
 impl ReadBudget {
     /// The cost of an element in addition to its bytes. It also bounds the number of elements.
     const ELEMENT_OVERHEAD_BYTES: usize = 12;
 
+    /// The memory that a collected element needs for its allocation and for the lists that hold it.
+    const ELEMENT_MEMORY_BYTES: usize = 128;
+
+    /// The memory for the rank of a sampled element, in a list and in a set.
+    const RANK_MEMORY_BYTES: usize = 32;
+
     /// Creates an unused budget.
     pub fn new(transaction: &ShardTransaction<'_>) -> ReadBudget {
-        ReadBudget { used_bytes: 0, max_bytes: transaction.environment().limits().max_reply_bytes }
+        let environment = transaction.environment();
+        let max_bytes = environment.limits().max_reply_bytes;
+        ReadBudget { used_bytes: 0, max_bytes, memory: environment.memory().clone() }
     }
 
     /// Accounts for one element of the given size.
@@ -129,10 +136,16 @@ impl ReadBudget {
     /// Fails if the budget is exceeded.
     pub fn charge(&mut self, bytes: usize) -> Result<(), CollectionError> {
         self.used_bytes = self.used_bytes.saturating_add(bytes + Self::ELEMENT_OVERHEAD_BYTES);
-        self.check_count(0)
+        self.check_count(0)?;
+        self.reserve(bytes + Self::ELEMENT_MEMORY_BYTES)
     }
 
-    /// Checks that `count` more elements would fit if they were all empty.
+    fn reserve(&self, bytes: usize) -> Result<(), CollectionError> {
+        Ok(self.memory.reserve_in_scope(bytes).map_err(TransactionError::from)?)
+    }
+
+    /// Checks that `count` more elements would fit if they were all empty, and reserves the memory
+    /// for choosing them.
     ///
     /// # Errors
     /// Fails if they would not.
@@ -141,7 +154,7 @@ impl ReadBudget {
         if bytes.saturating_add(self.used_bytes as u64) > self.max_bytes as u64 {
             return Err(CollectionError::ReadTooLarge { max_bytes: self.max_bytes });
         }
-        Ok(())
+        self.reserve((count as usize).saturating_mul(Self::RANK_MEMORY_BYTES))
     }
 
     /// Collects `elements`, and accounts for each of them.

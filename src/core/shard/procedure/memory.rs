@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
 use crate::shard::procedure::rows::{
-    Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
 use crate::shard::procedure::transaction::{
     AbortReason, CallEnvironment, CallLimits, ShardTransaction,
 };
+use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::types::{Key, Revision};
 
 /// A shard whose rows are in memory. It is also its own [`CallEnvironment`].
@@ -25,6 +26,8 @@ pub struct MemoryShard {
     pub time_ms: u64,
     /// The limits of each call.
     pub limits: CallLimits,
+    /// The working memory of calls.
+    pub memory: WorkingMemory,
     /// The permissions that the caller lacks. It has all others.
     pub denied: BTreeSet<(Permission, Key)>,
     /// The keys that prepared transactions have locked.
@@ -55,6 +58,7 @@ impl Default for MemoryShard {
                 max_write_bytes: 12 << 20,
                 max_reply_bytes: 28 << 20,
             },
+            memory: WorkingMemory::with_limit(1 << 30),
             denied: BTreeSet::new(),
             locked: BTreeSet::new(),
             awaited: BTreeSet::new(),
@@ -79,6 +83,7 @@ impl MemoryShard {
         self.calls += 1;
         self.elapsed_ms.set(0);
         let seed = self.calls.wrapping_mul(0xd6e8_feb8_6659_fd93);
+        let _scope = self.memory.enter_scope();
         let mut transaction = ShardTransaction::new(&*self, &*self, seed);
         let output = call(&mut transaction);
         let effects = transaction.finish()?;
@@ -131,7 +136,16 @@ impl ShardRows for MemoryShard {
         let rows = direction.iterate(keys.select(self.table(table)));
         let rows = rows.inspect(|_| self.count_read());
         let values = rows.filter_map(|(key, row)| Some((key.clone(), row.value.clone()?)));
-        Ok(values.take(limit).collect())
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        for (key, value) in values.take(limit) {
+            bytes += value.bytes.len();
+            found.push((key, value));
+            if bytes >= MAX_SCAN_BYTES {
+                break;
+            }
+        }
+        Ok(found)
     }
 
     fn key_count(&self) -> u64 {
@@ -150,6 +164,10 @@ impl CallEnvironment for MemoryShard {
 
     fn limits(&self) -> CallLimits {
         self.limits
+    }
+
+    fn memory(&self) -> &WorkingMemory {
+        &self.memory
     }
 
     fn owns_key(&self, _key: &Key) -> bool {

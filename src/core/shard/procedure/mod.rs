@@ -10,6 +10,7 @@
 //!   buffers the writes.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
 //!   parks those that wait for a key, and [`turn`] executes them.
+//! * [`working_memory`] limits the memory that calls allocate.
 //! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
 //! * `memory` is an in-memory shard for tests.
 
@@ -25,6 +26,7 @@ pub mod tombstone_runs;
 pub mod transaction;
 pub mod turn;
 pub mod waits;
+pub mod working_memory;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -11,6 +11,15 @@ use crate::types::{Expiry, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision};
 /// The number of rows at which the pages of a scan stop growing. Any row may have the maximum size.
 const MAX_GROWN_PAGE_ROWS: usize = 64;
 
+/// A scan ends early once its values have reached this size.
+pub const MAX_SCAN_BYTES: usize = 1 << 20;
+
+/// Returns whether the result of a scan for `limit` rows may be followed by more rows.
+pub fn is_full_page(rows: &[(Key, Value)], limit: usize) -> bool {
+    let bytes = rows.iter().map(|(_, value)| value.bytes.len());
+    rows.len() >= limit || bytes.sum::<usize>() >= MAX_SCAN_BYTES
+}
+
 /// One of the two key ranges of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
@@ -106,7 +115,7 @@ pub trait ShardRows {
     fn get(&self, table: Table, key: &Key) -> Result<RowState, ReadFailed>;
 
     /// Returns the first `limit` values in `keys`, including expired ones and excluding tombstones.
-    /// Fewer rows are returned only if the range has no more.
+    /// The range has no more rows unless the result is a [full page](is_full_page).
     ///
     /// # Errors
     /// Fails if storage cannot be read.
@@ -228,9 +237,9 @@ impl ShardRows for PendingRows<'_> {
         let mut unread = keys.clone();
         // Pending deletes can hide any number of the stored rows, so the pages grow geometrically.
         let mut page_rows = limit;
-        while found.len() < limit {
+        while !is_full_page(&found, limit) {
             let stored = self.base.scan(table, &unread, direction, page_rows)?;
-            let last_key = stored.last().filter(|_| stored.len() == page_rows);
+            let last_key = stored.last().filter(|_| is_full_page(&stored, page_rows));
             let last_key = last_key.map(|(key, _)| key.clone());
             let covered = match &last_key {
                 Some(key) => unread.through(key, direction),

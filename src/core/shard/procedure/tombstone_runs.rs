@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::listing::{Direction, KeyRange, Page};
+use crate::shard::procedure::rows::MAX_SCAN_BYTES;
 use crate::types::Key;
 
 /// The number of consecutive tombstones from which a run is remembered.
@@ -28,8 +29,9 @@ pub struct TombstoneRuns {
 }
 
 impl TombstoneRuns {
-    /// Returns the first `limit` values in `keys`. `read_page` returns up to the given number of rows
-    /// of a range in `direction`, with `None` for a tombstone.
+    /// Returns the first `limit` values in `keys`, or fewer if their sizes reach
+    /// [`MAX_SCAN_BYTES`]. `read_page` returns up to the given number of rows of a range in
+    /// `direction`, with `None` for a tombstone.
     ///
     /// # Errors
     /// Returns the first error of `read_page`.
@@ -38,9 +40,11 @@ impl TombstoneRuns {
         keys: &KeyRange,
         direction: Direction,
         limit: usize,
+        size_bytes: impl Fn(&T) -> usize,
         mut read_page: impl FnMut(&KeyRange, usize) -> Result<Page<Option<T>>, E>,
     ) -> Result<Vec<(Key, T)>, E> {
         let mut values = Vec::new();
+        let mut bytes = 0;
         let mut unread = keys.clone();
         // The part of the range after the last value, and the number of tombstones seen in it.
         let mut gap = keys.clone();
@@ -66,8 +70,9 @@ impl TombstoneRuns {
                 }
                 tombstones = 0;
                 gap = keys.after(&key, direction);
+                bytes += size_bytes(&value);
                 values.push((key, value));
-                if values.len() == limit {
+                if values.len() == limit || bytes >= MAX_SCAN_BYTES {
                     return Ok(values);
                 }
             }
@@ -169,11 +174,17 @@ mod tests {
         }
 
         fn scan(&mut self, keys: &KeyRange, direction: Direction, limit: usize) -> Vec<Key> {
-            let Ok(values) = self.runs.scan(keys, direction, limit, |keys, max_rows| {
-                let page = Page::from_map(&self.rows, keys, direction, max_rows);
-                self.rows_read += page.rows.len();
-                Ok::<_, Infallible>(page)
-            });
+            let Ok(values) = self.runs.scan(
+                keys,
+                direction,
+                limit,
+                |()| 0,
+                |keys, max_rows| {
+                    let page = Page::from_map(&self.rows, keys, direction, max_rows);
+                    self.rows_read += page.rows.len();
+                    Ok::<_, Infallible>(page)
+                },
+            );
             values.into_iter().map(|(key, ())| key).collect()
         }
     }

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::cluster::access::Permission;
-use crate::listing::{Direction, KeyRange};
+use crate::listing::{Direction, KeyRange, Page};
 use crate::rng::SplitMix64;
 use crate::shard::procedure::growth::{RowChange, adds_data};
 use crate::shard::procedure::rows::{
-    Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    is_full_page,
 };
+use crate::shard::procedure::working_memory::{MemoryError, MemoryReservation, WorkingMemory};
 use crate::types::{Key, Sha256};
 
 /// A transaction compares the time with its deadline after the work of reading this many rows.
@@ -20,9 +22,8 @@ const DEADLINE_CHECK_ROWS: usize = 1024;
 /// Processing this many bytes counts as much work as reading one row.
 const BYTES_PER_ROW: usize = 256;
 
-/// The maximum size of the undo log. The limit on writes does not bound it, because that limit
-/// counts only the last version of each row.
-const MAX_UNDO_BYTES: usize = 128 << 20;
+/// A write is reserved this many times: in the write buffer, and in the log entry.
+const WRITE_COPIES: usize = 2;
 
 /// The size limits of one call, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +49,9 @@ pub trait CallEnvironment {
 
     /// Returns the size limits.
     fn limits(&self) -> CallLimits;
+
+    /// Returns the account from which the call reserves memory before it allocates.
+    fn memory(&self) -> &WorkingMemory;
 
     /// Returns whether `key` hashes to this shard.
     fn owns_key(&self, key: &Key) -> bool;
@@ -131,15 +135,26 @@ pub enum TransactionError {
         /// The limit.
         max_bytes: usize,
     },
-    /// The call has overwritten more of its own writes than can be kept for a rollback.
+    /// The call needs more working memory than a call may use.
     #[error(
-        "the request overwrites more than {max_bytes} bytes of its own writes; split it into \
-         smaller requests"
+        "the request needs more than {max_bytes} bytes of working memory and had no effect; split \
+         it into smaller requests, or raise --memory"
     )]
-    UndoLogTooLarge {
+    MemoryLimitExceeded {
         /// The limit.
         max_bytes: usize,
     },
+}
+
+impl From<MemoryError> for TransactionError {
+    fn from(error: MemoryError) -> TransactionError {
+        match error {
+            MemoryError::LimitExceeded { max_bytes } => {
+                TransactionError::MemoryLimitExceeded { max_bytes }
+            }
+            MemoryError::Unavailable => TransactionError::Aborted,
+        }
+    }
 }
 
 /// Why a call cannot complete. Nothing that it wrote takes effect.
@@ -151,6 +166,8 @@ pub enum AbortReason {
     Locked(Key),
     /// The call adds data, and the disk is full.
     DiskFull,
+    /// Other calls hold the node's working memory. The call is executed again later.
+    MemoryUnavailable,
 }
 
 /// A position in a transaction's writes, to which it can [roll back](ShardTransaction::rollback).
@@ -221,6 +238,8 @@ pub struct ShardTransaction<'a> {
     writes: WriteSet,
     undo_log: Vec<UndoRecord>,
     undo_bytes: usize,
+    /// Covers the writes, the undo log and the log entry.
+    write_memory: MemoryReservation,
     /// The end of the writes that have passed [`Self::check_disk_space`].
     admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
@@ -244,6 +263,7 @@ impl<'a> ShardTransaction<'a> {
             writes: WriteSet::default(),
             undo_log: Vec::new(),
             undo_bytes: 0,
+            write_memory: environment.memory().new_reservation(),
             admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
@@ -288,6 +308,14 @@ impl<'a> ShardTransaction<'a> {
     /// Returns the time, the limits and the caller's permissions.
     pub fn environment(&self) -> &'a dyn CallEnvironment {
         self.environment
+    }
+
+    /// Reserves [working memory](CallEnvironment::memory) until the innermost scope ends.
+    ///
+    /// # Errors
+    /// Fails if the call exceeds its memory limit, or is aborted for lack of memory.
+    pub fn reserve_memory(&self, bytes: usize) -> Result<(), TransactionError> {
+        Ok(self.environment.memory().reserve_in_scope(bytes)?)
     }
 
     /// Returns a random number that cannot be derived from any other random number of the call.
@@ -360,7 +388,7 @@ impl<'a> ShardTransaction<'a> {
     }
 
     /// Returns the first `limit` keys in the range that the caller may read, with their values.
-    /// Fewer are returned only if the range has no more.
+    /// The range has no more keys unless the result is a [full page](is_full_page).
     ///
     /// # Errors
     /// Fails if the call is aborted.
@@ -371,10 +399,11 @@ impl<'a> ShardTransaction<'a> {
     ) -> Result<Vec<(Key, Value)>, TransactionError> {
         let mut found = Vec::new();
         let mut unread = keys.clone();
-        while found.len() < limit {
+        let mut found_bytes = 0;
+        while found.len() < limit && found_bytes < MAX_SCAN_BYTES {
             let page = self.view().scan(Table::Keys, &unread, Direction::Forward, limit);
             let page = self.abort_if_failed(page)?;
-            let is_last_page = page.len() < limit;
+            let is_last_page = !is_full_page(&page, limit);
             if let Some((last_key, _)) = page.last() {
                 unread = unread.after(last_key, Direction::Forward);
             }
@@ -385,6 +414,7 @@ impl<'a> ShardTransaction<'a> {
                     && self.is_live(&value)
                 {
                     self.check_access(Permission::Read, &key)?;
+                    found_bytes += value.bytes.len();
                     found.push((key, value));
                 }
             }
@@ -428,22 +458,46 @@ impl<'a> ShardTransaction<'a> {
     }
 
     /// Returns the first `limit` element rows in a range. Fewer are returned only if the range has
-    /// no more.
+    /// no more. For rows that may be large, use [`scan_element_page`](Self::scan_element_page).
     ///
     /// # Errors
-    /// Fails if the call is aborted.
+    /// Fails if the rows exceed the memory limit, or if the call is aborted.
     pub fn scan_elements(
         &self,
         keys: &KeyRange,
         direction: Direction,
         limit: usize,
     ) -> Result<Vec<(Key, Bytes)>, TransactionError> {
+        let Page { mut rows, mut reached } = self.scan_element_page(keys, direction, limit)?;
+        while let Some(last_key) = reached.filter(|_| rows.len() < limit) {
+            let unread = keys.after(&last_key, direction);
+            let page = self.scan_element_page(&unread, direction, limit - rows.len())?;
+            self.reserve_memory(page.rows.iter().map(|(_, value)| value.len()).sum())?;
+            rows.extend(page.rows);
+            reached = page.reached;
+        }
+        Ok(rows)
+    }
+
+    /// Returns the first element rows in a range: at most `limit`, and about [`MAX_SCAN_BYTES`].
+    ///
+    /// # Errors
+    /// Fails if the call is aborted.
+    pub fn scan_element_page(
+        &self,
+        keys: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Page<Bytes>, TransactionError> {
         let rows = self.view().scan(Table::Elements, keys, direction, limit);
         let rows = self.abort_if_failed(rows)?;
         for (key, value) in &rows {
             self.charge_work(key.as_bytes().len() + value.bytes.len())?;
         }
-        Ok(rows.into_iter().map(|(key, value)| (key, value.bytes)).collect())
+        let last = rows.last().filter(|_| is_full_page(&rows, limit));
+        let reached = last.map(|(key, _)| key.clone());
+        let rows = rows.into_iter().map(|(key, value)| (key, value.bytes)).collect();
+        Ok(Page { rows, reached })
     }
 
     /// Checks the size of a value or element against the limit.
@@ -555,6 +609,11 @@ impl<'a> ShardTransaction<'a> {
                 None => self.writes.remove(table, &key),
             };
         }
+        self.write_memory.shrink_to(self.write_memory_bytes());
+    }
+
+    fn write_memory_bytes(&self) -> usize {
+        WRITE_COPIES * self.writes.cost_bytes() + self.undo_bytes
     }
 
     /// Returns the memory that is held to allow a rollback. It grows with every write, even if the
@@ -570,6 +629,9 @@ impl<'a> ShardTransaction<'a> {
 
     /// Returns why the call was aborted, if it was.
     pub fn abort_reason(&self) -> Option<&AbortReason> {
+        if self.environment.memory().is_unavailable() {
+            self.abort(AbortReason::MemoryUnavailable);
+        }
         self.abort_reason.get()
     }
 
@@ -582,7 +644,7 @@ impl<'a> ShardTransaction<'a> {
             self.abort(AbortReason::DiskFull);
         }
         self.discard_unreachable_elements();
-        match self.abort_reason.into_inner() {
+        match self.abort_reason().cloned() {
             Some(reason) => Err(reason),
             None => Ok(CallEffects {
                 writes: self.writes,
@@ -649,9 +711,9 @@ impl<'a> ShardTransaction<'a> {
             self.rollback(before);
             return Err(TransactionError::WritesTooLarge { max_bytes });
         }
-        if self.undo_bytes > MAX_UNDO_BYTES {
+        if let Err(error) = self.write_memory.resize(self.write_memory_bytes()) {
             self.rollback(before);
-            return Err(TransactionError::UndoLogTooLarge { max_bytes: MAX_UNDO_BYTES });
+            return Err(error.into());
         }
         Ok(())
     }

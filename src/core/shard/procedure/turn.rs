@@ -23,6 +23,7 @@ use crate::shard::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
 use crate::shard::procedure::waits::AwaitedKeys;
+use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
 use crate::types::{Key, PartitionId, Timestamp};
 
@@ -93,6 +94,9 @@ pub trait TurnResources {
     /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
 
+    /// Returns the turn's working memory.
+    fn memory(&self) -> &WorkingMemory;
+
     /// Charges a reply to the memory budget until it is dropped. Returns `None` if it does not fit.
     fn track_reply(&self, reply: Bytes) -> Option<Bytes>;
 }
@@ -119,7 +123,7 @@ pub enum CallOutcome {
 #[derive(Clone, Debug, Default)]
 pub struct TurnOutput {
     /// The outcomes of the first calls. The others were not executed, because the turn had reached
-    /// its limit on size or time.
+    /// its limit on size or time, or had run out of memory. Only in the last case can it be empty.
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
@@ -144,10 +148,19 @@ impl TurnContext {
             is_time_logged: self.time_ms() == self.time.applied_ms,
         };
         let mut outcomes = Vec::with_capacity(calls.len());
+        let mut retained = resources.memory().new_reservation();
         let started_ms = resources.now_ms();
         let mut now_ms = started_ms;
         for call in calls {
-            outcomes.push(turn.run_call(call, now_ms));
+            // The earlier calls have left their entries, and their writes for this call to read.
+            if retained.resize(2 * turn.writes.cost_bytes()).is_err() {
+                break;
+            }
+            let outcome = turn.run_call(call, now_ms);
+            if resources.memory().is_unavailable() {
+                break;
+            }
+            outcomes.push(outcome);
             now_ms = resources.now_ms();
             if turn.bytes >= MAX_TURN_BYTES || now_ms >= started_ms + MAX_TURN_TIME_MS {
                 break;
@@ -232,6 +245,7 @@ impl Turn<'_> {
         let environment = Environment { context, call, resources, started_ms, has_read_ttl_start };
         let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
         plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
+        let _scope = resources.memory().enter_scope();
         let mut transaction = ShardTransaction::new(rows, &environment, self.rng.next_u64());
         // A panic leaves no shared state behind, because a procedure changes only its transaction.
         let execute = AssertUnwindSafe(|| procedure.execute(&call.input, &mut transaction));
@@ -240,6 +254,7 @@ impl Turn<'_> {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
             AbortReason::Locked(_) => Ok(CallResponse::Locked),
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
+            AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;
         let mut values = effects.writes.table(Table::Keys).values().flatten();
         if context.time.confirmed_ms.is_none()
@@ -299,6 +314,10 @@ impl CallEnvironment for Environment<'_> {
 
     fn limits(&self) -> CallLimits {
         self.context.limits
+    }
+
+    fn memory(&self) -> &WorkingMemory {
+        self.resources.memory()
     }
 
     fn owns_key(&self, key: &Key) -> bool {

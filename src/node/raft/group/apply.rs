@@ -75,7 +75,7 @@ impl GroupReplica {
                     }
                     self.overlay.insert_rows(&rows);
                     if let Some(calls) = &mut self.calls {
-                        calls.on_rows_applied(self.id, &rows);
+                        calls.on_rows_applied(self.id, entry.index, &rows);
                     }
                     if rows.is_empty() && self.machine.pending_transactions().is_some() {
                         // If the entry removes expired values, a lock may have prevented that.

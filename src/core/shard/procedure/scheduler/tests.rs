@@ -10,6 +10,7 @@ use crate::shard::procedure::memory::MemoryShard;
 use crate::shard::procedure::rows::{Table, Value};
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::turn::{TurnContext, TurnResources, TurnTime};
+use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{Procedure, ProcedureId, ProcedureOutput, ProcedureRegistry};
 use crate::types::{Expiry, PartitionId};
 
@@ -42,9 +43,13 @@ impl Procedure for Permits {
     }
 }
 
-struct Unlimited;
+struct Resources(WorkingMemory);
 
-impl TurnResources for Unlimited {
+impl TurnResources for Resources {
+    fn memory(&self) -> &WorkingMemory {
+        &self.0
+    }
+
     fn now_ms(&self) -> u64 {
         0
     }
@@ -112,7 +117,7 @@ impl Leader {
 
     fn start_turn(&mut self) -> TurnOutput {
         let calls = self.scheduler.start_turn(self.last, self.now, |_| None);
-        self.context.execute(&calls, &self.shard, &Unlimited)
+        self.context.execute(&calls, &self.shard, &Resources(self.shard.memory.clone()))
     }
 
     /// Returns the requester and the reply of each executed call.

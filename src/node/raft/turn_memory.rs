@@ -1,0 +1,118 @@
+//! The node's budget for the working memory of turns (decision 0111).
+//!
+//! Turns share a pool. One turn at a time may also hold the *large grant*, which lets it exceed the
+//! pool up to the limit of a call. A turn that can get neither gives up all of its memory, and then
+//! queues for the large grant.
+
+use std::sync::Arc;
+
+use coterie_core::shard::procedure::working_memory::{GRANT_BYTES, MemorySource, WorkingMemory};
+use coterie_net::budget::{ByteBudget, ByteReservation};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The limit of a call, as a multiple of the pool's size.
+const CALL_LIMIT_FACTOR: usize = 4;
+
+/// The lower bound of the limit of a call. It fits the largest reply together with its encoding.
+const MIN_CALL_LIMIT_BYTES: usize = 64 << 20;
+
+/// The working memory of all turns on a node.
+pub(super) struct TurnBudget {
+    pool: Arc<ByteBudget>,
+    large_grant: Arc<Semaphore>,
+    max_call_bytes: usize,
+}
+
+impl TurnBudget {
+    pub(super) fn new(pool_bytes: usize) -> TurnBudget {
+        TurnBudget {
+            pool: ByteBudget::new(pool_bytes),
+            large_grant: Arc::new(Semaphore::new(1)),
+            max_call_bytes: pool_bytes.saturating_mul(CALL_LIMIT_FACTOR).max(MIN_CALL_LIMIT_BYTES),
+        }
+    }
+
+    /// Creates an empty grant, which grows on demand.
+    pub(super) fn new_grant(&self) -> Arc<TurnGrant> {
+        self.grant_with(None)
+    }
+
+    /// Waits for the large grant, in order of arrival. The caller must hold no other grant.
+    pub(super) async fn acquire_large_grant(&self) -> Arc<TurnGrant> {
+        // Acquiring cannot fail, because the semaphore is never closed.
+        self.grant_with(Arc::clone(&self.large_grant).acquire_owned().await.ok())
+    }
+
+    fn grant_with(&self, large: Option<OwnedSemaphorePermit>) -> Arc<TurnGrant> {
+        Arc::new(TurnGrant {
+            large_grant: Arc::clone(&self.large_grant),
+            max_call_bytes: self.max_call_bytes,
+            held: Mutex::new(HeldMemory { pooled: self.pool.new_reservation(), large }),
+        })
+    }
+}
+
+/// The memory that has been granted to one turn. Dropping it returns the memory to the budget.
+#[derive(Debug)]
+pub(super) struct TurnGrant {
+    large_grant: Arc<Semaphore>,
+    max_call_bytes: usize,
+    held: Mutex<HeldMemory>,
+}
+
+#[derive(Debug)]
+struct HeldMemory {
+    pooled: ByteReservation,
+    large: Option<OwnedSemaphorePermit>,
+}
+
+impl TurnGrant {
+    /// Returns the account through which calls reserve memory from this grant.
+    pub(super) fn working_memory(self: &Arc<Self>) -> WorkingMemory {
+        WorkingMemory::new(Arc::<TurnGrant>::clone(self), self.max_call_bytes)
+    }
+}
+
+impl MemorySource for TurnGrant {
+    fn try_grant(&self, total_bytes: usize) -> bool {
+        // The first unit is free, so that small calls never wait. The number of turns is limited.
+        let pooled_bytes = total_bytes.saturating_sub(GRANT_BYTES);
+        let mut held = self.held.lock();
+        let missing_bytes = pooled_bytes.saturating_sub(held.pooled.bytes());
+        if missing_bytes == 0 || held.large.is_some() || held.pooled.try_grow(missing_bytes) {
+            return true;
+        }
+        held.large = Arc::clone(&self.large_grant).try_acquire_owned().ok();
+        if held.large.is_some() {
+            held.pooled.release_all();
+        }
+        held.large.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POOL_BYTES: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn one_turn_at_a_time_exceeds_the_pool() {
+        let budget = TurnBudget::new(POOL_BYTES);
+        let large = budget.new_grant();
+        assert!(large.try_grant(POOL_BYTES));
+        assert!(large.try_grant(MIN_CALL_LIMIT_BYTES));
+
+        let pooled = budget.new_grant();
+        assert!(pooled.try_grant(POOL_BYTES + GRANT_BYTES), "the large grant should free the pool");
+        let small = budget.new_grant();
+        assert!(small.try_grant(GRANT_BYTES));
+        assert!(!small.try_grant(2 * GRANT_BYTES));
+
+        drop(large);
+        let next = budget.acquire_large_grant().await;
+        assert!(next.try_grant(MIN_CALL_LIMIT_BYTES));
+        assert!(!small.try_grant(2 * GRANT_BYTES));
+    }
+}
