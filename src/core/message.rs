@@ -111,6 +111,10 @@ pub enum Message {
     Broadcast(Box<Broadcast>),
     /// The result of a broadcast operation on the sender.
     BroadcastReply(BroadcastReply),
+    /// Checks whether the receiver responds, while another request to it is slow.
+    Ping(RequestId),
+    /// The reply to a ping.
+    Pong(RequestId),
     /// Carries the distributed tracing context for the request with this ID, and is sent just
     /// before that request. The receiver records its span as a child of the given span.
     Trace(RequestId, TraceParent),
@@ -141,7 +145,8 @@ impl Message {
             | Message::BackupTaskReply(OpaqueMessage { request, .. })
             | Message::AccessRevisionReply(OpaqueMessage { request, .. })
             | Message::SystemStateReply(OpaqueMessage { request, .. })
-            | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),
+            | Message::ReportReply(OpaqueMessage { request, .. })
+            | Message::Pong(request) => Some(*request),
             _ => None,
         }
     }

@@ -325,6 +325,7 @@ impl ClusterComponents {
                     Message::AccessRevisionReply(OpaqueMessage { request, body }),
                 );
             }
+            Message::Ping(request) => self.send_reply(from, Message::Pong(request)),
             Message::SystemState(request) => self.on_system_state_request(from, &request),
             Message::Broadcast(broadcast) => {
                 if !self.broadcasts.try_push(from, *broadcast) {
@@ -346,7 +347,8 @@ impl ClusterComponents {
             | Message::BroadcastReply(_)
             | Message::AccessRevisionReply(_)
             | Message::SystemStateReply(_)
-            | Message::ReportReply(_) => {}
+            | Message::ReportReply(_)
+            | Message::Pong(_) => {}
             // Report requests were already handled in `Dispatcher::on_messages`.
             Message::Report(_) => {}
         }

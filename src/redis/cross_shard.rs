@@ -164,7 +164,7 @@ async fn read_large_values(
 
 /// Runs a command as one transaction, and returns the results of its operations.
 ///
-/// A transaction fails as soon as it loses the leader of one of its shards. It is then started again,
+/// A transaction can fail if it loses the leader of one of its shards. It is then started again,
 /// unless it may have written keys.
 async fn run_transaction(
     database: &Database<'_>,

@@ -26,8 +26,8 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// the loss of a leader.
 ///
 /// A Redis client cannot safely retry a write, so its node must get the outcome from the next leader.
-/// The node retries once its connection to the previous leader closes. If that leader has lost power
-/// or is cut off, this takes four seconds.
+/// If the previous leader has lost power or is cut off, the election takes up to two seconds, and as
+/// long again after each split vote.
 const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
 
 /// Maximum number of keys of a strong keyspace that one command reads concurrently.

@@ -7,6 +7,7 @@ mod cross_region;
 mod draining;
 mod drivers;
 mod expiry;
+mod failover;
 mod feed;
 mod floors;
 mod health;

@@ -77,6 +77,8 @@ codec_enum! { Message {
     34 => (Message::SystemState(request)) request;
     35 => (Message::SystemStateReply(reply)) reply;
     36 => (Message::RunReport(report)) report;
+    37 => (Message::Ping(request)) request;
+    38 => (Message::Pong(request)) request;
 } }
 
 codec_structs! {

@@ -270,6 +270,11 @@ fn broadcast_message_strategy() -> impl Strategy<Value = Message> {
     prop_oneof![request, reply]
 }
 
+fn ping_message_strategy() -> impl Strategy<Value = Message> {
+    let request = || any::<u64>().prop_map(RequestId);
+    prop_oneof![request().prop_map(Message::Ping), request().prop_map(Message::Pong)]
+}
+
 fn trace_message_strategy() -> impl Strategy<Value = Message> {
     any::<(u64, [u64; 2], u64)>().prop_map(|(request, trace, span)| {
         Message::Trace(RequestId(request), TraceParent { trace, span, sampled: true })
@@ -326,6 +331,7 @@ fn message_strategy() -> impl Strategy<Value = Message> {
         tree::merkle_tree_reply_strategy(),
         backup_or_report_message_strategy(),
         broadcast_message_strategy(),
+        ping_message_strategy(),
         trace_message_strategy(),
     ]
 }

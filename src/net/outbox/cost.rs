@@ -83,6 +83,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)
         | Message::RunReport(_)
+        | Message::Ping(_)
+        | Message::Pong(_)
         | Message::Trace(..)
         | Message::WriteReply(_)
         | Message::Scan(_)

@@ -42,6 +42,8 @@ pub(super) fn accept_policy_for_message(
             operation: GroupRequest::Propose(command),
             ..
         }) if is_self_registration(sender, command) => NonMemberAcceptPolicy::IfEnrolled,
+        // A joining node pings the peer that it registers with if the response is slow.
+        Message::Ping(_) => NonMemberAcceptPolicy::IfEnrolled,
         message if message.replied_request_id().is_some() => NonMemberAcceptPolicy::Always,
         _ => NonMemberAcceptPolicy::Never,
     }

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::context::env::Env;
 use crate::peers::pending::{PendingOperations, RequestKind};
+use crate::peers::silence::SilenceDetector;
 
 /// The entry for a request in flight, through which the peer's reply reaches the waiting task.
 struct PendingCall {
@@ -46,13 +47,15 @@ impl Drop for PeerCall<'_> {
 pub(crate) struct PeerCalls {
     env: Arc<dyn Env>,
     pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) silence: SilenceDetector,
     calls: PendingOperations<PendingCall>,
 }
 
 impl PeerCalls {
     pub(crate) fn new(env: Arc<dyn Env>, transport: Arc<dyn Transport>) -> PeerCalls {
         let calls = PendingOperations::new(env.random());
-        PeerCalls { env, transport, calls }
+        let silence = SilenceDetector::new(Arc::clone(&env), Arc::clone(&transport));
+        PeerCalls { env, transport, silence, calls }
     }
 
     /// Sends a request to a peer. The closure `message` builds the request from the request ID
@@ -113,6 +116,7 @@ impl PeerCalls {
         else {
             return;
         };
+        self.silence.on_reply(from);
         let waiter = self.calls.with_operation(call_id, |call| {
             let is_from_callee = call.from == from;
             (call.reply.take_if(|_| is_from_callee), is_from_callee)
@@ -125,6 +129,7 @@ impl PeerCalls {
 
     /// Fails all calls that are waiting for a reply from `peer`.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
+        self.silence.on_disconnected(peer);
         for call_id in self.calls.op_ids() {
             self.calls.with_operation(call_id, |call| ((), call.from == peer));
         }

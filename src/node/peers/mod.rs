@@ -3,3 +3,4 @@
 pub(crate) mod calls;
 pub(crate) mod deferred_requests;
 pub(crate) mod pending;
+pub(crate) mod silence;

@@ -1,12 +1,17 @@
 //! Routes requests to the leader of a Raft group.
 //!
-//! The leader is either local or one hop away. If this node has no connection to the leader,
-//! another node relays the request, at most once.
+//! The leader is either local or one hop away. If this node has no connection to the leader, or the
+//! leader is [silent](crate::peers::silence), another node relays the request, at most once.
 //!
 //! A node that is not the leader responds with a leader hint, and the next attempt goes to the node
 //! named there. A request whose execution certainly did not start is retried until the deadline. A
 //! request that may have started is retried only if it is idempotent: a read, or a command that
 //! belongs to a client session, which lets the group detect duplicates.
+//!
+//! An attempt stops waiting for a silent node once the group has served a read by another route.
+//! This one rule covers a hung leader, where the read reaches its successor, and a broken link,
+//! where the read is relayed. If no other route works, the attempt waits, because a retry could not
+//! succeed either.
 //!
 //! [`LeaderSearch`] makes the attempts, and [`crate::raft::retry`] has the loop.
 
@@ -21,12 +26,15 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, ForwardReply, GroupRequest, GroupResponse, Message};
 use coterie_core::shard::ForwardRejection;
 use coterie_core::types::consistency::Consistency;
-use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_core::types::{GroupId, Key, Moment, NodeId};
+use futures_util::future::BoxFuture;
 
 use crate::context::env::Env;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
-use crate::peers::calls::PeerCalls;
+use crate::peers::calls::{PeerCall, PeerCalls};
+use crate::peers::pending::RequestKind;
+use crate::peers::silence::PING_INTERVAL;
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::pending::{GroupResult, Requester};
@@ -37,6 +45,17 @@ use crate::topology::TopologyCell;
 /// Delay before retrying a group without a known leader. Learning of a new leader ends the wait
 /// early.
 const RETRY_BACKOFF: Duration = Duration::from_millis(30);
+
+/// How long a peer may take to reply to a ping before it counts as silent, in addition to the
+/// network delay.
+const PING_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The timeout of one read that searches for another route, in addition to the network delay.
+const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a node must have been silent before an attempt that cannot be resent is abandoned. Its
+/// request then fails with an unknown outcome, and a brief stall should not cause that.
+const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Builds a request, once for each attempt.
 ///
@@ -66,6 +85,16 @@ pub(crate) struct GroupRoute {
     pub(crate) relay: bool,
 }
 
+/// Determines when an attempt stops waiting for a silent node if another route to the group works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AbandonPolicy {
+    /// Only this node can serve the request.
+    Never,
+    Immediately,
+    /// After [`SILENCE_GRACE_PERIOD`].
+    AfterGracePeriod,
+}
+
 impl GroupClient {
     /// Sends a request that needs only one message to the group's leader.
     ///
@@ -85,7 +114,7 @@ impl GroupClient {
     fn no_leader_reason(&self, group: GroupId, rejection: ForwardRejection) -> String {
         let topology = self.topology.load();
         let replicas = self.candidate_nodes(group);
-        let down = replicas.iter().filter(|node| !self.is_reachable(**node));
+        let down = replicas.iter().filter(|node| !self.is_responsive(**node));
         let names = down.map(|node| topology.state.node_name(*node));
         match (ReplicaOutage::new(replicas.len(), names), rejection) {
             (Some(outage), _) => outage.to_string(),
@@ -131,7 +160,7 @@ impl GroupClient {
             None => {
                 self.gateway.try_push_event(DriverEvent::Request(group, group_request, requester))
             }
-            Some(node) if !self.is_reachable(node) => Err(ForwardRejection::NotLeader { leader }),
+            Some(node) if !self.is_responsive(node) => Err(ForwardRejection::NotLeader { leader }),
             Some(_) if self.calls.len() >= MAX_QUEUED_REQUESTS => Err(ForwardRejection::Overloaded),
             Some(node) => {
                 let client = Arc::clone(self);
@@ -139,12 +168,18 @@ impl GroupClient {
                 self.tasks.spawn(async move {
                     let mut stop = client.tasks.stop_signal();
                     let route = GroupRoute { node, relay: false };
+                    // The sender cannot detect a silent leader, and waits until this node responds.
+                    let abandon = AbandonPolicy::Immediately;
+                    let attempt =
+                        client.send_attempt(route, group, group_request, deadline, abandon);
                     let outcome = tokio::select! { biased;
                         () = stop.wait_for_stop() => Err(ForwardRejection::Unknown),
-                        outcome = client.send_once(route, group, group_request, deadline) => outcome,
+                        outcome = attempt => outcome,
                     };
                     let reply = Message::ForwardReply(ForwardReply { request, outcome });
-                    if let Err(error) = client.calls.transport.send(from, TrafficClass::Client, reply) {
+                    if let Err(error) =
+                        client.calls.transport.send(from, TrafficClass::Client, reply)
+                    {
                         tracing::debug!(%error, "failed to relay a group response");
                     }
                 });
@@ -161,6 +196,11 @@ impl GroupClient {
             || transport.is_connected(node)
                 && transport.has_registered_key(node)
                 && !self.topology.load().state.removed_nodes().contains(&node)
+    }
+
+    /// Returns whether `node` is reachable and not silent.
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+        self.is_reachable(node) && !self.calls.silence.is_silent(node)
     }
 
     /// Returns the nodes that may have a replica of the group, nearest first: this node, its zone,
@@ -191,6 +231,18 @@ impl GroupClient {
         group_request: GroupRequest,
         deadline: Moment,
     ) -> GroupResult {
+        self.send_attempt(route, group, group_request, deadline, AbandonPolicy::Never).await
+    }
+
+    /// Like [`Self::send_once`], but `abandon` may end the attempt before its deadline.
+    async fn send_attempt(
+        &self,
+        route: GroupRoute,
+        group: GroupId,
+        group_request: GroupRequest,
+        deadline: Moment,
+        abandon: AbandonPolicy,
+    ) -> GroupResult {
         let GroupRoute { node, relay } = route;
         if node == self.local_id {
             let span = Span::start_for_local_replica(RAFT_SPAN);
@@ -206,12 +258,116 @@ impl GroupClient {
             Message::Forward(Forward { request, group, time_left, operation: group_request, relay })
         };
         let call = self.calls.send(node, TrafficClass::Client, forward);
-        let call = call.map_err(|_| ForwardRejection::NotServing)?;
-        match self.calls.wait_for_reply(call, time_left).await {
-            Ok(Message::ForwardReply(reply)) => reply.outcome,
-            // The request may or may not have taken effect.
-            _ => Err(ForwardRejection::Unknown),
+        let mut call = call.map_err(|_| ForwardRejection::NotServing)?;
+        let slow_at = match abandon {
+            AbandonPolicy::Never => deadline,
+            _ => deadline.min(self.env.now() + PING_INTERVAL),
+        };
+        tokio::select! { biased;
+            reply = call.recv_reply() => return to_group_result(reply),
+            () = self.env.sleep_until(slow_at) => {}
         }
+        if slow_at == deadline {
+            return Err(ForwardRejection::Unknown);
+        }
+        self.wait_for_slow_reply(call, node, group, deadline, abandon).await
+    }
+
+    /// Waits for the reply to `call` until the deadline, or until the attempt is abandoned.
+    ///
+    /// The future is boxed because few attempts need it, and because it makes attempts of its own.
+    fn wait_for_slow_reply<'a>(
+        &'a self,
+        mut call: PeerCall<'a>,
+        node: NodeId,
+        group: GroupId,
+        deadline: Moment,
+        abandon: AbandonPolicy,
+    ) -> BoxFuture<'a, GroupResult> {
+        let grace_period = match abandon {
+            AbandonPolicy::AfterGracePeriod => SILENCE_GRACE_PERIOD,
+            _ => Duration::ZERO,
+        };
+        Box::pin(async move {
+            let reply = tokio::select! { biased;
+                reply = call.recv_reply() => reply,
+                () = self.env.sleep_until(deadline) => None,
+                () = self.wait_for_other_route(node, group, grace_period) => None,
+            };
+            to_group_result(reply)
+        })
+    }
+
+    /// Waits until `node` has been silent for `grace_period`, and the group serves a read anyway.
+    async fn wait_for_other_route(&self, node: NodeId, group: GroupId, grace_period: Duration) {
+        let silence = &self.calls.silence;
+        // The empty key never has a value, so the read costs only a confirmation of the leader.
+        let probe = || GroupRequest::Read {
+            keyspace: group.keyspace,
+            key: Key::default(),
+            consistency: Consistency::Linearizable,
+        };
+        loop {
+            let round_trip = self.topology.distances().max_round_trip();
+            silence.wait_for_silence(node, PING_TIMEOUT + 2 * round_trip, grace_period).await;
+            // The read may need a redirect, a relay and a heartbeat round. It is not marked as
+            // idempotent, so that it times out before it would start a search of its own.
+            let deadline = self.env.now() + ROUTE_PROBE_TIMEOUT + 4 * round_trip;
+            let is_served = self.send(group, &probe, deadline, false).await.is_ok();
+            if is_served && silence.is_silent(node) {
+                return;
+            }
+            self.env.sleep_until(self.env.now() + RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Sends a request to the group's leader once, without waiting for a response. Does nothing if
+    /// the leader is local or unknown.
+    pub(crate) fn notify_remote_leader(
+        &self,
+        group: GroupId,
+        operation: GroupRequest,
+        time_left: Duration,
+    ) {
+        let leader = self.gateway.known_leader_of(group).filter(|node| *node != self.local_id);
+        let route = leader.and_then(|leader| self.choose_route(group, Some(leader), 0, |_| true));
+        let Some(GroupRoute { node, relay }) = route else { return };
+        let request = RequestKind::Call.request_id(0);
+        let forward = Forward { request, group, time_left, operation, relay };
+        let _lost =
+            self.calls.transport.send(node, TrafficClass::Client, Message::Forward(forward));
+    }
+
+    /// Chooses the target of an attempt among the responsive nodes that `is_eligible` accepts.
+    ///
+    /// The target is the presumed `leader` if possible. Otherwise each candidate gets a turn,
+    /// depending on the number of earlier `attempts`. If the presumed leader is unreachable or
+    /// silent, the target relays the request.
+    fn choose_route(
+        &self,
+        group: GroupId,
+        leader: Option<NodeId>,
+        attempts: usize,
+        is_eligible: impl Fn(&NodeId) -> bool,
+    ) -> Option<GroupRoute> {
+        let usable = |node: &NodeId| is_eligible(node) && self.is_responsive(*node);
+        if let Some(node) = leader.filter(usable) {
+            return Some(GroupRoute { node, relay: false });
+        }
+        let relay = leader.is_some_and(|leader| !self.is_responsive(leader));
+        let candidates = self.candidate_nodes(group);
+        let start = attempts % candidates.len().max(1);
+        let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
+        let node = rotation.find(|node| usable(node) && !(relay && *node == self.local_id))?;
+        Some(GroupRoute { node, relay })
+    }
+}
+
+/// Converts the reply to a forwarded request. Without one, the request may have taken effect.
+fn to_group_result(reply: Option<Message>) -> GroupResult {
+    match reply {
+        Some(Message::ForwardReply(reply)) => reply.outcome,
+        _ => Err(ForwardRejection::Unknown),
     }
 }
 
@@ -267,36 +423,18 @@ impl<'a> LeaderSearch<'a> {
         }
     }
 
-    /// Chooses the target of the next attempt: the presumed leader if there is one, and otherwise
-    /// each candidate in turn, starting with this node. If the presumed leader is unreachable, the
-    /// route goes to another node, which relays the request. Returns `None` if no candidate is
-    /// usable.
-    fn next_route(&self, client: &GroupClient, group: GroupId) -> Option<GroupRoute> {
-        let usable =
-            |node: &NodeId| !self.non_replicas.contains(node) && client.is_reachable(*node);
-        if let Some(node) = self.leader_hint.filter(usable) {
-            return Some(GroupRoute { node, relay: false });
-        }
-        let relay = self.leader_hint.is_some_and(|leader| !client.is_reachable(leader));
-        let candidates = client.candidate_nodes(group);
-        let start = self.attempts % candidates.len().max(1);
-        let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
-        let node = rotation.find(|node| usable(node) && !(relay && *node == client.local_id))?;
-        Some(GroupRoute { node, relay })
-    }
-
     /// Updates the search after `target` has rejected an attempt. Returns whether to retry
     /// immediately instead of backing off.
     fn on_rejection(&mut self, target: Option<NodeId>, local_id: NodeId) -> bool {
-        self.leader_hint = None;
+        let previous_hint = self.leader_hint.take();
         match (self.last_rejection, target) {
             (ForwardRejection::NotLeader { leader: Some(leader) }, Some(target))
                 if target != leader =>
             {
                 self.leader_hint = Some(leader);
                 // Back off every fourth attempt, so that two nodes that name each other as the
-                // leader cannot cause a busy loop.
-                !self.attempts.is_multiple_of(4)
+                // leader cannot cause a busy loop. Also back off if a relay cannot reach the leader.
+                previous_hint != Some(leader) && !self.attempts.is_multiple_of(4)
             }
             (ForwardRejection::NotReplica, Some(target)) if target != local_id => {
                 self.non_replicas.insert(target);
@@ -335,12 +473,18 @@ impl RetriedRequest for LeaderSearch<'_> {
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<GroupResponse> {
         let RetryState { client, group, deadline, .. } = *retries;
-        let route = self.next_route(client, group);
+        let route = client.choose_route(group, self.leader_hint, self.attempts, |node| {
+            !self.non_replicas.contains(node)
+        });
         if let Some(route) = route {
             self.attempts += 1;
             self.leader_hint = if route.relay { self.leader_hint } else { Some(route.node) };
             let request = self.unsent.take().unwrap_or_else(self.request);
-            match client.send_once(route, group, request, deadline).await {
+            let abandon = match self.idempotent {
+                true => AbandonPolicy::Immediately,
+                false => AbandonPolicy::AfterGracePeriod,
+            };
+            match client.send_attempt(route, group, request, deadline, abandon).await {
                 Ok(response) => {
                     if !self.is_stale_read && self.leader_hint != self.known_leader {
                         client.gateway.record_leader_hint(group, self.leader_hint);

@@ -678,7 +678,7 @@ fn poll_partition(
         let client = &context.client;
         loop {
             let replicas = client.candidate_nodes(group);
-            let node = match source.next_action(&replicas, |node| client.is_reachable(node)) {
+            let node = match source.next_action(&replicas, |node| client.is_responsive(node)) {
                 WatchAction::Poll(node) => node,
                 WatchAction::Lost { oldest } => {
                     return PollResult { partition, source, outcome: Err(oldest) };

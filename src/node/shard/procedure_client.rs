@@ -12,8 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::kv::RequestError;
-use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Forward, GroupRequest, GroupResponse, Message};
+use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
@@ -22,7 +21,6 @@ use coterie_core::types::{ClientId, GroupId, Moment};
 use parking_lot::Mutex;
 
 use crate::context::clock::Clock;
-use crate::peers::pending::RequestKind;
 use crate::raft::client::GroupClient;
 use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 
@@ -176,17 +174,8 @@ impl ProcedureClient {
     /// Notifies a remote leader that a call was abandoned. A local leader detects that itself.
     /// If the message is lost, the call's wait ends within seconds.
     fn cancel(&self, group: GroupId, tag: SessionTag) {
-        let leader = self.client.gateway.known_leader_of(group);
-        let Some(leader) = leader.filter(|leader| *leader != self.client.local_id) else { return };
-        let forward = Forward {
-            request: RequestKind::Call.request_id(0),
-            group,
-            time_left: CANCEL_TIMEOUT,
-            operation: GroupRequest::CancelCall(Box::new(tag)),
-            relay: false,
-        };
-        let transport = &self.client.calls.transport;
-        let _lost = transport.send(leader, TrafficClass::Client, Message::Forward(forward));
+        let request = GroupRequest::CancelCall(Box::new(tag));
+        self.client.notify_remote_leader(group, request, CANCEL_TIMEOUT);
     }
 }
 

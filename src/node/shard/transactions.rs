@@ -113,7 +113,7 @@ impl<'a> TransactionCoordinator<'a> {
         let group = GroupId::new(self.home.keyspace, shard);
         let command = Command { session: None, ..self.command_for(self.plan.prepare(id, shard)) };
         let mut retries = RetryState::new(self.client, group, self.deadline);
-        match propose(&mut retries, &command, false).await {
+        match propose(&mut retries, &command).await {
             Ok(reply) => Ok(reply),
             // The attempt will not commit, so it has no effect whether or not it was prepared.
             Err(error) if error.outcome() == Outcome::Unknown => Err(RequestError::NoLeader {
@@ -147,6 +147,11 @@ impl<'a> TransactionCoordinator<'a> {
             }
             CommandReply::CrossShard(CrossShardReply::Fenced(fence)) => {
                 self.client.transaction_fence.fetch_max(fence.0, Ordering::Relaxed);
+                // An earlier copy of the commit may have succeeded, and its decision may have been
+                // forgotten since. Only a session would keep another attempt from repeating it.
+                if retries.is_in_doubt() && self.command.session.is_none() {
+                    return Err(retries.unknown_outcome_error());
+                }
                 (false, CommandReply::Rejected(WriteRejection::Conflict))
             }
             _ => return Err(unexpected_reply_error(self.client, self.home)),
@@ -155,9 +160,9 @@ impl<'a> TransactionCoordinator<'a> {
         let mut result = self.to_result(reply)?;
         if is_committed {
             self.client.metrics.transactions_committed.inc();
-            // A retry of the commit finds the decision, but the session may have expired.
+            // A retry of the commit finds the decision, but only a live session has the results.
             let Ok(results) = &mut result else {
-                return Err(unexpected_reply_error(self.client, self.home));
+                return Err(retries.unknown_outcome_error());
             };
             // The home shard was not sent large values that the participants returned.
             for (result, prepared) in results.iter_mut().zip(prepared.results) {
@@ -188,8 +193,7 @@ impl<'a> TransactionCoordinator<'a> {
         retries: &mut RetryState<'_>,
         step: CrossShardCommand,
     ) -> Result<CommandReply, RequestError> {
-        let command = self.command_for(step);
-        propose(retries, &command, command.session.is_some()).await
+        propose(retries, &self.command_for(step)).await
     }
 
     fn to_result(&self, reply: CommandReply) -> Result<TransactionResult, RequestError> {
@@ -250,20 +254,23 @@ pub(crate) async fn send_step(
 ) -> Result<CommandReply, RequestError> {
     let command = Command::new(Operation::CrossShard(Box::new(step)));
     let deadline = client.env.now() + BACKGROUND_TIMEOUT;
-    match propose(&mut RetryState::new(client, group, deadline), &command, true).await? {
+    match propose(&mut RetryState::new(client, group, deadline), &command).await? {
         CommandReply::Rejected(_) => Err(unexpected_reply_error(client, group)),
         reply => Ok(reply),
     }
 }
 
 /// Sends a command with [`RetryState::send`], and returns its reply.
+///
+/// Every step may be resent. A duplicate prepare is rejected as a conflict, or is aborted later
+/// because the decision names the revision of another one. A duplicate commit finds the decision, or
+/// the fence that has replaced it.
 async fn propose(
     retries: &mut RetryState<'_>,
     command: &Command,
-    idempotent: bool,
 ) -> Result<CommandReply, RequestError> {
     let request = || GroupRequest::Propose(command.encode());
-    let reply = match retries.send(&request, idempotent).await? {
+    let reply = match retries.send(&request, true).await? {
         GroupResponse::Proposed(reply) => CommandReply::decode(&reply).ok(),
         _ => None,
     };

@@ -1,0 +1,245 @@
+//! How long requests take when a leader or a link fails without closing any connection.
+//!
+//! A simulated connection to an unresponsive peer closes after a random time of up to four seconds.
+//! Each test uses several seeds, so that it fails if requests wait for that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::types::{ClientId, GroupId, Key};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+use futures_util::future::join_all;
+
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::corruption::{leader_seen_by, strong_options};
+use crate::requests::{NodeClient, Outcome, RequestOptions};
+use crate::run::{run_in_virtual_time, start_initial_nodes};
+use crate::strong::KEYSPACE;
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
+
+/// The time after which the leaders have settled and idle groups are quiet.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// The longest time that a request may take after a new leader has been elected.
+const MAX_DELAY_AFTER_ELECTION: Duration = Duration::from_millis(300);
+
+async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<Cluster> {
+    let rng = SimRng::new(seed);
+    let spec = ClusterSpec { machines, ..crate::directed::SPEC };
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    start_initial_nodes(&cluster).await;
+    let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(shards), factor: Some(3) };
+    create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+    cluster.scheduler.sleep(SETTLE_TIME).await;
+    cluster
+}
+
+fn options() -> RequestOptions {
+    RequestOptions { timeout: Some(Duration::from_secs(10)), ..strong_options() }
+}
+
+/// Returns the options for the first write in the session of `client`.
+fn session_options(cluster: &Cluster, client: usize) -> RequestOptions {
+    let session = SessionTag {
+        client: ClientId(client as u64 + 1),
+        started_ms: cluster.machine(0).wall_ms(),
+        sequence: 1,
+        acknowledged: 0,
+        request: None,
+    };
+    RequestOptions { session: Some(session), ..options() }
+}
+
+fn append(key: &Key) -> (Key, Action) {
+    (key.clone(), Action::Append(Bytes::from_static(b"x")))
+}
+
+/// Returns how many appends to `key` have been applied.
+async fn count_appends(cluster: &Cluster, machine: usize, key: &Key) -> usize {
+    let node = cluster.session(machine).expect("node is running").node;
+    let read = node.get(key.clone(), options()).await.expect("the shard has a leader");
+    read.value.map_or(0, |value| value.len())
+}
+
+/// Returns the one of `machines` that considers itself the leader of `group`.
+async fn find_leader(cluster: &Cluster, group: GroupId, machines: &[usize]) -> Option<usize> {
+    for machine in machines {
+        if leader_seen_by(cluster, group, *machine).await == Some(cluster.node_ids()[machine]) {
+            return Some(*machine);
+        }
+    }
+    None
+}
+
+fn cut_link(cluster: &Cluster, a: usize, b: usize) {
+    cluster.network.set_link_blocked(a, b, true);
+    cluster.network.set_link_blocked(b, a, true);
+}
+
+#[derive(Clone, Copy, Debug)]
+enum LeaderFault {
+    Hang,
+    Isolation,
+}
+
+/// Fails the leader of a shard, and sends a write and a read through each other node. One of those
+/// nodes has no replica of the shard. Returns the time until the last response.
+async fn measure_failover(seed: u64, fault: LeaderFault, is_quiet: bool) -> Duration {
+    let cluster = &start_cluster(seed, 4, 1).await;
+    let key = &Key::from("key");
+    let group = group_of(cluster, key);
+    let mut others = cluster.running_machines();
+    let leader = find_leader(cluster, group, &others).await.expect("the shard has a leader");
+    others.retain(|machine| *machine != leader);
+    for machine in &others {
+        let node = cluster.session(*machine).expect("node is running").node;
+        node.transact(vec![append(key)], options()).await.expect("there are no faults");
+    }
+    if is_quiet {
+        cluster.scheduler.sleep(SETTLE_TIME).await;
+    }
+
+    let set_fault = |is_active| match fault {
+        LeaderFault::Hang => cluster.set_paused(leader, is_active),
+        LeaderFault::Isolation => {
+            cluster.network.set_partitioned(&BTreeSet::from([leader]), is_active);
+        }
+    };
+    set_fault(true);
+    let started = cluster.scheduler.now();
+    let send_requests = |machine: usize| async move {
+        let node = cluster.session(machine).expect("node is running").node;
+        let write = node.transact(vec![append(key)], session_options(cluster, machine));
+        let (written, _) = tokio::join!(write, count_appends(cluster, machine, key));
+        written.expect("the write is resent to the new leader");
+    };
+    let requests = async {
+        join_all(others.iter().copied().map(send_requests)).await;
+        cluster.scheduler.now().since(started)
+    };
+    let election = async {
+        while find_leader(cluster, group, &others).await.is_none() {
+            cluster.scheduler.sleep(Duration::from_millis(10)).await;
+        }
+        cluster.scheduler.now().since(started)
+    };
+    let (failover, election) = tokio::join!(requests, election);
+    assert!(
+        failover <= election + MAX_DELAY_AFTER_ELECTION,
+        "seed {seed}, {fault:?}: the election took {election:?}, but requests took {failover:?}"
+    );
+
+    // A leader that was hung now receives the first attempts, which must have no effect.
+    set_fault(false);
+    cluster.scheduler.sleep(Duration::from_secs(3)).await;
+    assert_eq!(count_appends(cluster, others[0], key).await, 2 * others.len());
+    cluster.shut_down();
+    failover
+}
+
+fn check_failover(is_quiet: bool) {
+    let faults = [LeaderFault::Hang, LeaderFault::Isolation].into_iter().cycle();
+    let measure = |(seed, fault)| run_in_virtual_time(measure_failover(seed, fault, is_quiet));
+    let mut times: Vec<Duration> = (1..=5).zip(faults).map(measure).collect();
+    // A split vote can make a single election take longer.
+    times.sort();
+    assert!(times[times.len() / 2] < Duration::from_secs(2), "{times:?}");
+}
+
+#[test]
+fn requests_to_an_active_group_complete_right_after_the_election() {
+    check_failover(false);
+}
+
+#[test]
+fn requests_to_a_quiet_group_complete_right_after_the_election() {
+    check_failover(true);
+}
+
+/// Every node runs transactions without a session, from the moment at which a link breaks.
+#[test]
+fn transactions_across_shards_are_routed_around_a_broken_link() {
+    const SHARDS: u32 = 4;
+    const TRANSACTIONS: usize = 24;
+    const MAX_DURATION: Duration = Duration::from_millis(1500);
+    for seed in 1..=3 {
+        run_in_virtual_time(async {
+            let cluster = &start_cluster(seed, 3, SHARDS).await;
+            let run_client = |machine: usize| async move {
+                let node = cluster.session(machine).expect("node is running").node;
+                for number in 0..TRANSACTIONS {
+                    let key = |part: usize| Key::from(format!("key-{machine}-{number}-{part}"));
+                    let keys: Vec<Key> = (0..4).map(key).collect();
+                    let started = cluster.scheduler.now();
+                    let result = node.transact(keys.iter().map(append).collect(), options()).await;
+                    let took = cluster.scheduler.now().since(started);
+                    assert!(result.is_ok(), "seed {seed}, {keys:?}: {result:?}");
+                    assert!(took < MAX_DURATION, "seed {seed}, {keys:?}: took {took:?}");
+                    for key in &keys {
+                        assert_eq!(count_appends(cluster, machine, key).await, 1);
+                    }
+                    cluster.scheduler.sleep(Duration::from_millis(200)).await;
+                }
+            };
+            cut_link(cluster, 0, 1);
+            join_all((0..3).map(run_client)).await;
+            cluster.shut_down();
+        });
+    }
+}
+
+/// The leader applies a write, but its responses do not arrive. Only a write with a session may be
+/// resent through another replica.
+#[test]
+fn write_whose_response_is_lost_is_resent_only_with_a_session() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let [unprotected, protected] = ["unprotected", "protected"].map(Key::from);
+        let group = group_of(cluster, &protected);
+        let leader = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+        let coordinator = (leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        // Unlike a blocked link, a delay never closes the connection.
+        cluster.network.set_link_delay(leader, coordinator, Duration::from_secs(60));
+        let started = cluster.scheduler.now();
+        let (without_session, with_session) = tokio::join!(
+            node.transact(vec![append(&unprotected)], options()),
+            node.transact(vec![append(&protected)], session_options(cluster, coordinator)),
+        );
+        let took = cluster.scheduler.now().since(started);
+        assert!(took < Duration::from_secs(2), "the writes took {took:?}");
+        assert_eq!(without_session.expect_err("the response is lost").outcome(), Outcome::Unknown);
+        with_session.expect("the session has cached the result");
+        for key in [&unprotected, &protected] {
+            assert_eq!(count_appends(cluster, coordinator, key).await, 1);
+        }
+        cluster.shut_down();
+    });
+}
+
+/// A leader that stalls for less than an election timeout has no successor and no other route.
+#[test]
+fn brief_stall_of_the_leader_fails_no_write() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let key = Key::from("key");
+        let group = group_of(cluster, &key);
+        let leader = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+        let coordinator = (leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        node.transact(vec![append(&key)], options()).await.expect("there are no faults");
+        cluster.set_paused(leader, true);
+        let resume = async {
+            cluster.scheduler.sleep(Duration::from_millis(700)).await;
+            cluster.set_paused(leader, false);
+        };
+        let (written, ()) = tokio::join!(node.transact(vec![append(&key)], options()), resume);
+        written.expect("the attempt is not abandoned");
+        assert_eq!(count_appends(cluster, coordinator, &key).await, 2);
+        cluster.shut_down();
+    });
+}
