@@ -307,6 +307,8 @@ pub enum PlantedBug {
     DecisionForgottenEarly,
     /// Bug: a client's retry of a committed transaction across shards commits again.
     TransactionRetryExecuted,
+    /// Bug: a transaction locks keys that an older request has reserved.
+    ReservationsIgnored,
     /// Bug: a replica does not load its prepared transactions after a restart or a snapshot.
     PreparedTransactionsNotLoaded,
     /// Bug: a backup copies each shard at its own time, and can contain part of a transaction.

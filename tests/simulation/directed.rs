@@ -8,6 +8,7 @@ mod draining;
 mod drivers;
 mod expiry;
 mod failover;
+mod fairness;
 mod feed;
 mod floors;
 mod health;

@@ -222,7 +222,7 @@ codec_enum! { KeyPermissions {
 codec_enum! { CallResponse {
     0 => (CallResponse::Replied { reply, denied, is_logged }) reply, denied, is_logged;
     1 => (CallResponse::ReplyDiscarded);
-    2 => (CallResponse::Locked);
+    2 => (CallResponse::Locked(key)) key;
     3 => (CallResponse::SessionRejected(error)) error;
     4 => (CallResponse::Failed);
 } }
@@ -236,6 +236,8 @@ codec_enum! { GroupRequest {
     5 => (GroupRequest::Call(call)) call;
     6 => (GroupRequest::CancelCall(tag)) tag;
     7 => (GroupRequest::ReadSet { key, id, consistency }) key, id, consistency;
+    8 => (GroupRequest::Reserve(reservation)) reservation;
+    9 => (GroupRequest::Release(priority)) priority;
 } }
 
 codec_enum! { GroupResponse {
@@ -245,6 +247,7 @@ codec_enum! { GroupResponse {
     3 => (GroupResponse::Watched(page)) page;
     4 => (GroupResponse::Digests(report)) report;
     5 => (GroupResponse::Called(response)) response;
+    6 => (GroupResponse::Done);
 } }
 
 codec_enum! { ForwardRejection {

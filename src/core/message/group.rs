@@ -18,6 +18,7 @@ use crate::raft::entry::LogStart;
 use crate::shard::ForwardRejection;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::command::SessionTag;
+use crate::shard::cross_shard::{Priority, Reservation};
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::stored::ValueKind;
 use crate::shard::verification::ReplicaReport;
@@ -98,6 +99,10 @@ pub enum GroupRequest {
     Call(Box<Call>),
     /// Reports that the caller no longer waits for the call with this tag. There is no response.
     CancelCall(Box<SessionTag>),
+    /// Reserves keys in the leader's lock queue, and waits until they are available.
+    Reserve(Box<Reservation>),
+    /// Removes the reservation of the request with this priority.
+    Release(Priority),
 }
 
 /// The reply to a [`Forward`].
@@ -131,6 +136,8 @@ pub enum GroupResponse {
     Digests(ReplicaReport),
     /// The result of a call to a procedure.
     Called(CallResponse),
+    /// The response to a request that has no result.
+    Done,
 }
 
 /// The group, sender and receiver of a [`SnapshotChunk`].

@@ -436,9 +436,7 @@ impl StateMachine {
     fn lock_conflict(&self, operation: &Operation, time_ms: u64) -> Option<CommandReply> {
         plant!(WritesIgnoreLocks, return None);
         let conflicts = match operation {
-            Operation::DeleteRange { keys, .. } => {
-                self.transactions.is_any_locked(|key| keys.contains(key))
-            }
+            Operation::DeleteRange { keys, .. } => self.transactions.is_range_locked(keys),
             _ => self.transactions.conflicts_with(operation.ops(), time_ms),
         };
         conflicts.then_some(CommandReply::Rejected(WriteRejection::Conflict))

@@ -48,8 +48,9 @@ pub enum WriteRejection {
         /// Why the operation cannot be applied to the value.
         problem: ValueError,
     },
-    /// A transaction across shards has locked one of the keys, or the shard accepts no prepares at
-    /// the moment. The rejection is not cached in the session, so the command can be sent again.
+    /// A transaction across shards has locked one of the keys. A prepare is also rejected if an
+    /// older request has reserved a key, or if the shard accepts no prepares at the moment. The
+    /// rejection is not cached in the session, so the command can be sent again.
     #[error("a key is locked by another transaction")]
     Conflict,
     /// The command failed the deduplication check of its client session.

@@ -55,7 +55,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             GroupRequest::List { range, .. } => estimated_list_range_bytes(range),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
             GroupRequest::Call(call) => call.input.len(),
-            GroupRequest::Digests | GroupRequest::CancelCall(_) => 0,
+            GroupRequest::Reserve(reservation) => reservation.keys.size_bytes(),
+            GroupRequest::Digests | GroupRequest::CancelCall(_) | GroupRequest::Release(_) => 0,
         },
         Message::ForwardReply(reply) => {
             reply.outcome.as_ref().map_or(0, estimated_group_response_bytes)
@@ -137,7 +138,8 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
         }
         GroupResponse::Watched(WatchPage::Gone { .. }) => 0,
         GroupResponse::Called(CallResponse::Replied { reply, .. }) => reply.len(),
-        GroupResponse::Called(_) => 0,
+        GroupResponse::Called(CallResponse::Locked(key)) => key.0.len(),
+        GroupResponse::Called(_) | GroupResponse::Done => 0,
         GroupResponse::Digests(report) => size_of_val(&report.samples[..]),
         GroupResponse::Read { record, .. } => record.as_ref().map_or(0, Record::value_len),
     }

@@ -37,6 +37,7 @@ use crate::raft::machine::GroupStateMachine;
 use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
 use crate::raft::report::GroupStatus;
+use crate::raft::reservations::Reservations;
 use crate::raft::shrinks::PendingShrink;
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
@@ -104,6 +105,7 @@ pub(crate) struct GroupReplica {
     pub(super) pending: PendingRequests,
     /// The calls to procedures. `None` unless this replica has received one as the leader.
     pub(super) calls: Option<Box<LeaderCalls>>,
+    pub(super) reservations: Reservations,
     /// Maps each replica from which this replica has received a message to the node that hosts it.
     /// The map is used to reply to replicas that are not in the local Raft membership yet.
     learned_nodes: BTreeMap<ReplicaId, NodeId>,
@@ -176,6 +178,7 @@ impl GroupReplica {
             fetches: FetchTracker::default(),
             pending: PendingRequests::default(),
             calls: None,
+            reservations: Reservations::default(),
             learned_nodes: BTreeMap::new(),
             logged: durable,
             durable,

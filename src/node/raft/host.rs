@@ -448,7 +448,18 @@ impl GroupHost {
             GroupRequest::Propose(_) if is_behind && group.raft.is_leader() => {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
-            GroupRequest::Propose(command) => return group.propose(command, requester),
+            GroupRequest::Propose(command) => {
+                return match group.reservations.reject_prepare(&command, now) {
+                    Some(conflict) => Some((requester, Ok(conflict))),
+                    None => group.propose(command, requester),
+                };
+            }
+            GroupRequest::Reserve(reservation) => {
+                return group.reserve_keys(*reservation, requester, now);
+            }
+            GroupRequest::Release(priority) => {
+                return Some((requester, group.release_keys(priority)));
+            }
             GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
             GroupRequest::CancelCall(tag) => {
                 group.calls.as_mut()?.cancel_call(*tag);
@@ -552,6 +563,7 @@ impl GroupHost {
                 _ => {}
             }
             let Some(group) = self.groups.get_mut(&id) else { continue };
+            group.wake_lock_waiters(now, &mut effects.responses);
             self.quiet.sync(group);
             if group.has_write() {
                 self.waiting_writers.insert(id);

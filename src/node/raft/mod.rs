@@ -17,6 +17,7 @@
 //! * `leadership` balances leaders, and `quiet` watches the peers of idle groups.
 //! * `calls` executes procedures, `maintenance` proposes expiries and watermarks, and
 //!   `verification` checks the rows.
+//! * `reservations` queues the requests that wait for locks.
 //! * `replica_reports` describes the groups to the rest of the node.
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
@@ -56,6 +57,7 @@ mod range_fetch;
 mod recovery;
 mod replica_reports;
 pub mod report;
+mod reservations;
 pub(crate) mod retry;
 mod set_read;
 mod shrinks;

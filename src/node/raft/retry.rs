@@ -16,10 +16,12 @@ use coterie_core::message::GroupResponse;
 use coterie_core::shard::WriteRejection;
 use coterie_core::types::{GroupId, Moment};
 use coterie_primitives::backoff::BackoffPolicy;
+use futures_util::future::BoxFuture;
 
 use crate::raft::client::{GroupClient, LeaderSearch, RequestBuilder};
 
-/// The delay before a request that met a lock is attempted again.
+/// The minimum delay before a request that met a conflict is attempted again. It paces the retries
+/// if the conflict has another cause than a lock, such as a backup.
 const CONFLICT_BACKOFF: BackoffPolicy =
     BackoffPolicy::new(Duration::from_millis(2), Duration::from_millis(100));
 
@@ -34,6 +36,12 @@ pub(crate) trait RetriedRequest {
         &mut self,
         retries: &mut RetryState<'_>,
     ) -> impl Future<Output = AttemptResult<Self::Output>> + Send;
+
+    /// After a conflict, reserves the request's keys and waits until they are available, or at most
+    /// until `until`. Returns `None` if the request has no keys.
+    fn wait_for_locks(&mut self, _until: Moment) -> Option<BoxFuture<'_, ()>> {
+        None
+    }
 }
 
 pub(crate) type AttemptResult<T> = Result<Attempt<T>, RequestError>;
@@ -44,7 +52,7 @@ pub(crate) enum Attempt<T> {
     Done(T),
     /// Retry immediately. The request must limit how often it returns this.
     Retry,
-    /// A transaction has locked one of the keys. Retry after a backoff, if there is time.
+    /// A transaction has locked one of the keys. Wait for the lock and retry, if there is time.
     Conflict,
 }
 
@@ -107,6 +115,9 @@ impl<'a> RetryState<'a> {
             let Some(retry_at) = self.schedule_retry_after_conflict() else {
                 return Err(self.final_error(RequestError::Conflict));
             };
+            if let Some(wait) = request.wait_for_locks(self.limit_conflict_retries()) {
+                wait.await;
+            }
             self.client.env.sleep_until(retry_at).await;
         }
     }

@@ -20,7 +20,7 @@ use coterie_core::shard::command::{
     Action, Command, MAX_UPDATED_SET_ELEMENTS, SessionTag, TxnOp, TxnOps,
 };
 use coterie_core::shard::cross_shard::{
-    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
+    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, ReservedKeys, TransactionPlan,
 };
 use coterie_core::shard::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
@@ -37,6 +37,7 @@ use crate::config::Limits;
 use crate::context::clock::Clock;
 use crate::raft::client::{GroupClient, RequestBuilder};
 use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 use crate::shard::transactions::TransactionCoordinator;
 
 /// Maximum size of the keys and values that one transaction may write. They must fit into a single
@@ -239,8 +240,8 @@ impl StrongKeyspaceCoordinator<'_> {
         if write.spans_shards {
             return self.write_across_shards(write).await;
         }
-        let idempotent = command.session.is_some();
-        let result = propose_write(self.client, group, command, deadline, idempotent).await;
+        let mut proposal = self.new_proposal(group, command, command.session.is_some());
+        let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
                 RequestError::WrongValue { operation_index: None, problem }
@@ -256,6 +257,17 @@ impl StrongKeyspaceCoordinator<'_> {
             results.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
         let receipt = self.build_receipt(group, version, Consistency::Linearizable);
         Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
+    }
+
+    /// Returns a proposal that reserves its keys if it meets a lock.
+    fn new_proposal<'a>(
+        &'a self,
+        group: GroupId,
+        command: &'a Command,
+        idempotent: bool,
+    ) -> Proposal<'a> {
+        let waiter = Some(LockWaiter::new(self.client, self.clock));
+        Proposal { group, command, idempotent, waiter }
     }
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
@@ -513,7 +525,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let group = GroupId::new(self.keyspace.id, shard);
         let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
         // A duplicate of the command could delete keys that were written in between.
-        let mut proposal = Proposal { command: &command, idempotent: false };
+        let mut proposal = self.new_proposal(group, &command, false);
         let mut retries = RetryState::new(self.client, group, deadline);
         retries.limit_conflict_retries();
         let result = retries.run(&mut proposal).await;
@@ -553,7 +565,8 @@ impl StrongKeyspaceCoordinator<'_> {
         let group = GroupId::new(self.keyspace.id, shard);
         let command = self.build_write_command(TxnOps::new(), None);
         let deadline = self.request_deadline(options);
-        let result = propose_write(self.client, group, &command, deadline, true).await;
+        let mut proposal = Proposal::without_keys(group, &command);
+        let result = propose_write(self.client, &mut proposal, deadline).await;
         Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
     }
 
@@ -634,7 +647,8 @@ pub(crate) async fn reset_group_time(
     deadline: Moment,
 ) -> Result<bool, RequestError> {
     let command = Command::new(ResetTime);
-    let (_, results) = propose_write(client, group, &command, deadline, true).await?;
+    let mut proposal = Proposal::without_keys(group, &command);
+    let (_, results) = propose_write(client, &mut proposal, deadline).await?;
     Ok(results.first().is_some_and(|result| result.count > 0))
 }
 
@@ -646,19 +660,18 @@ pub(crate) async fn raise_group_revision(
     deadline: Moment,
 ) -> Result<(), RequestError> {
     let command = Command::new(RaiseRevision { floor });
-    propose_write(client, group, &command, deadline, true).await.map(drop)
+    let mut proposal = Proposal::without_keys(group, &command);
+    propose_write(client, &mut proposal, deadline).await.map(drop)
 }
 
 /// Proposes a write to one shard, and returns its revision and results.
 async fn propose_write(
     client: &GroupClient,
-    group: GroupId,
-    command: &Command,
+    proposal: &mut Proposal<'_>,
     deadline: Moment,
-    idempotent: bool,
 ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
-    let mut retries = RetryState::new(client, group, deadline);
-    let result = retries.run(&mut Proposal { command, idempotent }).await?;
+    let mut retries = RetryState::new(client, proposal.group, deadline);
+    let result = retries.run(proposal).await?;
     match result.map_err(to_request_error)? {
         GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
         _ => Err(retries.unknown_outcome_error()),
@@ -667,8 +680,18 @@ async fn propose_write(
 
 /// A command for one shard. It is proposed again while a transaction locks one of its keys.
 struct Proposal<'a> {
+    group: GroupId,
     command: &'a Command,
     idempotent: bool,
+    /// `None` if the command has no keys, and so cannot meet a lock.
+    waiter: Option<LockWaiter<'a>>,
+}
+
+impl<'a> Proposal<'a> {
+    /// Returns a proposal of an idempotent command that accesses no keys.
+    fn without_keys(group: GroupId, command: &'a Command) -> Self {
+        Proposal { group, command, idempotent: true, waiter: None }
+    }
 }
 
 impl RetriedRequest for Proposal<'_> {
@@ -678,6 +701,15 @@ impl RetriedRequest for Proposal<'_> {
         let request = || GroupRequest::Propose(self.command.encode());
         let response = retries.send(&request, self.idempotent).await?;
         classify_write(decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?)
+    }
+
+    fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {
+        let keys = match &self.command.operation {
+            DeleteRange { keys, .. } => ReservedKeys::Range(KeyRange::clone(keys)),
+            operation => ReservedKeys::from_ops(operation.ops()),
+        };
+        let shard = ShardKeys { group: self.group, keys, will_prepare: false };
+        Some(self.waiter.as_mut()?.wait(vec![shard], until))
     }
 }
 

@@ -12,17 +12,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::kv::RequestError;
+use coterie_core::listing::KeyRange;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::cross_shard::ReservedKeys;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
 use coterie_core::shard::procedure::transaction::DeniedAccess;
-use coterie_core::types::{ClientId, GroupId, Moment};
+use coterie_core::types::{ClientId, GroupId, Key, Moment};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::context::clock::Clock;
 use crate::raft::client::GroupClient;
 use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
+use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
 /// The maximum number of idle sessions that a node keeps for one shard.
 const MAX_IDLE_SESSIONS: usize = 4096;
@@ -33,6 +37,10 @@ const MAX_SESSION_IDLE_TIME: Duration = Duration::from_secs(300);
 
 /// The number of times that one call replaces a session that the shard rejects.
 const MAX_SESSION_RENEWALS: usize = 3;
+
+/// The maximum number of individual keys that a call reserves. Each attempt reveals only one locked
+/// key, so a call that meets more reserves the whole shard instead.
+const MAX_RESERVED_KEYS: usize = 2;
 
 /// A call that ends this long after its deadline indicates that this node was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(100);
@@ -144,6 +152,8 @@ impl ProcedureClient {
             lease: call.has_session.then(|| self.lease_session(call, started)),
             may_extend_deadline: call.has_session,
             renewals: 0,
+            waiter: LockWaiter::new(&self.client, &self.clock),
+            locked_keys: BTreeMap::new(),
         };
         RetryState::new(&self.client, call.group, deadline).run(&mut request).await
     }
@@ -188,6 +198,9 @@ struct CallInFlight<'a> {
     may_extend_deadline: bool,
     /// The number of times that the shard has rejected the call's session.
     renewals: usize,
+    waiter: LockWaiter<'a>,
+    /// The keys that earlier attempts found locked, in the form of [`ReservedKeys::Keys`].
+    locked_keys: BTreeMap<Key, bool>,
 }
 
 impl CallInFlight<'_> {
@@ -206,7 +219,11 @@ impl CallInFlight<'_> {
                 }
                 Ok(Attempt::Done(CallReply { reply, denied }))
             }
-            CallResponse::Locked => Ok(Attempt::Conflict),
+            CallResponse::Locked(key) => {
+                // The call was aborted at its first access to the key, and may write it later.
+                self.locked_keys.insert(key, true);
+                Ok(Attempt::Conflict)
+            }
             CallResponse::SessionRejected(error) => {
                 if let Some(lease) = &mut self.lease {
                     lease.session = self.owner.new_session(error.usable_start_ms(), self.started);
@@ -241,7 +258,10 @@ impl RetriedRequest for CallInFlight<'_> {
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<CallReply> {
         let RetryState { client, deadline, .. } = *retries;
         let call = self.call;
-        let wait_until = self.started + call.max_wait;
+        // A parked call would keep its reservation, and hold back transactions for no reason. The
+        // caller repeats a call that returns early.
+        let max_wait = if self.waiter.has_reserved() { Duration::ZERO } else { call.max_wait };
+        let wait_until = self.started + max_wait;
         let session = self.lease.as_ref().map(|lease| lease.session.tag);
         let is_retry = AtomicBool::new(retries.is_in_doubt());
         let request = || {
@@ -275,5 +295,14 @@ impl RetriedRequest for CallInFlight<'_> {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {
+        let keys = match self.locked_keys.len() <= MAX_RESERVED_KEYS {
+            true => ReservedKeys::Keys(self.locked_keys.clone()),
+            false => ReservedKeys::Range(KeyRange::default()),
+        };
+        let shard = ShardKeys { group: self.call.group, keys, will_prepare: false };
+        Some(self.waiter.wait(vec![shard], until))
     }
 }

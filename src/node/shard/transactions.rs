@@ -13,16 +13,17 @@ use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{
-    CrossShardCommand, CrossShardReply, Participant, PreparedParts, Resolution, TransactionId,
-    TransactionPlan,
+    CrossShardCommand, CrossShardReply, Participant, PreparedParts, Priority, Resolution,
+    TransactionId, TransactionPlan,
 };
 use coterie_core::shard::reply::{CommandReply, TxnOpResult};
 use coterie_core::types::{GroupId, Moment, PartitionId, Timestamp};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 
 use crate::context::clock::Clock;
 use crate::raft::client::GroupClient;
 use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
 /// The timeout of a command that no client waits for.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +40,7 @@ pub(crate) struct TransactionCoordinator<'a> {
     command: &'a Command,
     plan: TransactionPlan<'a>,
     deadline: Moment,
+    waiter: LockWaiter<'a>,
 }
 
 impl<'a> TransactionCoordinator<'a> {
@@ -51,7 +53,8 @@ impl<'a> TransactionCoordinator<'a> {
         deadline: Moment,
     ) -> Self {
         debug_assert_eq!(home.shard, plan.home(), "invariant: the first key's shard decides");
-        TransactionCoordinator { client, clock, home, command, plan, deadline }
+        let waiter = LockWaiter::new(client, clock);
+        TransactionCoordinator { client, clock, home, command, plan, deadline, waiter }
     }
 
     /// Attempts the transaction until it meets no conflict or runs out of time.
@@ -68,9 +71,10 @@ impl<'a> TransactionCoordinator<'a> {
     async fn prepare_and_commit(
         &self,
         retries: &mut RetryState<'_>,
+        priority: Priority,
     ) -> Result<TransactionResult, RequestError> {
         let id = self.new_transaction_id();
-        let prepares = self.plan.participants().map(|shard| self.prepare(id, shard));
+        let prepares = self.plan.participants().map(|shard| self.prepare(id, priority, shard));
         let replies: Result<Vec<_>, _> = join_all(prepares).await.into_iter().collect();
         let prepared = replies.map(|replies| self.plan.combine_prepares(replies));
         if !matches!(prepared, Ok(Ok(_))) {
@@ -108,10 +112,12 @@ impl<'a> TransactionCoordinator<'a> {
     async fn prepare(
         &self,
         id: TransactionId,
+        priority: Priority,
         shard: PartitionId,
     ) -> Result<CommandReply, RequestError> {
         let group = GroupId::new(self.home.keyspace, shard);
-        let command = Command { session: None, ..self.command_for(self.plan.prepare(id, shard)) };
+        let step = self.plan.prepare(id, priority, shard);
+        let command = Command { session: None, ..self.command_for(step) };
         let mut retries = RetryState::new(self.client, group, self.deadline);
         match propose(&mut retries, &command).await {
             Ok(reply) => Ok(reply),
@@ -239,7 +245,19 @@ impl RetriedRequest for TransactionCoordinator<'_> {
     type Output = TransactionResult;
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<TransactionResult> {
-        classify_write(self.prepare_and_commit(retries).await?)
+        let priority = self.waiter.priority();
+        classify_write(self.prepare_and_commit(retries, priority).await?)
+    }
+
+    /// Reserves the keys in all shards, because the next attempt needs all of them at once.
+    fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {
+        let home = self.home;
+        let shards = self.plan.keys_by_shard().into_iter().map(|(shard, keys)| ShardKeys {
+            group: GroupId::new(home.keyspace, shard),
+            keys,
+            will_prepare: shard != home.shard,
+        });
+        Some(self.waiter.wait(shards.collect(), until))
     }
 }
 

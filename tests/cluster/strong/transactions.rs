@@ -1,9 +1,11 @@
 //! Tests of transactions across shards, through the Rust client, HTTP and the CLI.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
 
 use coterie_client::{Client, ClientError, Condition, Keyspace};
-use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
+use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -31,6 +33,72 @@ fn transactions_across_shards_work_through_every_interface() {
         line.strip_prefix("coterie_transactions_committed_total ").is_some_and(|count| count != "0")
     };
     assert!(metrics.lines().any(is_counted), "no transaction spanned shards");
+}
+
+#[test]
+fn steady_transactions_do_not_starve_other_writes() {
+    let cluster = start_cluster_with_strong_keyspace();
+    let nodes = &cluster.nodes;
+
+    let read_all = |_| KEYS.map(|key| json!({ "key": key, "read": true })).to_vec();
+    let statuses = with_competing_transactions(nodes, 12, read_all, || {
+        KEYS.map(|key| {
+            let path = format!("{}?timeout={CONTENDED_TIMEOUT}", key_path(key));
+            nodes[0].http_request("PUT", &path, &[], b"1").status
+        })
+    });
+    assert_eq!(statuses, [200; KEYS.len()], "puts beside read-only transactions");
+
+    let add = |account: usize| json!({ "key": format!("account-{}", account % 100), "add": 1 });
+    let transfer = |number: usize| vec![add(number * 7), add(number * 13 + 1)];
+    let statuses = with_competing_transactions(nodes, 24, transfer, || {
+        [0, 1, 2].map(|node| post_transaction(&nodes[node], (0..100).map(add).collect()))
+    });
+    assert_eq!(statuses, [200; 3], "transactions on 100 keys beside small ones");
+}
+
+/// The timeout of requests that compete for locks. It is long enough for a busy machine.
+const CONTENDED_TIMEOUT: &str = "10s";
+
+/// Sends a transaction once, and returns the HTTP status. The Rust client would retry a conflict.
+fn post_transaction(node: &NodeProcess, operations: Vec<Value>) -> u16 {
+    let path = format!("/v1/{NAME}?timeout={CONTENDED_TIMEOUT}");
+    let body = json!({ "operations": operations }).to_string();
+    node.http_request("POST", &path, &[], body.as_bytes()).status
+}
+
+/// Runs `body` while `clients` threads send transactions without a pause, and checks that those
+/// succeed too. `operations` receives a different number for each transaction.
+fn with_competing_transactions<T: Send>(
+    nodes: &[NodeProcess],
+    clients: usize,
+    operations: impl Fn(usize) -> Vec<Value> + Sync,
+    body: impl FnOnce() -> T + Send,
+) -> T {
+    let sent = AtomicUsize::new(0);
+    let is_done = AtomicBool::new(false);
+    let compete = |node: &NodeProcess| {
+        while !is_done.load(Ordering::Relaxed) {
+            let number = sent.fetch_add(1, Ordering::Relaxed);
+            assert_eq!(post_transaction(node, operations(number)), 200, "a competing transaction");
+        }
+    };
+    let run_body = || {
+        wait_until("the competing transactions have started", WAIT_TIMEOUT, || {
+            let sent = sent.load(Ordering::Relaxed);
+            if sent >= 3 * clients { Ok(()) } else { Err(format!("{sent} were sent")) }
+        });
+        body()
+    };
+    thread::scope(|scope| {
+        for node in nodes.iter().cycle().take(clients) {
+            scope.spawn(move || compete(node));
+        }
+        // The body has its own thread, so that the clients also stop if it panics.
+        let result = scope.spawn(run_body).join();
+        is_done.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 async fn check_failed_condition_changes_nothing(keyspace: &Keyspace) {

@@ -15,6 +15,7 @@ pub(crate) mod acknowledged_write_is_never_lost;
 pub(crate) mod cluster_serves_after_healing;
 pub(crate) mod confined_data_stays_in_its_regions;
 pub(crate) mod consecutive_quorums_overlap;
+pub(crate) mod contended_requests_complete;
 pub(crate) mod disks_are_encrypted;
 pub(crate) mod each_quorum_overlaps_every_region;
 pub(crate) mod elections_are_safe;

@@ -2,7 +2,7 @@
 
 use crate::codec::{DecodeError, codec_enum, codec_structs};
 use crate::shard::command::{TxnOp, TxnOps};
-use crate::shard::cross_shard::{TransactionActivity, TransactionId};
+use crate::shard::cross_shard::{Priority, TransactionActivity, TransactionId};
 use crate::shard::rejection::WriteRejection;
 use crate::shard::reply::{CommandReply, TxnOpResult};
 use crate::types::{PartitionId, Revision, Timestamp};
@@ -19,6 +19,9 @@ pub enum CrossShardCommand {
         id: TransactionId,
         /// The shard that decides the transaction.
         home: PartitionId,
+        /// The request's priority. The leader compares it with those in its lock queue before it
+        /// proposes the command.
+        priority: Priority,
         /// The operations on this shard's keys.
         ops: TxnOps,
     },
@@ -108,7 +111,7 @@ impl CrossShardCommand {
 }
 
 codec_enum! { CrossShardCommand {
-    1 => (CrossShardCommand::Prepare { id, home, ops }) id, home, ops;
+    1 => (CrossShardCommand::Prepare { id, home, priority, ops }) id, home, priority, ops;
     2 => (CrossShardCommand::Commit { id, participants, ops, results })
         id, participants, ops, results;
     3 => (CrossShardCommand::Reject(rejection)) rejection;

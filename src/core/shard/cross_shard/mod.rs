@@ -12,7 +12,8 @@
 //! 3. **Resolve.** Each participant applies or discards the stored writes, and releases the locks.
 //! 4. **Forget.** Once all participants have resolved the transaction, the decision is removed.
 //!
-//! All locks are held at the commit point, which makes transactions strictly serializable.
+//! All locks are held at the commit point, which makes transactions strictly serializable. A request
+//! that meets a lock waits in a [`LockQueue`], without holding any lock, and is then retried.
 //!
 //! The node that receives the request performs steps 1 to 3. It stores nothing, so if it fails, the
 //! leader of each participant asks the home shard for the decision ([`CrossShardCommand::Recover`]).
@@ -20,10 +21,11 @@
 //! then on rejects every commit with a start time at or below the fence. Forgetting a decision
 //! raises the fence too. A transaction is therefore decided at most once, whatever the clocks show.
 //!
-//! See `docs/internals/transactions.md` and decision 0069 in `docs/decisions`.
+//! See `docs/internals/transactions.md` and decisions 0069 and 0112 in `docs/decisions`.
 
 mod command;
 mod plan;
+mod queue;
 mod table;
 
 use std::fmt;
@@ -31,6 +33,7 @@ use std::fmt;
 pub(super) use self::command::check_commit_results;
 pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution};
 pub use self::plan::{PreparedParts, TransactionPlan};
+pub use self::queue::{LockQueue, Priority, Reservation, ReservedKeys};
 pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};
 pub use self::table::{PendingTransaction, TransactionRole, TransactionTable};
 use crate::types::{Revision, Timestamp};

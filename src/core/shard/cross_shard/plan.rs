@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::shard::command::{TxnOp, TxnOps};
 use crate::shard::cross_shard::{
-    CrossShardCommand, MAX_CROSS_SHARD_BYTES, Participant, TransactionId,
+    CrossShardCommand, MAX_CROSS_SHARD_BYTES, Participant, Priority, ReservedKeys, TransactionId,
 };
 use crate::shard::rejection::WriteRejection;
 use crate::shard::reply::{CommandReply, TxnOpResult};
@@ -53,8 +53,21 @@ impl<'a> TransactionPlan<'a> {
     }
 
     /// Returns the command that prepares one participant.
-    pub fn prepare(&self, id: TransactionId, shard: PartitionId) -> CrossShardCommand {
-        CrossShardCommand::Prepare { id, home: self.home, ops: self.ops_of(shard) }
+    pub fn prepare(
+        &self,
+        id: TransactionId,
+        priority: Priority,
+        shard: PartitionId,
+    ) -> CrossShardCommand {
+        CrossShardCommand::Prepare { id, home: self.home, priority, ops: self.ops_of(shard) }
+    }
+
+    /// Returns the keys of each shard, including the home shard.
+    pub fn keys_by_shard(&self) -> Vec<(PartitionId, ReservedKeys)> {
+        let keys = self.indexes.iter().map(|(shard, indexes)| {
+            (*shard, ReservedKeys::from_ops(indexes.iter().map(|index| &self.ops[*index])))
+        });
+        keys.collect()
     }
 
     /// Combines the replies to the prepares, which are in the order of [`Self::participants`].

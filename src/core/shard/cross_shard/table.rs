@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs, encode_to_vec};
+use crate::listing::KeyRange;
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::TxnOp;
@@ -219,9 +220,10 @@ impl TransactionTable {
         self.locks.contains_key(key)
     }
 
-    /// Returns whether a prepared transaction locks any key that `is_selected` accepts.
-    pub fn is_any_locked(&self, is_selected: impl Fn(&Key) -> bool) -> bool {
-        self.locks.keys().any(is_selected)
+    /// Returns whether a prepared transaction locks any key in the range.
+    pub(in crate::shard) fn is_range_locked(&self, keys: &KeyRange) -> bool {
+        let first = self.locks.range::<Key, _>(&keys.start..).next();
+        first.is_some_and(|(key, _)| keys.contains(key))
     }
 
     /// Returns the locked keys, each with whether its lock also blocks reads at the time `time_ms`.
@@ -260,15 +262,17 @@ impl TransactionTable {
     /// Returns whether any of the operations needs a lock that a prepared transaction holds.
     /// `time_ms` is the group's time.
     pub(in crate::shard) fn conflicts_with(&self, ops: &[TxnOp], time_ms: u64) -> bool {
-        let conflicts = |op: &TxnOp| {
-            let Some(holders) = self.locks.get(&op.key) else { return false };
-            let is_shared = holders
-                .iter()
-                .all(|(_, lock)| !lock.is_exclusive && !lock.has_value_expired(time_ms));
-            plant!(SharedLocksIgnored if is_shared, return false);
-            !(is_shared && op.action.is_read_only())
-        };
+        let conflicts = |op: &TxnOp| self.conflicts_on(&op.key, !op.action.is_read_only(), time_ms);
         !self.locks.is_empty() && ops.iter().any(conflicts)
+    }
+
+    /// Like [`Self::conflicts_with`], for a read or a write of one key.
+    pub(super) fn conflicts_on(&self, key: &Key, is_write: bool, time_ms: u64) -> bool {
+        let Some(holders) = self.locks.get(key) else { return false };
+        let is_shared =
+            holders.iter().all(|(_, lock)| !lock.is_exclusive && !lock.has_value_expired(time_ms));
+        plant!(SharedLocksIgnored if is_shared, return false);
+        is_write || !is_shared
     }
 
     /// Returns whether the shard can prepare the transaction `id`, apart from its locks. `now_ms`

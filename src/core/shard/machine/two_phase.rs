@@ -39,7 +39,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
     pub(super) fn run(mut self, step: &CrossShardCommand) -> Result<ApplyOutcome, R::Error> {
         let revision = self.revision;
         let reply = match step {
-            CrossShardCommand::Prepare { id, home, ops } => self.prepare(*id, *home, ops)?,
+            CrossShardCommand::Prepare { id, home, ops, .. } => self.prepare(*id, *home, ops)?,
             CrossShardCommand::Commit { id, participants, ops, results } => {
                 CommandReply::CrossShard(self.commit(*id, participants, ops, results)?)
             }

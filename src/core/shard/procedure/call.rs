@@ -9,6 +9,7 @@ use crate::shard::SessionError;
 use crate::shard::command::SessionTag;
 use crate::shard::procedure::ProcedureId;
 use crate::shard::procedure::transaction::DeniedAccess;
+use crate::types::Key;
 
 /// The maximum time for which a leader parks a call. A caller that wants to wait longer calls again,
 /// which also checks its permissions again and detects a deposed leader.
@@ -58,8 +59,8 @@ pub enum CallResponse {
     },
     /// An earlier attempt took effect, but its reply was too large to cache.
     ReplyDiscarded,
-    /// A prepared transaction locks one of the keys. The call can be retried shortly.
-    Locked,
+    /// A prepared transaction locks this key. The call can be retried once the lock is released.
+    Locked(Key),
     /// The shard rejected the call's session.
     SessionRejected(SessionError),
     /// The procedure is not registered on the leader, or it panicked.

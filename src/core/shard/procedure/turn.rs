@@ -252,7 +252,7 @@ impl Turn<'_> {
         let output = catch_unwind(execute).or(Err(Ok(CallResponse::Failed)))?;
         let effects = transaction.finish().map_err(|reason| match reason {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
-            AbortReason::Locked(_) => Ok(CallResponse::Locked),
+            AbortReason::Locked(key) => Ok(CallResponse::Locked(key)),
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
             AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;

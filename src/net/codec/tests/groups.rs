@@ -11,6 +11,7 @@ use coterie_core::raft::message::{
     Append, AppendOutcome, AppendReply, Heartbeat, Message as RaftMessage, Vote,
 };
 use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::cross_shard::{Priority, Reservation, ReservedKeys};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
 use coterie_core::shard::procedure::transaction::DeniedAccess;
@@ -170,6 +171,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
         session_tag_strategy().prop_map(|tag| GroupRequest::CancelCall(Box::new(tag))),
         read,
         read_set,
+        lock_queue_request_strategy(),
         list,
         watch::watch_request_strategy()
     ];
@@ -182,6 +184,19 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
             relay: time_left_us % 2 == 0,
         })
     })
+}
+
+fn lock_queue_request_strategy() -> impl Strategy<Value = GroupRequest> {
+    let priority = || any::<[u64; 2]>().prop_map(|[since_ms, nonce]| Priority { since_ms, nonce });
+    let keys = prop_oneof![
+        prop::collection::btree_map(bytes_strategy().prop_map(Key::from), any::<bool>(), 0..3)
+            .prop_map(ReservedKeys::Keys),
+        listing::list_range_strategy().prop_map(|range| ReservedKeys::Range(range.keys)),
+    ];
+    let reserve = (priority(), keys, any::<bool>()).prop_map(|(priority, keys, will_prepare)| {
+        GroupRequest::Reserve(Box::new(Reservation { priority, keys, will_prepare }))
+    });
+    prop_oneof![reserve, priority().prop_map(GroupRequest::Release)]
 }
 
 fn session_tag_strategy() -> impl Strategy<Value = SessionTag> {
@@ -226,7 +241,7 @@ fn call_response_strategy() -> impl Strategy<Value = CallResponse> {
             CallResponse::SessionRejected(SessionError::Unknown { sequence, usable_start_ms })
         }),
         Just(CallResponse::ReplyDiscarded),
-        Just(CallResponse::Locked),
+        bytes_strategy().prop_map(|key| CallResponse::Locked(Key::from(key))),
         Just(CallResponse::Failed),
     ]
 }
@@ -279,6 +294,7 @@ pub(super) fn forward_reply_strategy() -> impl Strategy<Value = Message> {
             .prop_map(|(page, kinds)| Ok(GroupResponse::Listed { page, kinds })),
         watch::watch_page_strategy().prop_map(|page| Ok(GroupResponse::Watched(page))),
         replica_report_strategy().prop_map(|report| Ok(GroupResponse::Digests(report))),
+        Just(Ok(GroupResponse::Done)),
         call_response_strategy().prop_map(|response| Ok(GroupResponse::Called(response))),
         forward_rejection_strategy().prop_map(Err),
     ];

@@ -162,7 +162,12 @@ fn transaction_across_shards_marks_a_header_only_when_it_removes_it() {
     for (action, expected) in [(Action::Delete, vec![id(1)]), (Action::SetTtl(5), vec![])] {
         let mut replica = replica_with_collection();
         let ops = vec![txn_op("k", action)].into();
-        let prepare = CrossShardCommand::Prepare { id: transaction, home: PartitionId(1), ops };
+        let prepare = CrossShardCommand::Prepare {
+            id: transaction,
+            home: PartitionId(1),
+            priority: Default::default(),
+            ops,
+        };
         replica.apply_command(&command_at(20, Operation::CrossShard(Box::new(prepare))));
         assert_eq!(garbage(&replica), []);
         let resolution = Resolution { id: transaction, committed: Some(Revision(20)) };

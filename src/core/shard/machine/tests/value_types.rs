@@ -254,7 +254,12 @@ fn prepared_set_update_takes_effect_only_if_it_commits() {
         apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
         let id = TransactionId { started: Timestamp(15), nonce: 1 };
         let ops = vec![txn_op("k", update_set_action(&["c"], &["a"]))].into();
-        let prepare = CrossShardCommand::Prepare { id, home: PartitionId(1), ops };
+        let prepare = CrossShardCommand::Prepare {
+            id,
+            home: PartitionId(1),
+            priority: Default::default(),
+            ops,
+        };
         replica.apply_command(&command_at(20, Operation::CrossShard(Box::new(prepare))));
         assert_eq!(current_members(&replica), Some(bytes(r#"["a","b"]"#)));
         replica.machine = replica.table.restore_state_machine(SessionLimits::default());

@@ -2,6 +2,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::shard::command::{Action, Operation};
+use crate::shard::cross_shard::Priority;
 use crate::shard::machine::model::{InMemoryReplica, KEYSPACE};
 use crate::shard::sessions::SessionLimits;
 use crate::types::{Expiry, Key, Timestamp};
@@ -24,7 +25,9 @@ fn step(replica: &mut InMemoryReplica, step: CrossShardCommand) -> CommandReply 
 
 fn prepare(replica: &mut InMemoryReplica, action: Action) -> Revision {
     let ops = [op(action)].into();
-    let reply = step(replica, CrossShardCommand::Prepare { id: ID, home: PartitionId(0), ops });
+    let priority = Priority::default();
+    let reply =
+        step(replica, CrossShardCommand::Prepare { id: ID, home: PartitionId(0), priority, ops });
     let CommandReply::Written { revision, .. } = reply else { panic!("{reply:?}") };
     revision
 }

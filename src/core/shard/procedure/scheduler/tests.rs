@@ -253,7 +253,7 @@ fn shared_lock_blocks_only_writes() {
     leader.submit(1, "read");
     leader.submit(2, "add");
     assert_eq!(leader.run_turn(), [(1, 0)]);
-    assert_eq!(leader.scheduler.take_results(), [(2, Ok(CallResponse::Locked))]);
+    assert_eq!(leader.scheduler.take_results(), [(2, Ok(CallResponse::Locked(Key::from("k"))))]);
 }
 
 #[test]

@@ -1,0 +1,243 @@
+//! The queue of requests that wait for the locks of prepared transactions.
+//!
+//! A request that meets a lock *reserves* its keys at the leader of each of its shards. The leader
+//! then rejects the prepares of younger transactions that conflict with the reservation. The
+//! existing locks drain, and only older transactions can replace them, so every request eventually
+//! finds its keys unlocked. A request holds no lock while it waits, and waits only for the
+//! reservations of older requests, so there are no deadlocks. This resembles wait-die (Rosenkrantz
+//! et al., "System Level Concurrency Control for Distributed Database Systems", TODS 1978).
+//!
+//! Reservations hold back only prepares, because no other command acquires locks.
+//!
+//! The queue is not replicated, and safety does not depend on it. After a change of leader, each
+//! request reserves its keys again with its original priority. All times are in ticks.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::codec::{codec_enum, codec_structs};
+use crate::listing::KeyRange;
+use crate::plant;
+use crate::shard::command::TxnOp;
+use crate::shard::cross_shard::TransactionTable;
+use crate::types::Key;
+
+/// The maximum number of reservations in one shard.
+const MAX_RESERVATIONS: usize = 1024;
+
+/// The maximum total size of the reservations in one shard.
+const MAX_RESERVED_BYTES: usize = 8 << 20;
+
+/// The estimated memory use of a reserved key, excluding its bytes.
+const KEY_OVERHEAD_BYTES: usize = 512;
+
+/// The position of a request in every lock queue. Older requests sort first, and take precedence.
+/// All attempts of a request have the same priority.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Priority {
+    /// When the request first needed a priority, in Unix milliseconds.
+    pub since_ms: u64,
+    /// A random number that distinguishes requests of the same age.
+    pub nonce: u64,
+}
+
+/// The keys that a request needs in one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReservedKeys {
+    /// Individual keys, each with whether the request may write it.
+    Keys(BTreeMap<Key, bool>),
+    /// A range of keys that the request may write.
+    Range(KeyRange),
+}
+
+impl ReservedKeys {
+    /// Returns the keys that `ops` access.
+    pub fn from_ops<'a>(ops: impl IntoIterator<Item = &'a TxnOp>) -> ReservedKeys {
+        let mut keys = BTreeMap::<Key, bool>::new();
+        for op in ops {
+            *keys.entry(op.key.clone()).or_default() |= !op.action.is_read_only();
+        }
+        ReservedKeys::Keys(keys)
+    }
+
+    /// Returns the estimated memory use.
+    pub fn size_bytes(&self) -> usize {
+        let key_bytes = |key: &Key| key.as_bytes().len() + KEY_OVERHEAD_BYTES;
+        match self {
+            ReservedKeys::Keys(keys) => keys.keys().map(key_bytes).sum(),
+            ReservedKeys::Range(range) => {
+                key_bytes(&range.start) + range.end.as_ref().map_or(0, key_bytes)
+            }
+        }
+    }
+
+    /// Returns whether a lock in `table` conflicts with the request at the group's time `time_ms`.
+    fn is_locked_in(&self, table: &TransactionTable, time_ms: u64) -> bool {
+        match self {
+            ReservedKeys::Keys(keys) => {
+                keys.iter().any(|(key, is_write)| table.conflicts_on(key, *is_write, time_ms))
+            }
+            ReservedKeys::Range(range) => table.is_range_locked(range),
+        }
+    }
+}
+
+/// A request's entry in the lock queue of one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reservation {
+    /// Identifies the request, and determines its position.
+    pub priority: Priority,
+    /// The keys that younger transactions must not lock.
+    pub keys: ReservedKeys,
+    /// Whether the request will prepare in this shard, and so must also wait for older
+    /// reservations.
+    pub will_prepare: bool,
+}
+
+codec_structs! {
+    Priority { since_ms, nonce }
+    Reservation { priority, keys, will_prepare }
+}
+
+codec_enum! { ReservedKeys {
+    0 => (ReservedKeys::Keys(keys)) keys;
+    1 => (ReservedKeys::Range(range)) range;
+} }
+
+#[derive(Debug)]
+struct QueueEntry {
+    reservation: Reservation,
+    expires_at: u64,
+}
+
+/// The reservations at the leader of one shard. `R` identifies the recipient of a response.
+#[derive(Debug)]
+pub struct LockQueue<R> {
+    entries: BTreeMap<Priority, QueueEntry>,
+    /// The reservations of each individual key, each with whether it is for a write.
+    by_key: BTreeMap<Key, BTreeMap<Priority, bool>>,
+    ranges: BTreeMap<Priority, KeyRange>,
+    bytes: usize,
+    /// The requesters that wait for their keys. A reservation outlasts the wait, because it must
+    /// also protect the request's next attempt.
+    waiting: BTreeMap<Priority, R>,
+    /// The requesters whose wait has ended, and that the driver has not taken yet.
+    woken: Vec<R>,
+}
+
+impl<R> Default for LockQueue<R> {
+    fn default() -> Self {
+        LockQueue {
+            entries: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            ranges: BTreeMap::new(),
+            bytes: 0,
+            waiting: BTreeMap::new(),
+            woken: Vec::new(),
+        }
+    }
+}
+
+impl<R> LockQueue<R> {
+    /// Returns whether there are no reservations and no woken requesters.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.woken.is_empty()
+    }
+
+    /// Adds a reservation, or replaces the previous one of the same request.
+    ///
+    /// A full queue drops its youngest reservations. Their requests retry with backoff until they
+    /// are old enough to stay, so no client can exclude another.
+    pub fn reserve(&mut self, reservation: Reservation, requester: R, expires_at: u64) {
+        let priority = reservation.priority;
+        self.release(priority);
+        match &reservation.keys {
+            ReservedKeys::Keys(keys) => {
+                for (key, is_write) in keys {
+                    self.by_key.entry(key.clone()).or_default().insert(priority, *is_write);
+                }
+            }
+            ReservedKeys::Range(range) => _ = self.ranges.insert(priority, range.clone()),
+        }
+        self.bytes += reservation.keys.size_bytes();
+        self.entries.insert(priority, QueueEntry { reservation, expires_at });
+        self.waiting.insert(priority, requester);
+        while (self.entries.len() > MAX_RESERVATIONS || self.bytes > MAX_RESERVED_BYTES)
+            && let Some(youngest) = self.entries.keys().next_back().copied()
+        {
+            self.release(youngest);
+        }
+    }
+
+    /// Removes the reservation of a request, if it has one, and ends its wait.
+    pub fn release(&mut self, priority: Priority) {
+        let Some(QueueEntry { reservation, .. }) = self.entries.remove(&priority) else { return };
+        self.bytes -= reservation.keys.size_bytes();
+        self.woken.extend(self.waiting.remove(&priority));
+        self.ranges.remove(&priority);
+        let ReservedKeys::Keys(keys) = &reservation.keys else { return };
+        for key in keys.keys() {
+            let holders = self.by_key.get_mut(key).expect("invariant: a reserved key is indexed");
+            holders.remove(&priority);
+            if holders.is_empty() {
+                self.by_key.remove(key);
+            }
+        }
+    }
+
+    /// Removes the reservations that have expired by the tick `now`.
+    pub fn remove_expired(&mut self, now: u64) {
+        let expired = self.entries.iter().filter(|(_, entry)| entry.expires_at <= now);
+        for priority in expired.map(|(priority, _)| *priority).collect::<Vec<_>>() {
+            self.release(priority);
+        }
+    }
+
+    /// Returns whether a prepare of `ops` conflicts with the reservation of an older request.
+    pub fn holds_back(&self, priority: Priority, ops: &[TxnOp]) -> bool {
+        ops.iter().any(|op| self.is_reserved_before(priority, &op.key, !op.action.is_read_only()))
+    }
+
+    /// Returns the requesters whose wait has ended, because their keys are available or their
+    /// reservation was removed. `time_ms` is the group's time.
+    pub fn take_woken(&mut self, table: &TransactionTable, time_ms: u64) -> Vec<R> {
+        let can_proceed = |priority: &Priority| {
+            let reservation = &self.entries[priority].reservation;
+            !reservation.keys.is_locked_in(table, time_ms) && !self.must_yield(reservation)
+        };
+        let ready: Vec<Priority> = self.waiting.keys().copied().filter(can_proceed).collect();
+        for priority in ready {
+            self.woken.extend(self.waiting.remove(&priority));
+        }
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Discards the queue, and returns all requesters that have had no response.
+    pub fn into_requesters(self) -> Vec<R> {
+        self.woken.into_iter().chain(self.waiting.into_values()).collect()
+    }
+
+    /// Returns whether an older reservation would hold back the request's prepare.
+    fn must_yield(&self, reservation: &Reservation) -> bool {
+        let Reservation { priority, keys: ReservedKeys::Keys(keys), will_prepare: true } =
+            reservation
+        else {
+            return false;
+        };
+        keys.iter().any(|(key, is_write)| self.is_reserved_before(*priority, key, *is_write))
+    }
+
+    /// Returns whether a request older than `priority` has a conflicting reservation of `key`.
+    fn is_reserved_before(&self, priority: Priority, key: &Key, is_write: bool) -> bool {
+        plant!(ReservationsIgnored, return false);
+        let conflicts = |holders: &BTreeMap<Priority, bool>| {
+            holders
+                .range(..priority)
+                .any(|(_, is_reserved_for_write)| is_write || *is_reserved_for_write)
+        };
+        self.by_key.get(key).is_some_and(conflicts)
+            || self.ranges.range(..priority).any(|(_, range)| range.contains(key))
+    }
+}
