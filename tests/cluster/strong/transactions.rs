@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use coterie_client::{Client, ClientError, Condition, Keyspace};
 use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
@@ -24,6 +25,7 @@ fn transactions_across_shards_work_through_every_interface() {
         let keyspace = client.expect("a client").keyspace(NAME);
         check_failed_condition_changes_nothing(&keyspace).await;
         check_watch_reports_each_write_once(&keyspace).await;
+        check_watch_reports_each_expiry_once(&keyspace).await;
         check_conflicts_are_retried(&keyspace).await;
     });
     check_http(&cluster.nodes[1]);
@@ -128,6 +130,37 @@ async fn check_watch_reports_each_write_once(keyspace: &Keyspace) {
         events.extend(batch.events.into_iter().map(|event| (event.key, event.value)));
     }
     assert_eq!(BTreeSet::from_iter(&events).len(), 2 * KEYS.len(), "{events:?}");
+}
+
+/// Lets the keys expire while several clients read them in transactions, and then sets them to 0.
+async fn check_watch_reports_each_expiry_once(keyspace: &Keyspace) {
+    let mut watch = keyspace.watch().await.expect("a watch");
+    let ttl = Duration::from_millis(300);
+    KEYS.iter().fold(keyspace.transact(), |all, key| all.ttl(key, ttl)).await.expect("committed");
+    let read_until_expired = async |_client: usize| {
+        loop {
+            let reads = KEYS.iter().fold(keyspace.transact(), |reads, key| reads.read(key));
+            if reads.await.expect("committed").results.iter().all(|result| !result.existed) {
+                break;
+            }
+        }
+    };
+    let readers = join_all((0..8).map(read_until_expired));
+    tokio::time::timeout(WAIT_TIMEOUT, readers).await.expect("the keys expire");
+    KEYS.iter().fold(keyspace.transact(), |puts, key| puts.put(key, "0")).await.expect("committed");
+
+    // Each key has two events with a value: the change of its TTL, and the final put.
+    let mut values = 0;
+    let mut expired = Vec::new();
+    while values < 2 * KEYS.len() {
+        let batch = tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await.expect("in time");
+        for event in batch.expect("the watch continues").events {
+            values += usize::from(event.value.is_some());
+            expired.extend(event.is_expired.then_some(event.key));
+        }
+    }
+    expired.sort();
+    assert_eq!(expired, KEYS);
 }
 
 /// Increments all keys concurrently, each time in another order. All transactions must commit, and

@@ -22,7 +22,7 @@ use crate::shard::replaced::ReplacedValue;
 use crate::shard::reply::{CommandReply, TxnOpResult};
 use crate::shard::row_source::RowSource;
 use crate::shard::stored::StoredValue;
-use crate::types::{KeyspaceId, PartitionId, Revision, Row};
+use crate::types::{Key, KeyspaceId, PartitionId, Revision, Row};
 
 /// The execution of one [`CrossShardCommand`].
 pub(super) struct TwoPhaseStep<'a, R> {
@@ -90,22 +90,24 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         {
             return Ok(CommandReply::Rejected(WriteRejection::Conflict));
         }
-        let mut writes = Vec::new();
+        let mut rows = Vec::new();
         let execution =
             self.machine.start_execution(self.command, ops, self.revision, self.time_ms, self.rows);
-        let reply = execution.run(ops, |row, _| {
-            let stored = StoredValue::from_record(&row.record);
-            let stored = stored.expect("invariant: the state machine's rows are valid");
-            writes.push(PreparedWrite { keyspace: row.keyspace, key: row.key, stored });
-        })?;
+        let reply = execution.run(ops, |row, replaced| rows.push((row, replaced)))?;
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
-        let mut locks = BTreeMap::new();
+        let mut locks = BTreeMap::<Key, KeyLock>::new();
         for op in ops {
             let stored = self.rows.stored_value(op.keyspace, &op.key)?.unwrap_or_default();
             let expires_at = stored.expires_at.filter(|_| stored.is_live_at(self.time_ms));
             let lock = KeyLock { is_exclusive: false, expires_at };
             locks.entry(op.key.clone()).or_insert(lock).is_exclusive |= !op.action.is_read_only();
         }
+        // A key that is only read changes if its value has expired. Write that tombstone now. If it
+        // were stored for later, each transaction that shares the lock would write it again.
+        let (expired, writes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|(row, _)| {
+            row.keyspace != KeyspaceId::ELEMENTS && !locks[&row.key].is_exclusive
+        });
+        let writes = writes.into_iter().map(|(row, _)| to_prepared_write(row)).collect();
         let prepared = PreparedTransaction { home, locks, writes };
         let bytes = prepared.value_bytes() as u64;
         let max_bytes = MAX_CROSS_SHARD_BYTES;
@@ -116,6 +118,9 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
                 bytes,
                 max_bytes,
             }));
+        }
+        for (row, replaced) in expired {
+            self.machine.add_changed_row(row, replaced, &mut self.changed);
         }
         self.machine.transactions.prepare(id, prepared, self.revision, &mut self.changed);
         Ok(CommandReply::Written { revision: self.revision, results })
@@ -202,7 +207,6 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             for PreparedWrite { keyspace, key, stored } in prepared.writes {
                 // The writes take effect now, so they get this revision and not that of the prepare.
                 let record = StoredValue { modified: revision, ..stored }.to_record();
-                // Several transactions that read the same expired value each write its tombstone.
                 let replaced = replaced.remove(&(keyspace, key.clone())).unwrap_or_default();
                 let row = Row { keyspace, key, record };
                 self.machine.add_changed_row(row, replaced, &mut self.changed);
@@ -223,6 +227,12 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let watermarks = &mut applied.session_watermarks;
         sessions.cache_reply(tag, reply, self.revision, watermarks, &mut self.changed);
     }
+}
+
+fn to_prepared_write(row: Row) -> PreparedWrite {
+    let stored = StoredValue::from_record(&row.record);
+    let stored = stored.expect("invariant: the state machine's rows are valid");
+    PreparedWrite { keyspace: row.keyspace, key: row.key, stored }
 }
 
 /// Converts the reply to the home shard's operations into the reply to the whole transaction.

@@ -1,11 +1,13 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::shard::command::{Action, Operation};
+use crate::listing::KeyRange;
+use crate::shard::command::{Action, Operation, SetUpdate};
 use crate::shard::cross_shard::Priority;
+use crate::shard::feed::FeedRow;
 use crate::shard::machine::model::{InMemoryReplica, KEYSPACE};
 use crate::shard::sessions::SessionLimits;
-use crate::types::{Expiry, Key, Timestamp};
+use crate::types::{Expiry, Timestamp};
 
 const ID: TransactionId = TransactionId { started: Timestamp(5), nonce: 1 };
 const SHARD: PartitionId = PartitionId(1);
@@ -24,10 +26,14 @@ fn step(replica: &mut InMemoryReplica, step: CrossShardCommand) -> CommandReply 
 }
 
 fn prepare(replica: &mut InMemoryReplica, action: Action) -> Revision {
+    prepare_with_id(replica, ID, action)
+}
+
+fn prepare_with_id(replica: &mut InMemoryReplica, id: TransactionId, action: Action) -> Revision {
     let ops = [op(action)].into();
     let priority = Priority::default();
     let reply =
-        step(replica, CrossShardCommand::Prepare { id: ID, home: PartitionId(0), priority, ops });
+        step(replica, CrossShardCommand::Prepare { id, home: PartitionId(0), priority, ops });
     let CommandReply::Written { revision, .. } = reply else { panic!("{reply:?}") };
     revision
 }
@@ -92,6 +98,43 @@ fn prepared_read_blocks_other_reads_only_once_the_value_has_expired() {
     for (time_ms, is_blocked) in [(EXPIRY_MS - 1, false), (EXPIRY_MS, true)] {
         assert_eq!(table.blocks_read(&Key::from("k"), prepared_at, time_ms), is_blocked);
         assert_eq!(table.conflicts_with(&[op(Action::Read)], time_ms), is_blocked);
+    }
+}
+
+#[test]
+fn expiry_enters_the_feed_once_however_many_commands_see_it() {
+    const EXPIRY_MS: u64 = 1000;
+    let set = SetUpdate { add: [Bytes::from("member")].into(), ..SetUpdate::default() };
+    for create in [Action::Put("v".into()), Action::UpdateSet(set)] {
+        for committed_count in 0..=3 {
+            let mut replica = new_replica();
+            apply(&mut replica, Operation::SetFeed { generation: 1, is_enabled: true });
+            let ops = [create.clone(), Action::SetExpiry(Some(Expiry(EXPIRY_MS)))];
+            apply(&mut replica, Operation::Write(ops.into_iter().map(op).collect()));
+            let timestamp = Timestamp::from_wall_ms(EXPIRY_MS);
+            let advance_time = Command::new(Operation::Write(Default::default()));
+            replica.apply_command(&Command { timestamp, ..advance_time });
+
+            let ids = [0, 1, 2].map(|nonce| TransactionId { nonce, ..ID });
+            let revisions = ids.map(|id| prepare_with_id(&mut replica, id, Action::Read));
+            apply(&mut replica, Operation::Write([op(Action::Read)].into()));
+            for (id, revision) in ids.into_iter().zip(revisions) {
+                let committed = (id.nonce < committed_count).then_some(revision);
+                step(&mut replica, CrossShardCommand::Resolve(vec![Resolution { id, committed }]));
+            }
+            apply(&mut replica, Operation::Write([op(Action::Delete)].into()));
+            let keys = Box::<KeyRange>::default();
+            apply(&mut replica, Operation::DeleteRange { keys, atomic: false });
+
+            let feed = replica.table.rows().filter(|row| row.keyspace == KeyspaceId::FEED);
+            let changes =
+                feed.flat_map(|row| FeedRow::decode(&row.key, &row.record).unwrap().changes);
+            let removals = changes.filter(|(_, stored)| stored.value.is_none());
+            let expiries: Vec<_> = removals.map(|(_, stored)| stored.expires_at).collect();
+            assert_eq!(expiries, [Some(Expiry(EXPIRY_MS))], "{create:?}, {committed_count}");
+            let is_set = matches!(create, Action::UpdateSet(_));
+            assert_eq!(replica.machine.applied_state().garbage_markers, u64::from(is_set));
+        }
     }
 }
 
