@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::clock::{now, random_u64};
 use crate::error::{ClientError, CurrentValue, Result};
 use crate::keyspace::Keyspace;
-use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl};
+use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
 use crate::write::Condition;
 
 /// Maximum timeout of one lease write. Without this cap, a write that hangs could use up the whole
@@ -55,6 +55,10 @@ impl Keyspace {
     /// ```
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
         let marker = format!("{}#{:016x}", name.into(), random_u64());
+        run_to_completion(self.clone().create_lease(marker, ttl)).await
+    }
+
+    async fn create_lease(self, marker: String, ttl: Duration) -> Result<Lease> {
         let sent_at = now();
         let put = self.put(&marker, "lease").ttl(ttl).only_if(Condition::Absent);
         let receipt = put.timeout(ttl.min(WRITE_TIMEOUT)).await?;
@@ -64,13 +68,8 @@ impl Keyspace {
         let valid_until = watch::Sender::new(sent_at + granted_ttl);
         let names = Vec::new();
         let keys = Mutex::new(LeaseKeys { names, version: receipt.version });
-        let state = LeaseState {
-            keyspace: self.clone(),
-            marker,
-            ttl,
-            keys,
-            valid_until: valid_until.clone(),
-        };
+        let state =
+            LeaseState { keyspace: self, marker, ttl, keys, valid_until: valid_until.clone() };
         if state.remaining_ttl().is_zero() {
             return Err(state.mark_lost());
         }
@@ -124,7 +123,9 @@ impl Lease {
             let problem = format!("{key:?} must have the same hash tag as the lease {marker:?}");
             return Err(ClientError::invalid_argument("key", problem));
         }
-        self.state.run_lease_transaction(&LeaseWrite::Put(key, value.into())).await
+        let state = Arc::clone(&self.state);
+        let write = LeaseWrite::Put(key, value.into());
+        run_to_completion(async move { state.run_lease_transaction(&write).await }).await
     }
 
     /// Returns whether the lease is still valid, according to the local clock and the last renewal.

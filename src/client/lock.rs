@@ -111,8 +111,12 @@ impl Lock {
     /// Returns [`ClientError::ConditionFailed`], naming the holder, if the lock did not become free
     /// in time.
     ///
-    /// After an error with an unknown outcome, or if this future is dropped, the key may stay
-    /// locked without a holder until the TTL expires.
+    /// After an error with an unknown outcome, the key may stay locked without a holder until the
+    /// TTL expires.
+    ///
+    /// # Cancel safety
+    /// If this future is dropped while its write is in flight, a background task completes the
+    /// write and releases the lock.
     pub async fn send(mut self) -> Result<LockGuard> {
         self.holder = format!("{}#{:016x}", self.holder, random_u64());
         let deadline = Deadline::after(self.wait);
@@ -121,18 +125,8 @@ impl Lock {
             // lock would already have expired when the response arrived.
             let request_timeout =
                 deadline.remaining().max(MIN_REQUEST_TIMEOUT).min(self.ttl).min(DEFAULT_TTL);
-            match self.write_lock_value(Condition::Absent, request_timeout).await {
-                Ok((token, expires_at)) if now() < expires_at => {
-                    return Ok(self.into_guard(token, expires_at));
-                }
-                Ok(_) => {
-                    let key = &self.key;
-                    let message =
-                        format!("lock {key:?} expired before it was acquired; use a longer TTL");
-                    let code = "no_answer";
-                    let outcome = Outcome::Failed;
-                    return Err(ClientError::NoResponse { code, message, outcome });
-                }
+            match run_to_completion(self.clone().try_acquire(request_timeout)).await {
+                Ok(guard) => return Ok(guard),
                 Err(ClientError::ConditionFailed { operation_index, current, .. }) => {
                     if deadline.remaining().is_zero() {
                         let value = current.as_ref().and_then(|current| current.value.as_deref());
@@ -157,6 +151,17 @@ impl Lock {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Acquires the lock if it is free.
+    async fn try_acquire(self, request_timeout: Duration) -> Result<LockGuard> {
+        let (token, expires_at) = self.write_lock_value(Condition::Absent, request_timeout).await?;
+        if now() < expires_at {
+            return Ok(self.into_guard(token, expires_at));
+        }
+        let key = &self.key;
+        let message = format!("lock {key:?} expired before it was acquired; use a longer TTL");
+        Err(ClientError::NoResponse { code: "no_answer", message, outcome: Outcome::Failed })
     }
 
     /// Writes the holder's name to the lock's key if the condition `expect` holds.
@@ -245,6 +250,23 @@ impl IntoFuture for Lock {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
+    }
+}
+
+/// Runs `write` in a task that continues if the returned future is dropped.
+///
+/// A write that is abandoned in flight may still take effect, and nothing would then delete its
+/// key. The task instead waits for the result and drops it, and a dropped guard deletes its keys.
+pub(super) async fn run_to_completion<T: Send + 'static>(
+    write: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    match tokio::spawn(write).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_) => {
+            let message = "the runtime shut down while a write was in flight".to_owned();
+            Err(ClientError::NoResponse { code: "no_answer", message, outcome: Outcome::Unknown })
+        }
     }
 }
 

@@ -2,17 +2,19 @@
 //! they hold a lock, and the client library's lock API.
 
 use std::io::{BufRead, BufReader, Lines, read_to_string};
+use std::pin::pin;
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use std::time::Duration;
 
 use coterie_client::Client;
-use coterie_client::ClientError;
+use coterie_client::{ClientError, Keyspace};
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for,
 };
+use futures_util::FutureExt;
 use tokio::runtime::Runtime;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{NAME, key_path, start_cluster_with_strong_keyspace};
 
@@ -160,4 +162,40 @@ async fn check_lock_through_client_library(address: String) {
     let error =
         client.keyspace("default").lock("own").await.expect_err("locks require a strong keyspace");
     assert_eq!(error.code(), "not_available");
+}
+
+/// Polls `future` until a key with `prefix` exists, and then drops it without another poll.
+async fn drop_once_written(keyspace: &Keyspace, prefix: &str, future: impl Future) {
+    let mut future = pin!(future);
+    while future.as_mut().now_or_never().is_none() {
+        sleep(Duration::from_millis(50)).await;
+        if has_keys(keyspace, prefix).await {
+            return;
+        }
+    }
+}
+
+async fn has_keys(keyspace: &Keyspace, prefix: &str) -> bool {
+    let page = keyspace.list().prefix(prefix).send().await.expect("the keyspace is available");
+    !page.rows.is_empty()
+}
+
+#[test]
+fn lock_or_lease_that_is_dropped_during_its_write_leaves_no_key() {
+    const LONG_TTL: Duration = Duration::from_secs(600);
+    let cluster = start_cluster_with_strong_keyspace();
+    let address = cluster.nodes[0].spec.client_address.to_string();
+    Runtime::new().expect("a runtime").block_on(async {
+        let client = Client::builder().nodes([address]).connect().expect("a client");
+        let keyspace = client.keyspace(NAME);
+        drop_once_written(&keyspace, "job/lock", keyspace.lock("job/lock").ttl(LONG_TTL).send())
+            .await;
+        drop_once_written(&keyspace, "job/lease", keyspace.lease("job/lease", LONG_TTL)).await;
+        let deleted = async {
+            while has_keys(&keyspace, "job/").await {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(WAIT_TIMEOUT, deleted).await.expect("the keys must be deleted");
+    });
 }

@@ -8,12 +8,15 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from concurrent import futures
+from typing import Any, TypeVar
 
 import grpc
 
 from coterie._retry import AttemptError
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
+
+T = TypeVar("T")
 
 Event = threading.Event
 Mutex = threading.Lock
@@ -29,6 +32,35 @@ class Task:
 
     def join(self) -> None:
         self._thread.join()
+
+
+def run_to_completion(function: Callable[[], T]) -> T:
+    """Calls `function`, and delays an exception from a signal handler until it has returned.
+
+    A second such exception is raised immediately, so that pressing Ctrl-C twice ends the wait.
+    """
+    future: futures.Future[T] = futures.Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function())
+            except BaseException as error:
+                future.set_exception(error)
+
+    try:
+        # Signal handlers run only in the main thread.
+        Task(run)
+        futures.wait([future])
+    except BaseException:
+        if future.cancel():
+            # The thread has not called the function, and may not even exist.
+            with contextlib.suppress(Exception):
+                function()
+        else:
+            futures.wait([future])
+        raise
+    return future.result()
 
 
 class Stream:

@@ -14,7 +14,7 @@ from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetrySt
 from coterie._routing import RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._transport import TransportSettings
-from coterie.aio._runtime import Channel, sleep
+from coterie.aio._runtime import Channel, run_to_completion, sleep
 from coterie.v1 import keyspace_pb2, status_pb2
 
 # The maximum time that a call spends on refreshing the member list, in seconds.
@@ -60,6 +60,9 @@ class ClientCore:
         self._is_closed = False
 
     async def close(self) -> None:
+        await run_to_completion(self._close_channels)
+
+    async def _close_channels(self) -> None:
         with self._lock:
             self._is_closed = True
             channels = list(self._channels.values())

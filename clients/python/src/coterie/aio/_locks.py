@@ -3,6 +3,9 @@
 The client measures the TTL on its own monotonic clock, starting before it sends a request. It
 therefore considers a lock or lease lost before the cluster does, provided that their clocks run at
 about the same rate. The keys and values are the same as those of the Rust client.
+
+A write that is abandoned in flight may still take effect, and nothing would then delete its key. A
+cancellation or `KeyboardInterrupt` therefore waits for the write, and then for the deletion.
 """
 
 import secrets
@@ -20,7 +23,7 @@ from coterie._errors import (
 from coterie._model import Condition, Key, Value, to_bytes
 from coterie._retry import Deadline
 from coterie.aio._core import ClientCore, logger
-from coterie.aio._runtime import Event, Mutex, Task, sleep
+from coterie.aio._runtime import Event, Mutex, Task, run_to_completion, sleep
 
 if TYPE_CHECKING:
     from coterie.aio._keyspace import Keyspace
@@ -62,7 +65,7 @@ class Renewable(ABC):
         try:
             was_held = await self.release()
         except CoterieError as error:
-            logger.warning("cannot release %s, so it will expire: %s", self._description, error)
+            self._warn_not_released(error)
         if not was_held and exception_type is None:
             raise self._lost_error()
 
@@ -75,26 +78,41 @@ class Renewable(ABC):
         """Acquires it and starts the renewals. Prefer a `with` block."""
         if self._renewal is not None or self._ended.is_set():
             raise RuntimeError(f"{self._description} was already acquired; create a new one")
-        await self._create()
-        self._renewal = Task(self._renew_until_ended)
+        try:
+            await self._create()
+            self._renewal = Task(self._renew_until_ended)
+        except BaseException:
+            # The key has been written if the interruption arrived during the write.
+            if self.is_held:
+                try:
+                    await run_to_completion(self._stop_and_delete)
+                except CoterieError as error:
+                    self._warn_not_released(error)
+            raise
 
     async def release(self) -> bool:
         """Deletes its keys, and returns whether it was still held.
 
         After an error, the keys expire with the TTL.
         """
-        renewal = self._renewal
-        if renewal is None:
-            return False
-        was_held = self.is_held
-        self._renewal = None
-        self._ended.set()
-        await renewal.join()
-        return was_held and await self._delete()
+        return self._renewal is not None and await run_to_completion(self._stop_and_delete)
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until it is lost or released. Returns `False` if `timeout` seconds pass first."""
         return await self._ended.wait(timeout)
+
+    async def _stop_and_delete(self) -> bool:
+        was_held = self.is_held
+        renewal = self._renewal
+        self._renewal = None
+        self._ended.set()
+        if renewal is not None:
+            await renewal.join()
+        # The keys still exist if the renewals have only ended because their task was canceled.
+        return self._valid_until.remaining() > 0 and await self._delete() and was_held
+
+    def _warn_not_released(self, error: CoterieError) -> None:
+        logger.warning("cannot release %s, so it will expire: %s", self._description, error)
 
     async def _renew_until_ended(self) -> None:
         try:
@@ -174,7 +192,7 @@ class Lock(Renewable):
             # until its TTL expires, but is never mistaken for the one that succeeded.
             self._value = f"{self._holder}#{secrets.token_hex(8)}"
             try:
-                version = await self._write(Condition.absent(), self._start_ttl())
+                version = await run_to_completion(self._write_if_absent)
             except ConditionFailedError as error:
                 if not deadline.remaining():
                     holder = (error.value or b"another client").decode(errors="replace")
@@ -213,6 +231,9 @@ class Lock(Renewable):
         receipt = await keyspace.put(self._key, self._value, ttl=self._ttl, condition=condition)
         self._valid_until = valid_until
         return receipt.version
+
+    async def _write_if_absent(self) -> str:
+        return await self._write(Condition.absent(), self._start_ttl())
 
     async def _renew(self) -> None:
         await self._write(Condition.equals(self._value), self._valid_until)
@@ -260,14 +281,21 @@ class Lease(Renewable):
         # The first operation is padding: a put uses at least as many operations as later renewals
         # will. If the lease grows too large for a transaction, the put fails and not the renewal.
         operations = [op.expire(key, self._ttl), op.put(key, value), op.expire(key, self._ttl)]
-        async with self._mutex:
-            if not self.is_held:
-                raise self._lost_error()
-            await self._transact(operations)
-            if key not in self._keys:
-                self._keys.append(key)
+
+        async def write() -> None:
+            async with self._mutex:
+                if not self.is_held:
+                    raise self._lost_error()
+                await self._transact(operations)
+                if key not in self._keys:
+                    self._keys.append(key)
+
+        await run_to_completion(write)
 
     async def _create(self) -> None:
+        await run_to_completion(self._write_marker)
+
+    async def _write_marker(self) -> None:
         valid_until = self._start_ttl()
         keyspace = self._keyspace_until(valid_until)
         receipt = await keyspace.put(

@@ -7,12 +7,14 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 
 from coterie._retry import AttemptError
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
+
+T = TypeVar("T")
 
 Mutex = asyncio.Lock
 sleep = asyncio.sleep
@@ -45,7 +47,34 @@ class Task:
         self._task = asyncio.create_task(function())
 
     async def join(self) -> None:
-        await self._task
+        """Waits until the function has ended, which includes its cancellation."""
+        await asyncio.wait([self._task])
+        if not self._task.cancelled():
+            self._task.result()
+
+
+class UncancelableTask(asyncio.Task[T]):
+    """A task that also survives the cancellation of all tasks at the end of `asyncio.run`."""
+
+    def cancel(self, msg: object = None) -> bool:
+        return False
+
+
+async def run_to_completion(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Calls `function`, and delays a cancellation of the calling task until it has returned.
+
+    The function must end in bounded time. It cannot use `asyncio.timeout`.
+    """
+    task = UncancelableTask(function())
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from task.exception()
+    return task.result()
 
 
 class Stream:
