@@ -19,7 +19,7 @@ use coterie_core::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
-use coterie_core::kv::Guarantee;
+use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
@@ -157,8 +157,11 @@ grpc_service! { Admin for AdminService as (node, origin):
         let command =
             SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed };
         let command = command.forced_if(request.force);
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(|it| to_keyspace_response(it, state));
-        node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?
+        let describe = |keyspace: &Keyspace, state: &SystemState, already_existed: bool| {
+            check_fixed_settings(keyspace, mode, merge, shards)
+                .map(|()| v1::KeyspaceResponse { already_existed, ..to_keyspace_response(keyspace, state) })
+        };
+        node.cluster().create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??
     }
 
     async fn alter_keyspace(request: v1::AlterKeyspaceRequest) -> v1::KeyspaceResponse {
@@ -443,13 +446,11 @@ fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> 
     Ok(())
 }
 
-/// Returns the keyspace that the system group's `reply` reports as created or altered. Returns
+/// Returns the keyspace that the system group's `reply` reports as altered. Returns
 /// `None` for any other reply, or if the keyspace is not in this node's `state`.
 fn keyspace_from_reply<'a>(reply: &SystemReply, state: &'a SystemState) -> Option<&'a Keyspace> {
     match reply {
-        SystemReply::Created { keyspace } | SystemReply::Altered { keyspace } => {
-            state.keyspace(*keyspace)
-        }
+        SystemReply::Altered { keyspace } => state.keyspace(*keyspace),
         _ => None,
     }
 }
@@ -457,7 +458,36 @@ fn keyspace_from_reply<'a>(reply: &SystemReply, state: &'a SystemState) -> Optio
 fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::KeyspaceResponse {
     let shortages = state.replica_shortages().into_iter().filter(|it| it.keyspace == keyspace.name);
     let missing_replicas = shortages.map(|it| it.missing_replicas()).sum();
-    v1::KeyspaceResponse { keyspace: Some(keyspace.to_proto()), missing_replicas }
+    v1::KeyspaceResponse {
+        keyspace: Some(keyspace.to_proto()),
+        missing_replicas,
+        already_existed: false,
+    }
+}
+
+/// Checks that a keyspace has the requested settings that cannot be changed after its creation.
+fn check_fixed_settings(
+    keyspace: &Keyspace,
+    mode: Mode,
+    merge: MergeStrategy,
+    shards: Option<u32>,
+) -> Result<()> {
+    let existing_merge = keyspace.id.merge_strategy();
+    let difference = if keyspace.mode != mode {
+        format!("mode {}, not {}", keyspace.mode.name(), mode.name())
+    } else if existing_merge != merge {
+        format!("merge strategy {}, not {}", existing_merge.name(), merge.name())
+    } else if let Some(requested) = shards.filter(|_| shards != keyspace.shards) {
+        format!("{} shards, not {requested}", keyspace.shards.unwrap_or(0))
+    } else {
+        return Ok(());
+    };
+    let reason = format!(
+        "keyspace {:?} already exists with {difference}; that cannot be changed, so choose another \
+         name",
+        keyspace.name
+    );
+    Err(RequestError::Rejected { reason })
 }
 
 /// Parses a keyspace mode. The empty string selects `quorum`.

@@ -10,15 +10,11 @@ use coterie_node::config::units::{format_duration, format_size, parse_duration, 
 use coterie_proto::v1;
 use serde_json::json;
 
-use crate::cli::bulk::StallBackoff;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
 use crate::cli::membership::print_transfer_notes;
 use crate::cli::output::{self, OutputFormat, columns};
-
-/// How long to wait for a node to list a keyspace that another client has just created.
-const MAX_KEYSPACE_LIST_LAG: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
@@ -200,16 +196,14 @@ pub(crate) async fn run(
                 write_level: settings.write_level.map(|level| level.to_string()),
                 merge: value_name(&merge),
                 shards,
+                if_not_exists,
             };
-            let result = match if_not_exists {
-                true => create_if_not_exists(cluster, request).await?,
-                false => ("created", cluster.call(request).await?),
-            };
-            settings.warn_about_missing_replicas(&result.1);
+            let response = cluster.call(request).await?;
+            settings.warn_about_missing_replicas(&response);
             // Wait until each shard's Raft group has elected a leader, so that the strong
             // keyspace is usable when this command returns.
             if mode == ModeArg::Strong
-                && let Some(keyspace) = &result.1.keyspace
+                && let Some(keyspace) = &response.keyspace
                 && let Err(reason) = groups::wait_for_leaders(cluster, keyspace).await
             {
                 let consequence = "writes to a shard wait until it has elected a leader";
@@ -217,7 +211,7 @@ pub(crate) async fn run(
                     "note: the keyspace exists, but {reason}; {consequence}"
                 ));
             }
-            result
+            (if response.already_existed { "kept existing" } else { "created" }, response)
         }
         KeyspaceCommand::Alter { name, settings } => {
             let request = v1::AlterKeyspaceRequest {
@@ -265,48 +259,6 @@ pub(crate) async fn run(
         || json!(keyspace),
         || format!("{verb} {}", format_keyspace_summary(&keyspace)),
     )
-}
-
-/// Creates a keyspace unless it exists. Returns the verb that describes the result, and the
-/// keyspace.
-async fn create_if_not_exists(
-    cluster: &ClusterEndpoints,
-    request: v1::CreateKeyspaceRequest,
-) -> Result<(&'static str, v1::KeyspaceResponse)> {
-    // Try to create the keyspace first, because only the system group knows for certain whether it
-    // exists. A node's own list may lag.
-    let rejection = match cluster.call(request.clone()).await {
-        Ok(created) => return Ok(("created", created)),
-        Err(failure) => failure,
-    };
-    let v1::CreateKeyspaceRequest { name, mode, merge, shards, .. } = request;
-    if !rejection.message.contains(&format!("keyspace {name:?} already exists")) {
-        return Err(rejection);
-    }
-    let mut backoff = StallBackoff::new(MAX_KEYSPACE_LIST_LAG);
-    let existing = loop {
-        let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
-        match all.into_iter().find(|keyspace| keyspace.name == name) {
-            Some(existing) => break existing,
-            None if backoff.wait().await => {}
-            None => return Err(rejection),
-        }
-    };
-    if existing.mode != mode || existing.merge != merge {
-        return Err(Failure::from_message(format!(
-            "keyspace {name:?} already exists with --mode {} --merge {}, which cannot be changed \
-             to --mode {mode} --merge {merge}; choose another name",
-            existing.mode, existing.merge
-        )));
-    }
-    if let Some(requested) = shards.filter(|_| shards != existing.shards) {
-        return Err(Failure::from_message(format!(
-            "keyspace {name:?} already exists with {} shards, which cannot be changed to --shards \
-             {requested}; choose another name",
-            existing.shards.unwrap_or_default()
-        )));
-    }
-    Ok(("kept existing", v1::KeyspaceResponse { keyspace: Some(existing), ..Default::default() }))
 }
 
 async fn drop_keyspace(

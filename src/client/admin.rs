@@ -156,6 +156,38 @@ impl Admin {
             .await
     }
 
+    /// Creates a keyspace like [`Admin::create_keyspace`], or returns the existing one with this
+    /// name.
+    ///
+    /// # Errors
+    /// As for [`Admin::create_keyspace`], except that the name may be in use by a keyspace that has
+    /// the same mode and the default merge strategy.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Mode;
+    ///
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().create_keyspace_if_not_exists("orders", Mode::Strong).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_keyspace_if_not_exists(
+        &self,
+        name: &str,
+        mode: Mode,
+    ) -> Result<v1::Keyspace> {
+        let request = v1::CreateKeyspaceRequest {
+            name: name.to_owned(),
+            mode: mode.name().to_owned(),
+            if_not_exists: true,
+            ..Default::default()
+        };
+        self.send_create_request(request).await
+    }
+
     /// Creates a strong keyspace with a given number of shards, which must be a power of two up to
     /// 1024. With one shard, all writes have one order.
     ///

@@ -40,7 +40,7 @@ fn create_if_not_exists_accepts_only_a_matching_keyspace() {
         assert!(code == 0 && out.starts_with(verb), "{code} {out} {err}");
     }
     let (code, _, err) = run(node, "keyspace create hits --if-not-exists");
-    assert!(code == 1 && err.contains("--merge counter"), "{code} {err}");
+    assert!(code == 1 && err.contains("merge strategy counter, not lww"), "{code} {err}");
     assert_ne!(run(node, "keyspace create hits --merge counter").0, 0);
 }
 

@@ -63,6 +63,10 @@ def test_existing_keyspace_is_accepted_only_on_request(client: Client, strong: K
         client.create_keyspace("strong", mode="strong")
     with pytest.raises(CoterieError):
         client.create_keyspace("strong", mode="quorum", exist_ok=True)
+    with pytest.raises(CoterieError, match="4 shards, not 2"):
+        client.create_keyspace("strong", mode="strong", shards=2, exist_ok=True)
+    with pytest.raises(CoterieError, match="merge strategy lww, not siblings"):
+        client.create_keyspace("default", merge="siblings", exist_ok=True)
 
 
 def test_unknown_keyspace_is_an_error_and_not_a_missing_key(client: Client) -> None:

@@ -31,21 +31,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     // One address is enough: the client discovers the other nodes from it.
     let client = Client::builder().nodes(nodes).timeout(Duration::from_secs(10)).connect()?;
-    create_keyspace_if_absent(&client, "example").await?;
+    client.admin().create_keyspace_if_not_exists("example", Mode::Strong).await?;
     let keyspace = client.keyspace("example");
     put_and_get(&keyspace).await?;
     append_lines(&keyspace).await?;
     transfer_between_accounts(&keyspace).await?;
     increment_concurrently(&keyspace).await?;
-    Ok(())
-}
-
-async fn create_keyspace_if_absent(client: &Client, name: &str) -> Result<(), ClientError> {
-    let keyspaces = client.admin().list_keyspaces().await?;
-    if !keyspaces.iter().any(|keyspace| keyspace.name == name) {
-        let created = client.admin().create_keyspace(name, Mode::Strong).await?;
-        println!("created {name} with {} replicas of each key", created.replication_factor);
-    }
     Ok(())
 }
 

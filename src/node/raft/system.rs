@@ -93,11 +93,24 @@ impl SystemClient {
     /// # Errors
     /// [`RequestError::Rejected`], [`RequestError::Invalid`] or [`RequestError::UnknownKeyspace`]
     /// if the system group rejects the command. Other errors explain why it could not be committed.
-    pub(crate) fn propose(
+    pub(crate) async fn propose(
         &self,
         command: SystemCommand,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<SystemReply, RequestError>> {
+    ) -> Result<SystemReply, RequestError> {
+        let outcome = self.commit(command, timeout).await?;
+        outcome.map_err(|rejection| to_request_error(rejection, &self.client.topology.load().state))
+    }
+
+    /// Like [`Self::propose`], but returns the system group's rejection instead of converting it.
+    ///
+    /// # Errors
+    /// Fails if the command could not be committed.
+    pub(crate) fn commit(
+        &self,
+        command: SystemCommand,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Result<SystemReply, SystemRejection>, RequestError>> {
         Box::pin(async move {
             let request = SystemRequest { request_id: self.client.env.random(), command };
             let group_request = || GroupRequest::Propose(request.encode().into());
@@ -109,11 +122,7 @@ impl SystemClient {
             // know.
             let unknown = || retries.unknown_outcome_error();
             let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
-            let outcome: Result<SystemReply, SystemRejection> =
-                serde_json::from_slice(&reply).map_err(|_| unknown())?;
-            outcome.map_err(|rejection| {
-                to_request_error(rejection, &self.client.topology.load().state)
-            })
+            serde_json::from_slice(&reply).map_err(|_| unknown())
         })
     }
 }

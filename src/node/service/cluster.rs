@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::membership::liveness::Liveness;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::state::{FormationProgress, RingState};
-use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::cluster::system::{SystemCommand, SystemRejection, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
 use coterie_core::types::{Epoch, GroupId, Key, Moment, NodeId};
 use coterie_net::tls::NodeTls;
@@ -23,7 +24,7 @@ use crate::config::Config;
 use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
-use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 
 /// How long a restarted node rejects requests while it waits for current permissions.
@@ -147,6 +148,54 @@ impl ClusterService {
         let waited_ms = self.local.env.now().since(started).as_millis() as u64;
         applied
             .ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
+    }
+
+    /// Proposes a command that creates a keyspace, and waits until this node has that keyspace. With
+    /// `if_not_exists`, it waits for an existing keyspace of the same name instead of failing.
+    ///
+    /// Returns the result of `describe`, which receives the keyspace, the local system state, and
+    /// whether the keyspace already existed.
+    ///
+    /// # Errors
+    /// Same as [`Self::propose_and_wait_until_applied`].
+    pub async fn create_keyspace<T>(
+        &self,
+        command: SystemCommand,
+        if_not_exists: bool,
+        timeout: Option<Duration>,
+        describe: impl Fn(&Keyspace, &SystemState, bool) -> T,
+    ) -> Result<T, RequestError> {
+        let attached = self.require_cluster_components()?;
+        let env = &self.local.env;
+        let started = env.now();
+        let deadline = started + timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
+        while env.now() < deadline {
+            // Only the system group knows for certain whether the keyspace exists.
+            let time_left = deadline.since(env.now());
+            let outcome = attached.groups.system.commit(command.clone(), time_left).await?;
+            let already_existed = outcome.is_err();
+            let id = match outcome {
+                Ok(SystemReply::Created { keyspace }) => keyspace,
+                Ok(_) => break,
+                Err(SystemRejection::KeyspaceExists { keyspace, .. }) if if_not_exists => keyspace,
+                Err(rejection) => {
+                    return Err(to_request_error(rejection, &attached.topology.load().state));
+                }
+            };
+            // The inner `None` means that the existing keyspace has been dropped in the meantime.
+            // Its name is then free for another attempt.
+            let find = |state: &SystemState| match state.keyspace(id) {
+                Some(keyspace) => Some(Some(describe(keyspace, state, already_existed))),
+                None => (already_existed && state.is_keyspace_dropped(id)).then_some(None),
+            };
+            match self.wait_for_system_state(attached, deadline, find).await {
+                Some(Some(description)) => return Ok(description),
+                Some(None) => {}
+                None => break,
+            }
+        }
+        let waited_ms = env.now().since(started).as_millis() as u64;
+        Err(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
     }
 
     /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Mapping
 from typing import Literal, Self
 
-from coterie._errors import CoterieError
 from coterie._model import Consistency, Level, to_milliseconds
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie._routing import Locality, RoutingTable
@@ -130,8 +129,10 @@ class Client:
         the preferred region of a strong keyspace's leaders.
 
         `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
-        many seconds. With `exist_ok`, an existing keyspace with the same mode is used as it is.
-        `force` allows more replicas than the cluster or a region has nodes.
+        many seconds. `force` allows more replicas than the cluster or a region has nodes.
+
+        With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
+        strategy and, if given, number of shards.
         """
         request = keyspace_pb2.CreateKeyspaceRequest(
             name=name,
@@ -145,24 +146,13 @@ class Client:
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
             force=force,
+            if_not_exists=exist_ok,
         )
         deadline = Deadline(self._options.timeout)
         idempotency = Idempotency.IDEMPOTENT if exist_ok else Idempotency.NON_IDEMPOTENT
         retry = RetryState(idempotency, deadline)
-        try:
-            response = await self._core.call(
-                "Admin/CreateKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
-            )
-            self._core.cache_keyspace(response.keyspace)
-        except CoterieError as error:
-            if not (exist_ok and error.code == "rejected"):
-                raise
-            # The request may also have been rejected for another reason than its name.
-            self._core.evict_keyspace(name)
-            try:
-                existing = await self._core.lookup_keyspace(name, deadline)
-            except CoterieError:
-                raise error from None
-            if (existing.shard_count > 0) != (mode == "strong"):
-                raise
+        response = await self._core.call(
+            "Admin/CreateKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
+        )
+        self._core.cache_keyspace(response.keyspace)
         return self.keyspace(name)
