@@ -151,7 +151,7 @@ metrics! {
     transactions_prepared: IntGauge, "Prepared transactions in the shards that this node leads";
     transaction_conflicts: Counter, "Attempts of writes that conflicted with a transaction across shards";
     turns: Counter, "Turns in which a shard that this node leads executed calls to procedures";
-    turns_discarded: Counter, "Turns whose writes were discarded because the Raft log or the leader changed";
+    turns_discarded: Counter, "Turns whose writes were discarded because the Raft log or the leader changed, or a call was cancelled";
     turn_seconds: Histogram, "Time to execute the calls of one turn";
     calls_executed: Counter, "Calls to procedures, such as batches of Redis commands, executed on this node";
     calls_parked: IntGauge, "Calls that wait on this node for a key to be written, such as blocking pops";

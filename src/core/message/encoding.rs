@@ -234,7 +234,7 @@ codec_enum! { GroupRequest {
     3 => (GroupRequest::Watch(poll)) poll;
     4 => (GroupRequest::Digests);
     5 => (GroupRequest::Call(call)) call;
-    6 => (GroupRequest::CancelCall(tag)) tag;
+    6 => (GroupRequest::Cancel(request)) request;
     7 => (GroupRequest::ReadSet { key, id, consistency }) key, id, consistency;
     8 => (GroupRequest::Reserve(reservation)) reservation;
     9 => (GroupRequest::Release(priority)) priority;

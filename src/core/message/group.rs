@@ -17,7 +17,6 @@ use crate::raft;
 use crate::raft::entry::LogStart;
 use crate::shard::ForwardRejection;
 use crate::shard::collection::header::CollectionId;
-use crate::shard::command::SessionTag;
 use crate::shard::cross_shard::{Priority, Reservation};
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::stored::ValueKind;
@@ -97,8 +96,9 @@ pub enum GroupRequest {
     Digests,
     /// Executes a procedure at the leader, and replicates its writes.
     Call(Box<Call>),
-    /// Reports that the caller no longer waits for the call with this tag. There is no response.
-    CancelCall(Box<SessionTag>),
+    /// Cancels the sender's earlier call or proposal with this ID, unless it is already in the log.
+    /// There is no response.
+    Cancel(RequestId),
     /// Reserves keys in the leader's lock queue, and waits until they are available.
     Reserve(Box<Reservation>),
     /// Removes the reservation of the request with this priority.

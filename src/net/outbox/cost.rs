@@ -56,7 +56,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
             GroupRequest::Call(call) => call.input.len(),
             GroupRequest::Reserve(reservation) => reservation.keys.size_bytes(),
-            GroupRequest::Digests | GroupRequest::CancelCall(_) | GroupRequest::Release(_) => 0,
+            GroupRequest::Digests | GroupRequest::Cancel(_) | GroupRequest::Release(_) => 0,
         },
         Message::ForwardReply(reply) => {
             reply.outcome.as_ref().map_or(0, estimated_group_response_bytes)

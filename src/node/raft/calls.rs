@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
-use coterie_core::message::GroupResponse;
+use coterie_core::message::{GroupResponse, RequestId};
 use coterie_core::plant;
 use coterie_core::raft::Raft;
 use coterie_core::ring::Partitioning;
-use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse, MAX_CALL_WAIT};
 use coterie_core::shard::procedure::rows::Table;
@@ -183,9 +182,20 @@ impl LeaderCalls {
         Some((rejected.into_requester()?, Err(ForwardRejection::Overloaded)))
     }
 
-    /// Stops the call with this tag, unless it has been executed.
-    pub(super) fn cancel_call(&mut self, tag: SessionTag) {
-        self.scheduler.cancel(|pending| pending.call.session == Some(tag));
+    /// Stops a peer's call or held proposal, unless it is already in the log.
+    pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
+        let is_cancelled = |requester: &Requester| matches!(requester, Requester::Peer(from, id) if *from == node && *id == request);
+        self.scheduler.cancel(|pending| pending.requester.requester().is_some_and(is_cancelled));
+        for proposal in self.scheduler.take_held_proposals() {
+            if !matches!(&proposal, HeldProposal::Request(_, requester) if is_cancelled(requester))
+            {
+                let rejection = self.hold(proposal);
+                debug_assert!(
+                    rejection.is_none(),
+                    "invariant: fewer proposals are held than before"
+                );
+            }
+        }
     }
 
     /// Stops the calls of a node that has disconnected, and so cannot receive their replies.
@@ -465,6 +475,7 @@ impl GroupReplica {
     fn append_held_proposals(&mut self, responses: &mut Responses) {
         for proposal in self.leader_calls().scheduler.take_held_proposals() {
             match proposal {
+                HeldProposal::Request(_, requester) if requester.has_stopped_waiting() => {}
                 HeldProposal::Request(command, requester) => {
                     responses.extend(self.append_proposal(command, requester));
                 }

@@ -33,8 +33,8 @@ use crate::context::env::Env;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
 use crate::peers::calls::{PeerCall, PeerCalls};
-use crate::peers::pending::RequestKind;
 use crate::peers::silence::PING_INTERVAL;
+use crate::raft::cancellation::{CancelOnDrop, RelayedRequests};
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::pending::{GroupResult, Requester};
@@ -75,6 +75,7 @@ pub(crate) struct GroupClient {
     /// The highest fence that a home shard has reported. Transactions across shards get a start
     /// time above it, even if this node's clock is behind.
     pub(crate) transaction_fence: AtomicU64,
+    pub(super) relayed: RelayedRequests,
 }
 
 /// The node to send a Raft group request to, and whether that node should relay it.
@@ -150,6 +151,11 @@ impl GroupClient {
         forward: Forward,
     ) -> Result<(), ForwardRejection> {
         let Forward { request, group, operation: group_request, time_left, relay } = forward;
+        if let GroupRequest::Cancel(cancelled) = group_request
+            && self.relayed.remove(from, cancelled)
+        {
+            return Ok(());
+        }
         let requester = Requester::Peer(from, request);
         let leader = self
             .gateway
@@ -165,6 +171,7 @@ impl GroupClient {
             Some(node) => {
                 let client = Arc::clone(self);
                 let deadline = self.env.now() + time_left;
+                let cancelled = self.relayed.insert(from, request);
                 self.tasks.spawn(async move {
                     let mut stop = client.tasks.stop_signal();
                     let route = GroupRoute { node, relay: false };
@@ -174,8 +181,10 @@ impl GroupClient {
                         client.send_attempt(route, group, group_request, deadline, abandon);
                     let outcome = tokio::select! { biased;
                         () = stop.wait_for_stop() => Err(ForwardRejection::Unknown),
+                        _ = cancelled => Err(ForwardRejection::Unknown),
                         outcome = attempt => outcome,
                     };
+                    client.relayed.remove(from, request);
                     let reply = Message::ForwardReply(ForwardReply { request, outcome });
                     if let Err(error) =
                         client.calls.transport.send(from, TrafficClass::Client, reply)
@@ -223,7 +232,7 @@ impl GroupClient {
     }
 
     /// Sends a single attempt along `route`. Fails with [`ForwardRejection::Unknown`] if no
-    /// response arrives.
+    /// response arrives. Dropping the future cancels a write that is not in the log yet.
     pub(crate) async fn send_once(
         &self,
         route: GroupRoute,
@@ -254,7 +263,9 @@ impl GroupClient {
             return result;
         }
         let time_left = deadline.since(self.env.now());
+        let mut cancel = CancelOnDrop::new(&*self.calls.transport, node, group);
         let forward = |request| {
+            cancel.arm(request, &group_request);
             Message::Forward(Forward { request, group, time_left, operation: group_request, relay })
         };
         let call = self.calls.send(node, TrafficClass::Client, forward);
@@ -264,13 +275,13 @@ impl GroupClient {
             _ => deadline.min(self.env.now() + PING_INTERVAL),
         };
         tokio::select! { biased;
-            reply = call.recv_reply() => return to_group_result(reply),
+            reply = call.recv_reply() => return cancel.finish(to_group_result(reply)),
             () = self.env.sleep_until(slow_at) => {}
         }
         if slow_at == deadline {
             return Err(ForwardRejection::Unknown);
         }
-        self.wait_for_slow_reply(call, node, group, deadline, abandon).await
+        cancel.finish(self.wait_for_slow_reply(call, node, group, deadline, abandon).await)
     }
 
     /// Waits for the reply to `call` until the deadline, or until the attempt is abandoned.
@@ -319,23 +330,6 @@ impl GroupClient {
             }
             self.env.sleep_until(self.env.now() + RETRY_BACKOFF).await;
         }
-    }
-
-    /// Sends a request to the group's leader once, without waiting for a response. Does nothing if
-    /// the leader is local or unknown.
-    pub(crate) fn notify_remote_leader(
-        &self,
-        group: GroupId,
-        operation: GroupRequest,
-        time_left: Duration,
-    ) {
-        let leader = self.gateway.known_leader_of(group).filter(|node| *node != self.local_id);
-        let route = leader.and_then(|leader| self.choose_route(group, Some(leader), 0, |_| true));
-        let Some(GroupRoute { node, relay }) = route else { return };
-        let request = RequestKind::Call.request_id(0);
-        let forward = Forward { request, group, time_left, operation, relay };
-        let _lost =
-            self.calls.transport.send(node, TrafficClass::Client, Message::Forward(forward));
     }
 
     /// Chooses the target of an attempt among the responsive nodes that `is_eligible` accepts.

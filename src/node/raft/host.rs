@@ -461,8 +461,10 @@ impl GroupHost {
                 return Some((requester, group.release_keys(priority)));
             }
             GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
-            GroupRequest::CancelCall(tag) => {
-                group.calls.as_mut()?.cancel_call(*tag);
+            GroupRequest::Cancel(request) => {
+                if let Requester::Peer(from, _) = requester {
+                    group.calls.as_mut()?.cancel_request(from, request);
+                }
                 return None;
             }
             GroupRequest::Read { keyspace, key, consistency } => {

@@ -7,7 +7,8 @@
 //!   resulting I/O.
 //! * `host`: holds the groups of one driver, and steps only those with pending work.
 //! * `group`: one replica of one group.
-//! * `client` and `retry`: send requests to the leader of a group, and retry them.
+//! * `client`, `retry` and `cancellation`: send requests to the leader of a group, and retry or
+//!   cancel them.
 //!
 //! A driver delegates its other jobs to these parts, which borrow its host:
 //!
@@ -29,6 +30,7 @@ mod archive;
 mod batch;
 mod calls;
 mod campaigns;
+mod cancellation;
 pub(crate) mod client;
 pub(crate) mod copies;
 mod dependencies;

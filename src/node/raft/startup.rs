@@ -71,6 +71,7 @@ pub(crate) fn start_groups(
         tasks: Arc::clone(tasks),
         metrics: Arc::clone(&local.metrics),
         transaction_fence: AtomicU64::default(),
+        relayed: Default::default(),
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
     let registry = with_built_in_procedures(config.procedures.clone());

@@ -96,7 +96,7 @@ impl ProcedureService {
     /// Executes a call, and returns the procedure's reply. The call takes effect at most once,
     /// although it is retried after a leader change or a conflict with a prepared transaction.
     ///
-    /// Dropping the future cancels the call if it is parked.
+    /// Dropping the future cancels the call, unless its writes are already in the Raft log.
     ///
     /// Only the caller understands the reply, so `parts` must report to the audit log which parts of the
     /// call were executed, and with what outcome. It is not called unless the keyspace is audited.

@@ -45,9 +45,6 @@ const MAX_RESERVED_KEYS: usize = 2;
 /// A call that ends this long after its deadline indicates that this node was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// The time that a node has to relay a cancellation.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A call to a procedure in one shard.
 pub(crate) struct ShardCall {
     pub(crate) group: GroupId,
@@ -119,15 +116,10 @@ struct SessionLease<'a> {
     owner: &'a ProcedureClient,
     group: GroupId,
     session: Session,
-    /// Whether the leader may still have the call parked, so that it must be cancelled.
-    may_be_parked: bool,
 }
 
 impl Drop for SessionLease<'_> {
     fn drop(&mut self) {
-        if self.may_be_parked {
-            self.owner.cancel(self.group, self.session.tag);
-        }
         self.owner.sessions.lock().put_back(self.group, self.session);
     }
 }
@@ -138,7 +130,8 @@ impl ProcedureClient {
         ProcedureClient { client: Arc::clone(client), clock: Arc::clone(clock), sessions }
     }
 
-    /// Executes a call at the shard's leader. Dropping the future cancels the call if it is parked.
+    /// Executes a call at the shard's leader. Dropping the future cancels the call, unless its writes
+    /// are already in the Raft log.
     ///
     /// # Errors
     /// Any [`RequestError`]. Its outcome indicates whether the call may have taken effect.
@@ -165,8 +158,7 @@ impl ProcedureClient {
             session
         });
         let session = reused.unwrap_or_else(|| self.new_session(None, now));
-        let may_be_parked = !call.max_wait.is_zero();
-        SessionLease { owner: self, group: call.group, session, may_be_parked }
+        SessionLease { owner: self, group: call.group, session }
     }
 
     /// Creates a session with the start time that the shard has suggested, or else the current time.
@@ -179,13 +171,6 @@ impl ProcedureClient {
             request: None,
         };
         Session { tag, refreshed: now }
-    }
-
-    /// Notifies a remote leader that a call was abandoned. A local leader detects that itself.
-    /// If the message is lost, the call's wait ends within seconds.
-    fn cancel(&self, group: GroupId, tag: SessionTag) {
-        let request = GroupRequest::CancelCall(Box::new(tag));
-        self.client.notify_remote_leader(group, request, CANCEL_TIMEOUT);
     }
 }
 
@@ -211,11 +196,8 @@ impl CallInFlight<'_> {
     ) -> AttemptResult<CallReply> {
         match response {
             CallResponse::Replied { reply, denied, is_logged } => {
-                if let Some(lease) = &mut self.lease {
-                    lease.may_be_parked = false;
-                    if is_logged {
-                        lease.session.refreshed = self.started;
-                    }
+                if is_logged && let Some(lease) = &mut self.lease {
+                    lease.session.refreshed = self.started;
                 }
                 Ok(Attempt::Done(CallReply { reply, denied }))
             }

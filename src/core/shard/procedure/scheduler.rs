@@ -134,6 +134,7 @@ pub struct CallScheduler<R, P> {
     /// The results that the driver has not taken yet.
     results: Vec<(R, ImmediateResult)>,
     next_ticket: u64,
+    was_last_turn_discarded: bool,
 }
 
 impl<R, P> Default for CallScheduler<R, P> {
@@ -149,6 +150,7 @@ impl<R, P> Default for CallScheduler<R, P> {
             held_bytes: 0,
             results: Vec::new(),
             next_ticket: 0,
+            was_last_turn_discarded: false,
         }
     }
 }
@@ -166,7 +168,7 @@ impl<R, P> CallScheduler<R, P> {
     }
 
     /// Rejects the queued and parked calls that `is_abandoned` selects. Those in the running turn
-    /// may still complete, but are not parked.
+    /// are not parked, and their writes are discarded unless the previous turn was discarded.
     pub fn cancel(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for ticket in self.parked.find(|scheduled| is_abandoned(&scheduled.pending)) {
             self.reject_parked(ticket);
@@ -318,6 +320,13 @@ impl<R, P> CallScheduler<R, P> {
         let RunningTurn { base, calls } = self.running.take()?;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
+        // The later calls have seen the writes of a cancelled call, so those can be discarded only
+        // with the whole turn. Never do that twice in a row, or cancellations could starve the shard.
+        let has_cancelled_write = calls.iter().zip(&output.outcomes).any(|(call, outcome)| {
+            call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
+        });
+        let is_valid = is_valid && (!has_cancelled_write || self.was_last_turn_discarded);
+        self.was_last_turn_discarded = !is_valid;
         let TurnOutput { outcomes, exhausted_keys } =
             if is_valid { output } else { TurnOutput::default() };
         let mut executed = Vec::with_capacity(outcomes.len());

@@ -168,7 +168,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
         bytes_strategy().prop_map(GroupRequest::Propose),
         Just(GroupRequest::Digests),
         call_strategy().prop_map(|call| GroupRequest::Call(Box::new(call))),
-        session_tag_strategy().prop_map(|tag| GroupRequest::CancelCall(Box::new(tag))),
+        any::<u64>().prop_map(|request| GroupRequest::Cancel(RequestId(request))),
         read,
         read_set,
         lock_queue_request_strategy(),

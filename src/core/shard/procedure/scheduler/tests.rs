@@ -328,6 +328,22 @@ fn cancelled_and_superseded_calls_are_not_parked() {
 }
 
 #[test]
+fn write_that_is_cancelled_during_its_turn_is_discarded_but_cannot_starve_others() {
+    let mut leader = Leader::new();
+    leader.submit(1, "add");
+    for cancelled in [2, 3] {
+        leader.submit(cancelled, "add");
+        let output = leader.start_turn();
+        leader.scheduler.cancel(|pending| pending.requester == cancelled);
+        let executed = leader.scheduler.finish_turn(leader.last, output);
+        let requesters: Option<Vec<u64>> =
+            executed.map(|calls| calls.iter().map(|call| call.requester).collect());
+        assert_eq!(requesters, (cancelled == 3).then(|| vec![1, 3]));
+    }
+    assert_eq!(leader.scheduler.take_results(), [(2, Err(ForwardRejection::Expired))]);
+}
+
+#[test]
 fn queue_is_bounded_and_drops_calls_that_have_timed_out() {
     let mut leader = Leader::new();
     let count = MAX_QUEUED.count as u64;

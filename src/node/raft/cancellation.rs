@@ -1,0 +1,83 @@
+//! Cancels forwarded writes whose sender no longer waits for the response.
+//!
+//! A call or a proposal can wait at the leader for a long time, for example while the leader has no
+//! majority. If it took effect after its client had given up and sent it again, it would be a
+//! duplicate. A local leader needs no message, because it sees that the response channel is closed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{Forward, GroupRequest, Message, RequestId};
+use coterie_core::shard::ForwardRejection;
+use coterie_core::types::{GroupId, NodeId};
+use coterie_net::transport::Transport;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::peers::pending::RequestKind;
+use crate::raft::pending::GroupResult;
+
+/// The timeout of a cancellation. It only has to be positive, because there is no response.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A guard that cancels a forwarded request unless its response has arrived.
+pub(super) struct CancelOnDrop<'a> {
+    transport: &'a dyn Transport,
+    node: NodeId,
+    group: GroupId,
+    request: Option<RequestId>,
+}
+
+impl<'a> CancelOnDrop<'a> {
+    pub(super) fn new(transport: &'a dyn Transport, node: NodeId, group: GroupId) -> Self {
+        CancelOnDrop { transport, node, group, request: None }
+    }
+
+    /// Records that `operation` is sent with this ID. Only calls and proposals are cancelled.
+    pub(super) fn arm(&mut self, request: RequestId, operation: &GroupRequest) {
+        let may_write = matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(_));
+        self.request = may_write.then_some(request);
+    }
+
+    /// Returns the result of the attempt. The request is still cancelled if its outcome is unknown.
+    pub(super) fn finish(mut self, result: GroupResult) -> GroupResult {
+        if !matches!(result, Err(ForwardRejection::Unknown)) {
+            self.request = None;
+        }
+        result
+    }
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(request) = self.request else { return };
+        let forward = Forward {
+            request: RequestKind::Call.request_id(0),
+            group: self.group,
+            time_left: CANCEL_TIMEOUT,
+            operation: GroupRequest::Cancel(request),
+            relay: false,
+        };
+        // If the connection is lost, the leader cancels all calls of this node.
+        let _lost = self.transport.send(self.node, TrafficClass::Client, Message::Forward(forward));
+    }
+}
+
+/// The requests that this node is relaying to a leader, by sender and request ID.
+#[derive(Default)]
+pub(super) struct RelayedRequests(Mutex<BTreeMap<(NodeId, RequestId), oneshot::Sender<()>>>);
+
+impl RelayedRequests {
+    /// Registers a request. The returned channel closes when the request is removed.
+    pub(super) fn insert(&self, from: NodeId, request: RequestId) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock().insert((from, request), sender);
+        receiver
+    }
+
+    /// Removes a request, and returns whether it was being relayed.
+    pub(super) fn remove(&self, from: NodeId, request: RequestId) -> bool {
+        self.0.lock().remove(&(from, request)).is_some()
+    }
+}
