@@ -1,23 +1,25 @@
 //! Connection tracking, limits and eviction for the client and peer ports.
 //!
-//! * A connection is closed if it sends nothing for 10 seconds after connecting, has no request for
-//!   5 minutes, or leaves a response unread for 30 to 60 seconds. Redis connections may be idle
-//!   indefinitely.
+//! * A connection is closed if it leaves a response unread for 30 to 60 seconds, or has no request
+//!   for 5 minutes. Redis connections may be idle indefinitely. So may a *silent* connection, which
+//!   has sent nothing but a TLS handshake, because it may belong to a Redis client.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
 //! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
 //!   only operator requests and health checks: for any other request, the handler first checks
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
-//!   idle.
+//!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
 //!
 //! # Unauthenticated clients
 //!
 //! A connection is unauthenticated until its handler calls [`ConnectionState::mark_authenticated`].
 //! The unauthenticated clients of a port share one budget, whatever their protocol or route:
 //!
-//! * **Time.** A connection is closed if it has not authenticated within 30 seconds.
-//! * **Connections.** At most 128 connections stay unauthenticated for more than a few seconds.
+//! * **Time.** A connection is closed if it has not authenticated within 30 seconds of ending its
+//!   silence.
+//! * **Connections.** At most 128 connections stay unauthenticated for more than a few seconds after
+//!   their first byte. A connection that has sent no byte has no buffers, and is not counted.
 //! * **Memory.** Their input, requests and unread responses may use 8 MiB in total.
 //!
 //! When the budget is exhausted, the port evicts connections instead of rejecting new requests.
@@ -45,6 +47,9 @@ use crate::tls::peer_certificate::PeerCertificate;
 
 /// How long a connection may be idle, in seconds.
 const MAX_IDLE_SECONDS: u64 = 300;
+/// How many ticks a Redis connection stays idle on a draining node before it is closed. Two ticks
+/// are at least one second.
+const REDIS_DRAIN_IDLE_SECONDS: u64 = 2;
 /// How long a client may leave a response unread, in seconds. The check runs only once per period
 /// of this length, so the connection is closed after between one and two such periods.
 const MAX_UNREAD_SECONDS: u64 = 30;
@@ -112,8 +117,11 @@ pub struct ConnectionState {
     /// Whether the connection is within the port's connection limit, as opposed to being a spare
     /// connection above it.
     admitted: AtomicBool,
-    /// When the connection was accepted, in seconds since the port was opened.
-    accepted_at: u64,
+    /// When the connection last ended its silence, in seconds since the port was opened. It is
+    /// `u64::MAX` until the first byte arrives.
+    started_at: AtomicU64,
+    /// Whether the client has sent nothing, or nothing but a complete TLS handshake.
+    is_silent: AtomicBool,
     is_authenticated: AtomicBool,
     /// The memory that this connection uses of the budget for unauthenticated clients.
     unauthenticated_bytes: AtomicUsize,
@@ -122,8 +130,9 @@ pub struct ConnectionState {
     buffered_bytes: AtomicUsize,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
-    /// Whether the connection is closed after [`MAX_IDLE_SECONDS`] without a request.
-    has_idle_timeout: AtomicBool,
+    /// Whether the client uses the Redis protocol. Its connection pools and subscribers stay idle for
+    /// hours, and few clients reconnect silently.
+    is_redis: AtomicBool,
     /// The number of requests in flight on this connection.
     requests: AtomicUsize,
     /// When a request last started or finished on this connection, in seconds since the port was
@@ -180,6 +189,11 @@ impl PortConnections {
         (open.len(), open.values().filter(|state| state.is_idle()).count())
     }
 
+    /// Returns the number of Redis connections that are in the middle of a pipeline.
+    pub fn busy_redis_count(&self) -> usize {
+        self.open.lock().values().filter(|state| state.is_redis() && !state.is_idle()).count()
+    }
+
     /// Returns the number of connections that this node has closed because of eviction, a timeout
     /// or draining.
     pub fn closed_connection_count(&self) -> u64 {
@@ -200,12 +214,13 @@ impl PortConnections {
             number,
             connections: Arc::clone(self),
             admitted: AtomicBool::new(admitted),
-            accepted_at: self.seconds.load(Ordering::Relaxed),
+            started_at: AtomicU64::new(u64::MAX),
+            is_silent: AtomicBool::new(true),
             is_authenticated: AtomicBool::new(false),
             unauthenticated_bytes: AtomicUsize::new(0),
             buffered_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
-            has_idle_timeout: AtomicBool::new(true),
+            is_redis: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
@@ -280,19 +295,24 @@ impl PortConnections {
         let now = self.seconds.load(Ordering::Relaxed) + 1;
         let period_starts = now.is_multiple_of(MAX_UNREAD_SECONDS);
         let draining = self.draining.load(Ordering::Relaxed);
-        let is_lingering = |state: &ConnectionState| {
-            !state.is_authenticated() && now - state.accepted_at > NEW_CONNECTION_SECONDS
-        };
-        let lingering = open.values().filter(|state| is_lingering(state)).count();
-        self.evict(&mut open, lingering.saturating_sub(MAX_UNAUTHENTICATED_CONNECTIONS));
+        let lingering = open.values().filter(|state| {
+            !state.is_authenticated() && state.seconds_since_start(now) > NEW_CONNECTION_SECONDS
+        });
+        let lingering: Vec<u64> = lingering.map(|state| state.number).collect();
+        let oldest = lingering.iter().rev().skip(MAX_UNAUTHENTICATED_CONNECTIONS);
+        oldest.filter_map(|number| open.remove(number)).for_each(|state| state.close());
         open.retain(|_, state| {
-            let idle_since = state.last_active.load(Ordering::Relaxed);
+            if state.is_silent.load(Ordering::Acquire) {
+                return true;
+            }
+            let idle_seconds = now.saturating_sub(state.last_active.load(Ordering::Relaxed));
             // While the node is draining, close an idle connection only if it has already had a
             // request. A new connection stays open, because its first request must get a response.
-            let has_timed_out = now.saturating_sub(idle_since) >= MAX_IDLE_SECONDS
-                && state.has_idle_timeout.load(Ordering::Relaxed);
-            let is_expired =
-                has_timed_out || (draining && state.had_request.load(Ordering::Relaxed));
+            let is_drained = draining && state.had_request.load(Ordering::Relaxed);
+            let is_expired = match state.is_redis() {
+                true => is_drained && idle_seconds >= REDIS_DRAIN_IDLE_SECONDS,
+                false => is_drained || idle_seconds >= MAX_IDLE_SECONDS,
+            };
             let idle = state.is_idle() && is_expired;
             // Detect clients that do not read their responses. Time is divided into periods of
             // `MAX_UNREAD_SECONDS`, which use two counters in turn. A response chunk increments
@@ -300,8 +320,8 @@ impl PortConnections {
             // client reads it. If a counter is not zero when its next period starts, a chunk has
             // been unread for at least one full period.
             let unread = state.unread[unread_counter_index(now)].load(Ordering::Relaxed) > 0;
-            let missed_login =
-                !state.is_authenticated() && now - state.accepted_at > MAX_UNAUTHENTICATED_SECONDS;
+            let missed_login = !state.is_authenticated()
+                && state.seconds_since_start(now) > MAX_UNAUTHENTICATED_SECONDS;
             let should_close = idle || missed_login || (period_starts && unread);
             if should_close {
                 state.close();
@@ -345,10 +365,19 @@ impl ConnectionState {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
-    /// Exempts the connection from the idle timeout. While it is idle, it is still closed if the port
-    /// reaches its connection limit or the node is drained.
-    pub fn disable_idle_timeout(&self) {
-        self.has_idle_timeout.store(false, Ordering::Relaxed);
+    fn is_redis(&self) -> bool {
+        self.is_redis.load(Ordering::Relaxed)
+    }
+
+    /// Records that input has arrived on a silent connection, which starts its timeouts.
+    fn end_silence(&self) {
+        self.started_at.store(self.connections.seconds.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.record_activity();
+        self.is_silent.store(false, Ordering::Release);
+    }
+
+    fn seconds_since_start(&self, now: u64) -> u64 {
+        now.saturating_sub(self.started_at.load(Ordering::Relaxed))
     }
 
     fn unauthenticated_bytes(&self) -> usize {

@@ -4,12 +4,17 @@
 //! No more commands are read until that write completes. A client that does not read its replies
 //! therefore stalls only its own connection.
 //!
-//! While a command is blocked, the connection keeps reading, so that it notices a disconnect. While
-//! it is idle, it sends the messages of its subscriptions.
+//! While commands are executed or blocked, the connection reads ahead, so that it notices a
+//! disconnect. While it is idle, it sends the messages of its subscriptions.
+//!
+//! When the node is drained or shuts down, a pipeline that has partly taken effect is finished first.
+//! To find its end, the connection withholds the last replies for a moment. A client that has sent
+//! its whole pipeline waits for them, so any input during that moment belongs to the same pipeline.
 //!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
 //! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +24,7 @@ use coterie_core::kv::RequestError;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
 use coterie_net::connections::{ConnectionState, RequestGuard};
+use coterie_node::context::env::Env;
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::Argument;
@@ -27,8 +33,10 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 
+use crate::abandonment::Abandonment;
 use crate::errors::error_reply;
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
+use crate::pipeline::{EncodedReplies, MAX_PIPELINE_GAP, ReplyBuffer};
 use crate::reply_budget::MAX_SMALL_BYTES;
 use crate::session::Session;
 use crate::shard::{BlockedCommand, PopOutcomeUnknown};
@@ -49,6 +57,21 @@ const READ_SIZE_RANGE: (usize, usize) = (4 << 10, 256 << 10);
 /// Maximum size of a read that follows one which filled the buffer. Larger reads put more commands
 /// of a long pipeline into each batch.
 const MAX_PIPELINE_READ_BYTES: usize = 64 << 10;
+
+/// Maximum size of the input that is buffered to find a disconnect behind a stalled batch.
+const MAX_READ_AHEAD_BYTES: usize = 4 << 20;
+
+/// A batch that takes this long is stalled.
+const STALL_TIME: Duration = Duration::from_millis(500);
+
+/// The size of the first read while commands are in flight.
+const PROBE_BYTES: usize = 128;
+
+/// How long input is discarded after the last reply, until the client closes its end.
+const LINGER_TIME: Duration = Duration::from_secs(1);
+
+/// The size of the RESP header and terminator of a short argument.
+const ARGUMENT_FRAMING_BYTES: usize = 6;
 
 const TLS_REQUIRED_ERROR: &str = "ERR this node requires TLS; use rediss:// or redis-cli --tls";
 
@@ -87,8 +110,7 @@ impl RedisServer {
     /// Serves a client until it disconnects or the server closes the connection.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, client: RedisClient<S>) {
         let RedisClient { stream, connection, is_rejected, finish } = client;
-        // Connection pools and subscribers stay idle for hours, and few clients reconnect silently.
-        connection.disable_idle_timeout();
+        let abandonment = Abandonment::default();
         let socket = RespConnection {
             stream,
             buffer: BytesMut::new(),
@@ -97,11 +119,13 @@ impl RedisServer {
         };
         let mut client = ClientLoop {
             node: &self.state.node,
-            session: Session::new(&self.state, &connection),
+            session: Session::new(&self.state, &connection, &abandonment),
+            abandonment: &abandonment,
             socket,
             connection,
             is_rejected,
             finish,
+            is_shutting_down: false,
         };
         let Err(reason) = client.run().await;
         if let Some(error) = reason {
@@ -114,17 +138,23 @@ impl RedisServer {
 struct ClientLoop<'a, S> {
     node: &'a Node,
     session: Session<'a>,
+    abandonment: &'a Abandonment,
     socket: RespConnection<S>,
     connection: Arc<ConnectionState>,
     /// Whether the client uses plaintext although the node requires TLS.
     is_rejected: bool,
     /// Notified when the node shuts down or closes this connection.
     finish: Arc<Notify>,
+    is_shutting_down: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
-    async fn run(&mut self) -> Result<std::convert::Infallible, CloseReason> {
-        let max_time = self.node.limits().max_request_timeout;
+    async fn run(&mut self) -> Result<Infallible, CloseReason> {
+        let node = self.node;
+        let env = &*node.local.env;
+        let max_time = node.limits().max_request_timeout;
+        // Exists for a whole burst, so that the port does not close the connection between batches.
+        let mut request = None;
         loop {
             // The bytes of received commands count against the memory budget until the replies to
             // those commands are sent. The port limits the memory of unauthenticated clients.
@@ -136,18 +166,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             if self.session.is_subscribed() {
                 self.send_messages_until_input().await?;
             }
-            let input = tokio::select! { biased;
-                input = self.socket.receive_commands(share.as_mut(), max_time) => input?,
-                () = self.finish.notified() => return Err(None),
+            let tracker = &self.session.tracker;
+            let close_at = match request.is_some() && tracker.must_finish() {
+                true => env.now() + max_time,
+                false => tracker.effect_recent_until(),
             };
-            let _request = RequestGuard::new(&self.connection);
+            let must_close = async {
+                if !self.is_shutting_down {
+                    self.finish.notified().await;
+                }
+                self.is_shutting_down = !self.connection.is_closing();
+                if self.is_shutting_down && env.now() < close_at {
+                    env.sleep_until(close_at).await;
+                }
+            };
+            let input = tokio::select! { biased;
+                () = must_close => return Err(None),
+                input = self.socket.receive_commands(share.as_mut(), max_time) => input?,
+            };
+            if request.is_none() {
+                request = Some(RequestGuard::new(&self.connection));
+                self.session.tracker.start_burst(env.now());
+            }
             match input {
                 _ if self.is_rejected => return Err(Some(RespValue::error(TLS_REQUIRED_ERROR))),
                 Input::Commands(commands) => self.execute(commands).await?,
                 Input::Discarded(name) => {
+                    self.session.tracker.record_input(1, MAX_SMALL_BYTES);
                     let reply = self.session.reject_discarded_command(&name);
-                    self.send(self.session.encode(&[reply])).await?;
+                    self.send_replies(self.session.buffer_reply(reply), false).await?;
                 }
+            }
+            if !self.socket.has_input() {
+                request = None;
             }
         }
     }
@@ -175,18 +226,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
 
     /// Executes commands and sends their replies.
     async fn execute(&mut self, commands: Vec<CommandArguments>) -> Result<(), CloseReason> {
+        let arguments = commands.iter().flat_map(|command| command.iter());
+        let bytes = arguments.map(|argument| argument.len() + ARGUMENT_FRAMING_BYTES).sum();
+        self.session.tracker.record_input(commands.len(), bytes);
         let mut commands = commands.into_iter();
         while commands.len() > 0 {
             // Count pipelined commands as two open requests instead of one. When a connection has
             // several open requests, its task lets other tasks run before it continues.
             let pipelined = (commands.len() > 1).then(|| RequestGuard::new(&self.connection));
-            let progress = self.session.execute(&mut commands).await;
+            let progress = tokio::select! { biased;
+                progress = self.session.execute(&mut commands) => progress,
+                never = self.socket.watch_for_abandonment(self.node, self.abandonment) => match never {},
+            };
             drop(pipelined);
-            self.send(progress.out).await?;
+            let has_more_commands = commands.len() > 0;
+            self.send_replies(progress.out, has_more_commands || progress.blocked.is_some())
+                .await?;
             if let Some(command) = progress.blocked {
                 let reply = Box::pin(self.wait_while_blocked(&command)).await?;
                 self.session.report_activity(false);
-                self.send(self.session.encode(&[reply])).await?;
+                self.session.tracker.record_write(&reply);
+                self.send_replies(self.session.buffer_reply(reply), has_more_commands).await?;
             }
             if self.session.must_close() {
                 return Err(None);
@@ -201,30 +261,63 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         &mut self,
         command: &BlockedCommand,
     ) -> Result<RespValue, CloseReason> {
-        let mut is_shutting_down = false;
-        while !is_shutting_down {
+        let env = &*self.node.local.env;
+        while !self.is_shutting_down {
             let mut call = pin!(self.session.wait(command));
-            let reply = loop {
+            let result = loop {
                 tokio::select! { biased;
-                    () = self.socket.wait_for_disconnect() => return Err(None),
+                    _silence = self.socket.wait_for_disconnect(env, None) => return Err(None),
                     () = self.finish.notified() => match self.connection.is_closing() {
                         true => return Err(None),
-                        false => is_shutting_down = true,
+                        false => self.is_shutting_down = true,
                     },
-                    result = &mut call => match result {
-                        Ok(reply) => break reply,
-                        Err(PopOutcomeUnknown) => return Err(None),
-                    },
+                    result = &mut call => break result,
                 }
             };
-            match reply {
-                // Send the reply as the last one.
-                Some(reply) if is_shutting_down => return Err(Some(reply)),
-                Some(reply) => return Ok(reply),
-                None => {}
+            match result {
+                Ok(Some(reply)) => return Ok(reply),
+                Ok(None) => {}
+                Err(PopOutcomeUnknown) => return self.session.unknown_pop_reply().ok_or(None),
             }
         }
-        Err(Some(error_reply(RequestError::not_serving("the node is shutting down"))))
+        Ok(error_reply(RequestError::not_serving("the node is shutting down")))
+    }
+
+    /// Sends the replies to commands. On a node that is drained or shutting down, closes the
+    /// connection if they end the pipeline.
+    async fn send_replies(
+        &mut self,
+        replies: ReplyBuffer,
+        has_more_commands: bool,
+    ) -> Result<(), CloseReason> {
+        let node = self.node;
+        let env = &node.local.env;
+        let is_stopping = self.is_shutting_down || node.draining().check_not_drained().is_err();
+        let tracker = &mut self.session.tracker;
+        let mut has_more = has_more_commands || self.socket.has_input();
+        let mut is_finished = false;
+        if let Some(elapsed) = tracker.update_stopping(is_stopping, env.now())
+            && !has_more
+        {
+            if tracker.must_finish() {
+                let hold_time = tracker.hold_time(elapsed);
+                let input = tokio::time::timeout(hold_time, self.socket.wait_for_input()).await;
+                has_more = matches!(input, Ok(Ok(())));
+                is_finished = !has_more;
+                tracker.reset_burst_size();
+            } else {
+                // The client gets a few rejections, which explain why its connection is closed.
+                is_finished = elapsed >= MAX_PIPELINE_GAP;
+            }
+        }
+        let EncodedReplies { bytes, must_close } = tracker.encode(replies, has_more);
+        self.send(bytes).await?;
+        self.session.tracker.on_replies_sent(env.now());
+        if is_finished || must_close {
+            self.socket.close_gracefully().await;
+            return Err(None);
+        }
+        Ok(())
     }
 
     /// Writes to the socket. The bytes count against a memory budget until they are written.
@@ -238,7 +331,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);
-        self.socket.send_replies(&out).await.map_err(|_| None)
+        self.socket.write(&out).await.map_err(|_| None)
     }
 }
 
@@ -247,14 +340,32 @@ fn protocol_error_reply(error: ProtocolError) -> CloseReason {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
-    async fn send_replies(&mut self, replies: &[u8]) -> std::io::Result<()> {
+    async fn write(&mut self, replies: &[u8]) -> std::io::Result<()> {
         self.stream.write_all(replies).await?;
         self.stream.flush().await
     }
 
+    /// Ends the output, and discards input until the client closes its end. Closing a socket that has
+    /// unread input would reset the connection, and the last replies could be lost.
+    async fn close_gracefully(&mut self) {
+        let discard_input = async {
+            let mut is_open = self.stream.shutdown().await.is_ok();
+            while is_open {
+                self.buffer.clear();
+                is_open = self.read_into_buffer().await.is_ok();
+            }
+        };
+        let _timed_out = tokio::time::timeout(LINGER_TIME, discard_input).await;
+    }
+
+    /// Returns whether a command that has not been parsed yet has started to arrive.
+    fn has_input(&self) -> bool {
+        !self.buffer.is_empty() || self.parser.has_partial_command()
+    }
+
     /// Waits until there is input to parse. This method is cancel safe.
     async fn wait_for_input(&mut self) -> Result<(), CloseReason> {
-        if self.buffer.is_empty() && !self.parser.has_partial_command() {
+        if !self.has_input() {
             // Release the buffer if it is larger than the next read needs.
             if self.buffer.try_reclaim(self.read_bytes + 1) {
                 self.buffer = BytesMut::new();
@@ -264,15 +375,63 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         Ok(())
     }
 
-    /// Buffers input until the client disconnects. Once a small amount is buffered, it stops reading
-    /// and never returns. This method is cancel safe.
-    async fn wait_for_disconnect(&mut self) {
-        while self.buffer.len() < MAX_PIPELINE_READ_BYTES {
-            if self.read_into_buffer().await.is_err() {
-                return;
+    /// Reports the end of the client's input to `abandonment`. This method is cancel safe.
+    async fn watch_for_abandonment(
+        &mut self,
+        node: &Node,
+        abandonment: &Abandonment,
+    ) -> Infallible {
+        let reservation = node.clients.pending.new_reservation();
+        let silence = self.wait_for_disconnect(&*node.local.env, Some(reservation)).await;
+        abandonment.on_end_of_input(silence);
+        std::future::pending().await
+    }
+
+    /// Buffers input until it ends, and returns for how long the client was silent before that.
+    ///
+    /// Once a small amount is buffered, this continues only after [`STALL_TIME`], and only while
+    /// `reservation` can grow. Otherwise it never returns. This method is cancel safe.
+    async fn wait_for_disconnect(
+        &mut self,
+        env: &dyn Env,
+        mut reservation: Option<ByteReservation>,
+    ) -> Duration {
+        let stalled_at = env.now() + STALL_TIME;
+        loop {
+            if self.buffer.len() >= MAX_PIPELINE_READ_BYTES {
+                if env.now() < stalled_at {
+                    env.sleep_until(stalled_at).await;
+                }
+                let has_capacity = self.buffer.len() < MAX_READ_AHEAD_BYTES
+                    && reservation.as_mut().is_some_and(|reservation| {
+                        let needed = self.buffer.len() + READ_SIZE_RANGE.1;
+                        reservation.try_grow(needed.saturating_sub(reservation.bytes()))
+                    });
+                if !has_capacity {
+                    return std::future::pending().await;
+                }
+            }
+            let waiting_since = env.now();
+            if self.read_ahead().await.is_err() {
+                return env.now().since(waiting_since);
             }
         }
-        std::future::pending().await
+    }
+
+    /// Like [`Self::read_into_buffer`], but allocates nothing unless there is input. Most clients
+    /// send none while they wait for replies.
+    async fn read_ahead(&mut self) -> Result<(), CloseReason> {
+        if !self.buffer.is_empty() {
+            return self.read_into_buffer().await;
+        }
+        let mut probe = [0; PROBE_BYTES];
+        match self.stream.read(&mut probe).await {
+            Ok(0) | Err(_) => Err(None),
+            Ok(bytes) => {
+                self.buffer.extend_from_slice(&probe[..bytes]);
+                Ok(())
+            }
+        }
     }
 
     /// Reads the next batch of commands.

@@ -15,6 +15,7 @@ use coterie_node::service::Node;
 use coterie_node::service::procedures::KeyspaceLayout;
 use coterie_redis_engine::reply::RespValue;
 
+use crate::abandonment::Abandonment;
 use crate::errors::{error_reply, read_error_reply};
 use crate::pubsub::PubSub;
 use crate::reply_budget::ReplyBudget;
@@ -65,6 +66,21 @@ pub(crate) struct DatabaseClient<'a> {
     pub(crate) pubsub: &'a PubSub,
     pub(crate) caller: &'a Arc<Caller>,
     pub(crate) replies: &'a ReplyBudget,
+    pub(crate) abandonment: &'a Abandonment,
+}
+
+impl<'a> DatabaseClient<'a> {
+    /// Runs the request that `start` creates, and cancels it if the client gives up.
+    pub(crate) fn unless_abandoned<T, F, S>(
+        self,
+        start: S,
+    ) -> impl Future<Output = Result<T, RequestError>> + use<'a, T, F, S>
+    where
+        S: FnOnce() -> F,
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        self.abandonment.run(&*self.node.local.env, start)
+    }
 }
 
 impl Databases {
@@ -230,7 +246,9 @@ impl<'a> Database<'a> {
         key: Key,
         operation: Operation,
     ) -> impl Future<Output = Result<Reply, RequestError>> + use<'a> {
-        self.client.node.kv().call(Request { key, operation, options: self.options.clone() })
+        let node = self.client.node;
+        let request = Request { key, operation, options: self.options.clone() };
+        self.client.unless_abandoned(move || node.kv().call(request))
     }
 
     /// Checks that the caller may read all keys and, if `writes` is true, write them.

@@ -11,6 +11,12 @@ use coterie_redis_engine::reply::RespValue;
 pub(crate) const UNKNOWN_OUTCOME: &str =
     "the outcome is unknown and the command may still take effect";
 
+/// The prefix of errors after which a client should retry on another node.
+pub(crate) const LOADING: &str = "LOADING";
+
+/// The prefix of errors after which a client should retry later.
+pub(crate) const TRY_AGAIN: &str = "TRYAGAIN";
+
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
 const ERROR_PREFIXES: [(&str, &str); 9] = [
@@ -18,12 +24,12 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("permission_denied", "NOPERM"),
     // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
     // A Celery worker, for example, exits on `CLUSTERDOWN`.
-    ("not_serving", "LOADING"),
-    ("quorum_unavailable", "LOADING"),
-    ("no_leader", "LOADING"),
-    ("overloaded", "TRYAGAIN"),
-    ("rate_limited", "TRYAGAIN"),
-    ("transaction_conflict", "TRYAGAIN"),
+    ("not_serving", LOADING),
+    ("quorum_unavailable", LOADING),
+    ("no_leader", LOADING),
+    ("overloaded", TRY_AGAIN),
+    ("rate_limited", TRY_AGAIN),
+    ("transaction_conflict", TRY_AGAIN),
     ("disk_full", "OOM"),
 ];
 
@@ -69,7 +75,7 @@ pub(crate) fn read_error_reply(error: RequestError) -> RespValue {
 pub(crate) fn is_transient(error: &RequestError) -> bool {
     error.outcome() != Outcome::Unknown
         && !matches!(error, RequestError::NotServing { .. })
-        && matches!(error_prefix(error), "LOADING" | "TRYAGAIN")
+        && matches!(error_prefix(error), LOADING | TRY_AGAIN)
 }
 
 fn error_prefix(error: &RequestError) -> &'static str {

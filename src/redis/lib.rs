@@ -16,10 +16,13 @@
 //! * `routing` sends the commands to `shard`, which calls the leader, or to `cross_shard` or
 //!   `quorum`, which make ordinary key-value requests.
 //! * `errors` maps failures to Redis error prefixes, and `reply_budget` bounds the memory of replies.
+//! * `pipeline` keeps clients from resending commands that have taken effect, and `abandonment`
+//!   cancels the requests of clients that have given up.
 //!
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts`, `clients`, `info`,
 //! `command_info` and `server_info`. `state` holds what they share between connections.
 
+mod abandonment;
 mod clients;
 mod command_info;
 mod connection;
@@ -31,6 +34,7 @@ mod errors;
 pub mod fuzzing;
 mod info;
 mod parser;
+mod pipeline;
 mod pubsub;
 mod quorum;
 mod reply_budget;

@@ -87,7 +87,8 @@ impl<'a> KeyPages<'a> {
                  connection to iterate over a large keyspace",
             ));
         }
-        let listed = node.listing().list_keys(request.clone(), self.database.options.clone()).await;
+        let list = || node.listing().list_keys(request.clone(), self.database.options.clone());
+        let listed = self.database.client.unless_abandoned(list).await;
         let page = listed.map_err(read_error_reply)?;
         if page.cursor.is_some() {
             self.request = Some(ListRequest { cursor: page.cursor.clone(), ..request });
@@ -268,7 +269,8 @@ async fn delete_all_keys(
     loop {
         let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
         let deletes = database.client.node.range_deletes();
-        let batch = deletes.delete_range(request, database.options.clone()).await?;
+        let delete = || deletes.delete_range(request, database.options.clone());
+        let batch = database.client.unless_abandoned(delete).await?;
         *has_deleted |= batch.deleted > 0;
         cursor = batch.cursor;
         if cursor.is_none() {

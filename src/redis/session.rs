@@ -22,11 +22,13 @@ use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, SessionCommand};
 use coterie_redis_engine::table;
 
+use crate::abandonment::Abandonment;
 use crate::clients::{Client, ClientActivity, ClientLabels, has_subscriptions};
 use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::error_reply;
 use crate::info::{self, REDIS_VERSION};
 use crate::parser::memory_usage;
+use crate::pipeline::{PipelineTracker, ReplyBuffer};
 use crate::pubsub::{Subscriber, SubscriptionCounts};
 use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
@@ -50,6 +52,8 @@ pub(crate) struct Session<'a> {
     /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
     denial: Option<RequestError>,
     replies: ReplyBudget,
+    abandonment: &'a Abandonment,
+    pub(crate) tracker: PipelineTracker,
     last_command: &'static str,
     must_close: bool,
 }
@@ -60,8 +64,8 @@ struct Pipeline {
     units: Vec<Unit>,
     /// The replies that follow the first unit, in order. `None` stands for that of the next unit.
     replies: Vec<Option<RespValue>>,
-    /// The encoded replies of all commands before the first unit.
-    out: Vec<u8>,
+    /// The replies of all commands before the first unit.
+    out: ReplyBuffer,
 }
 
 impl Pipeline {
@@ -72,7 +76,7 @@ impl Pipeline {
 
     fn push_reply(&mut self, reply: RespValue, is_resp3: bool) {
         if self.units.is_empty() {
-            reply.write(is_resp3, &mut self.out);
+            self.out.push(reply, is_resp3);
         } else {
             self.replies.push(Some(reply));
         }
@@ -81,8 +85,7 @@ impl Pipeline {
 
 /// The result of executing the commands that have arrived.
 pub(crate) struct Progress {
-    /// The encoded replies.
-    pub(crate) out: Vec<u8>,
+    pub(crate) out: ReplyBuffer,
     /// The command that must wait, if any. The commands after it have not been executed.
     pub(crate) blocked: Option<Box<BlockedCommand>>,
 }
@@ -104,7 +107,11 @@ impl Drop for Session<'_> {
 }
 
 impl<'a> Session<'a> {
-    pub(crate) fn new(server: &'a ServerState, connection: &Arc<ConnectionState>) -> Session<'a> {
+    pub(crate) fn new(
+        server: &'a ServerState,
+        connection: &Arc<ConnectionState>,
+        abandonment: &'a Abandonment,
+    ) -> Session<'a> {
         let caller = identify_caller(&server.node, None, connection);
         let database = server.databases.all()[0].clone();
         let activity = ClientActivity {
@@ -129,6 +136,8 @@ impl<'a> Session<'a> {
             subscriber: server.pubsub.subscriber(),
             denial: None,
             replies: ReplyBudget::new(&server.node.clients.pending),
+            abandonment,
+            tracker: PipelineTracker::default(),
             must_close: false,
         };
         session.denial = session.check_may_send_commands().err();
@@ -161,7 +170,21 @@ impl<'a> Session<'a> {
 
     /// Returns whether the connection must be closed once the pending replies are sent.
     pub(crate) fn must_close(&self) -> bool {
-        self.must_close
+        self.must_close || self.abandonment.has_cancelled()
+    }
+
+    /// Wraps the reply to a command that was handled outside of [`Session::execute`].
+    pub(crate) fn buffer_reply(&self, reply: RespValue) -> ReplyBuffer {
+        let mut out = ReplyBuffer::default();
+        out.push(reply, self.is_resp3);
+        out
+    }
+
+    /// Returns the reply to a blocking pop whose outcome is unknown, or `None` if the connection must
+    /// be closed instead.
+    pub(crate) fn unknown_pop_reply(&self) -> Option<RespValue> {
+        let reason = "the reply to the blocking command is not available".to_owned();
+        self.tracker.has_effect().then(|| error_reply(RequestError::Unfinished { reason }))
     }
 
     /// Encodes values in the client's protocol version.
@@ -172,11 +195,14 @@ impl<'a> Session<'a> {
     }
 
     /// Checks that this client may send commands: its connection is within the connection limit,
-    /// the node is not drained, and the client is authenticated if the node requires it.
+    /// the node is not drained or must finish the client's pipeline, and the client is authenticated
+    /// if the node requires it.
     fn check_may_send_commands(&self) -> Result<(), RequestError> {
         let node = &self.server.node;
         check_connection_limit(node, &self.client.connection)?;
-        node.draining().check_not_drained()?;
+        if !self.tracker.is_exempt_from_drain(node.local.env.now()) {
+            node.draining().check_not_drained()?;
+        }
         if node.access().requires_auth() {
             node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
         }
@@ -207,7 +233,7 @@ impl<'a> Session<'a> {
         let mut pipeline = Pipeline::default();
         let mut blocked = None;
         while blocked.is_none()
-            && !self.must_close
+            && !self.must_close()
             && let Some(arguments) = commands.next()
         {
             match self.dispatch(arguments, &mut pipeline).await {
@@ -230,7 +256,7 @@ impl<'a> Session<'a> {
     /// Publishes `first` and the messages of the `PUBLISH` commands at the start of `commands`, in
     /// one round trip to the other nodes. The earlier writes of the pipeline are committed first.
     async fn publish_consecutive(
-        &self,
+        &mut self,
         first: Publication,
         commands: &mut std::vec::IntoIter<CommandArguments>,
         pipeline: &mut Pipeline,
@@ -243,7 +269,9 @@ impl<'a> Session<'a> {
             publications.push(to_publication(channel, message));
             commands.next();
         }
-        for reply in self.server.pubsub.publish(&self.caller, publications, false).await {
+        let replies = self.server.pubsub.publish(&self.caller, publications, false).await;
+        for reply in replies {
+            self.tracker.record_write(&reply);
             pipeline.push_reply(reply, self.is_resp3);
         }
     }
@@ -253,7 +281,9 @@ impl<'a> Session<'a> {
         &self,
         command: &BlockedCommand,
     ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
-        if let Err(error) = self.check_may_send_commands() {
+        // A drain cannot wait for a blocked command, even if it is part of a pipeline.
+        let not_drained = self.server.node.draining().check_not_drained();
+        if let Err(error) = not_drained.and_then(|()| self.check_may_send_commands()) {
             return Ok(Some(error_reply(error)));
         }
         match Database::open(self.database_client(), &self.database).await {
@@ -295,7 +325,12 @@ impl<'a> Session<'a> {
             }
             Route::Database(command) => {
                 self.flush(pipeline).await;
-                Box::pin(self.run_database_command(command, &arguments)).await?
+                let result = Box::pin(self.run_database_command(command, &arguments)).await;
+                let reply = result.unwrap_or_else(|error| error);
+                if matches!(command, DatabaseCommand::Flushdb | DatabaseCommand::Flushall) {
+                    self.tracker.record_write(&reply);
+                }
+                reply
             }
             Route::Server(ServerCommand::Publish) => {
                 return Ok(Step::Publish(to_publication(&arguments[1], &arguments[2])));
@@ -389,6 +424,7 @@ impl<'a> Session<'a> {
             pubsub: &self.server.pubsub,
             caller: &self.caller,
             replies: &self.replies,
+            abandonment: self.abandonment,
         }
     }
 
@@ -398,20 +434,24 @@ impl<'a> Session<'a> {
     }
 
     /// Executes the units of the pipeline, and encodes all of its replies.
-    async fn flush(&self, pipeline: &mut Pipeline) {
+    async fn flush(&mut self, pipeline: &mut Pipeline) {
         let units = std::mem::take(&mut pipeline.units);
         if units.is_empty() {
             return;
         }
+        let may_write = !units.iter().all(shard::is_read_only);
         let results = match self.open_database().await {
             Ok(database) => routing::execute(&database, units).await,
             Err(error) => vec![error; units.len()],
         };
+        if may_write {
+            results.iter().for_each(|reply| self.tracker.record_write(reply));
+        }
         pipeline.out.reserve(results.iter().map(RespValue::size_bytes).sum());
         let mut results = results.into_iter();
         for reply in pipeline.replies.drain(..) {
             let reply = reply.or_else(|| results.next()).unwrap_or_default();
-            reply.write(self.is_resp3, &mut pipeline.out);
+            pipeline.out.push(reply, self.is_resp3);
         }
     }
 
@@ -419,11 +459,15 @@ impl<'a> Session<'a> {
         let database = self.open_database().await?;
         let attempt = routing::try_blocking(&database, Unit::Command(arguments)).await;
         Ok(match attempt {
-            Ok(Attempt::Finished(reply)) => Step::Reply(reply),
+            Ok(Attempt::Finished(reply)) => {
+                self.tracker.record_write(&reply);
+                Step::Reply(reply)
+            }
             Ok(Attempt::Blocked(command)) => Step::Blocked(command),
             Err(PopOutcomeUnknown) => {
-                self.must_close = true;
-                Step::Done
+                let reply = self.unknown_pop_reply();
+                self.must_close = reply.is_none();
+                reply.map_or(Step::Done, Step::Reply)
             }
         })
     }
@@ -491,7 +535,9 @@ impl<'a> Session<'a> {
                 let publication = to_publication(&arguments[1], &arguments[2]);
                 let is_sharded = command == ServerCommand::Spublish;
                 let replies = server.pubsub.publish(&self.caller, vec![publication], is_sharded);
-                replies.await.pop().unwrap_or_default()
+                let reply = replies.await.pop().unwrap_or_default();
+                self.tracker.record_write(&reply);
+                reply
             }
             (ServerCommand::Pubsub, _) => {
                 server.pubsub.run_pubsub_command(&self.caller, arguments).await
@@ -557,7 +603,10 @@ impl<'a> Session<'a> {
             }
             // `MULTI` succeeds even in a quorum keyspace. If it failed, the pipelined commands after
             // it would be executed one by one.
-            SessionCommand::Multi => self.transaction.queue = Some(Vec::new()),
+            SessionCommand::Multi => {
+                self.transaction.queue = Some(Vec::new());
+                self.tracker.record_transaction();
+            }
             SessionCommand::Quit => self.must_close = true,
             SessionCommand::Reset => {
                 self.reset();
@@ -728,9 +777,12 @@ impl<'a> Session<'a> {
         self.flush(pipeline).await;
         let mut results = Vec::new();
         if needs_leader {
-            match routing::execute(&self.open_database().await?, vec![unit]).await.pop() {
-                Some(RespValue::Array(replies)) => results = replies,
-                not_executed => return Ok(Step::Reply(not_executed.unwrap_or_default())),
+            let reply = routing::execute(&self.open_database().await?, vec![unit]).await.pop();
+            let reply = reply.unwrap_or_default();
+            self.tracker.record_write(&reply);
+            match reply {
+                RespValue::Array(replies) => results = replies,
+                not_executed => return Ok(Step::Reply(not_executed)),
             }
         }
         let mut results = results.into_iter();

@@ -52,8 +52,8 @@ pub(crate) enum Attempt {
 
 /// A blocking command may have popped an element, but the shard's reply is not available.
 ///
-/// The connection is then closed without a reply. Workers reconnect and continue after that, whereas
-/// many of them exit on an error reply.
+/// The connection is then closed without a reply, unless the client would resend earlier writes.
+/// Workers reconnect and continue after that, whereas many of them exit on an error reply.
 pub(crate) struct PopOutcomeUnknown;
 
 /// Executes units in order on one shard, and appends one reply for each to `replies`.
@@ -145,8 +145,8 @@ pub(crate) async fn wait(
 fn pop_error_reply(error: RequestError) -> Result<RespValue, PopOutcomeUnknown> {
     if error.outcome() == Outcome::Unknown {
         tracing::warn!(%error,
-            "closing a Redis connection whose blocking pop has an unknown outcome; if it popped an \
-             element, no client receives that element");
+            "a blocking pop has an unknown outcome; if it popped an element, no client receives \
+             that element");
         return Err(PopOutcomeUnknown);
     }
     Ok(error_reply(error))
@@ -168,7 +168,7 @@ async fn call(
     }
     let call = build_call(database, shard, units, max_wait);
     let parts = |output: &Bytes| audited_parts(units, output);
-    let output = client.node.procedures().call(call, &parts).await?;
+    let output = client.unless_abandoned(|| client.node.procedures().call(call, &parts)).await?;
     let reply = BatchReply::decode(output);
     let mut reply = reply
         .filter(|reply| (1..=units.len()).contains(&reply.replies.len()))
@@ -258,7 +258,7 @@ fn audited_parts(units: &[Unit], output: &Bytes) -> Vec<CallPart> {
     parts
 }
 
-fn is_read_only(unit: &Unit) -> bool {
+pub(crate) fn is_read_only(unit: &Unit) -> bool {
     let mut commands = unit.commands().iter().filter_map(|arguments| table::find(&arguments[0]));
     commands.all(|command| command.effect == Effect::Read)
 }

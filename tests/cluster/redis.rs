@@ -10,6 +10,7 @@ mod differential;
 mod failures;
 mod order;
 mod pubsub;
+mod retries;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

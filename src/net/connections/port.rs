@@ -36,9 +36,6 @@ use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
 /// checks can still reach an overloaded node.
 pub(crate) const SPARE_CONNECTIONS: usize = 64;
 
-/// How long a connection may take to send its first byte.
-const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How long an evicted connection may take to finish its in-flight requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -213,16 +210,15 @@ async fn serve_connection(
     tokio::select! { biased;
         _ = stopped.changed() => return,
         () = state.close_requested.notified() => return,
-        first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first_byte)) => match first {
-            Ok(Ok(1)) => {}
-            Ok(_) => return,
-            Err(_) => return state.close(),
+        first = stream.peek(&mut first_byte) => match first {
+            Ok(1) => state.end_silence(),
+            _ => return,
         },
     }
     let (stream, first_byte) = tokio::select! { biased;
         _ = stopped.changed() => return,
         () = state.close_requested.notified() => return,
-        opened = negotiate_tls(stream, first_byte[0], &tls, port_kind) => match opened {
+        opened = negotiate_tls(stream, first_byte[0], &tls, port_kind, &state) => match opened {
             Ok(opened) => opened,
             Err(_already_logged) => return service.handler.on_connection_rejected(address),
         },
@@ -249,6 +245,7 @@ async fn serve_connection(
         },
     };
     if client_protocol == ClientProtocol::Redis {
+        state.is_redis.store(true, Ordering::Relaxed);
         let connection = Arc::clone(&state);
         let finish = Arc::new(Notify::new());
         let client = RedisClient { stream, connection, is_rejected, finish: Arc::clone(&finish) };
@@ -272,6 +269,7 @@ async fn negotiate_tls(
     first_byte: u8,
     tls: &NodeTls,
     port_kind: PortKind,
+    state: &ConnectionState,
 ) -> io::Result<(MaybeTlsStream, Option<u8>)> {
     let mut stream = tls.accept(stream, first_byte, port_kind).await?;
     let first_byte = match &mut stream {
@@ -279,7 +277,9 @@ async fn negotiate_tls(
         // A read error after a successful TLS handshake does not count as a rejected connection.
         // Ignore it here: the HTTP server gets the same error on its first read.
         Either::Right(stream) => {
+            state.is_silent.store(true, Ordering::Relaxed);
             let buffered = stream.fill_buf().await.ok();
+            state.end_silence();
             buffered.and_then(|buffered| buffered.first().copied())
         }
     };

@@ -5,6 +5,7 @@
 //!    of any Raft group.
 //! 2. It transfers leadership of its groups, and keeps serving clients in the meantime.
 //! 3. It rejects new client requests and ends watches, so that clients fail over to other nodes.
+//!    A Redis pipeline that has partly taken effect is finished first.
 //! 4. It waits for the requests in flight. Connections are closed as they become idle.
 //!
 //! The node's replicas are unaffected: they acknowledge writes and vote until the node stops.
@@ -103,7 +104,11 @@ impl DrainService {
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
         self.apply_drain_state(attached);
         self.local.env.sleep_until(self.local.env.now() + REJECTION_GRACE).await;
-        let requests = move || ready(attached.members.epochs.in_flight_request_count());
+        // A Redis pipeline has no request in flight between its batches.
+        let requests = move || {
+            let in_flight = attached.members.epochs.in_flight_request_count();
+            ready(in_flight.max(self.clients.busy_redis_count()))
+        };
         let requests_left = self.wait_until_zero(requests, IN_FLIGHT_TIMEOUT).await;
         // Transfer leadership once more, because other nodes may have made this node a leader
         // before they learned that it is draining.

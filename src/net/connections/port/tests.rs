@@ -192,17 +192,17 @@ impl RawHttpClient {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_and_idle_connections_are_closed() {
+async fn idle_connection_is_closed_but_silent_one_is_kept() {
     let port = TestPort::open(10, TIMEOUT).await;
     let mut silent = port.connect().await;
     let mut idle = port.connect().await;
     idle.start_post(1, 1).await;
     assert_eq!(idle.read_response().await, "1 bytes, admitted true");
-    silent.wait_until_closed().await;
-    assert!(port.connections.seconds.load(Ordering::Relaxed) < MAX_IDLE_SECONDS / 2);
     idle.wait_until_closed().await;
     assert!(port.connections.seconds.load(Ordering::Relaxed) >= MAX_IDLE_SECONDS);
-    assert_eq!(port.connections.closed_connection_count(), 2);
+    assert_eq!(port.connections.closed_connection_count(), 1);
+    silent.start_post(1, 1).await;
+    assert_eq!(silent.read_response().await, "1 bytes, admitted true");
 }
 
 #[tokio::test]
@@ -269,16 +269,17 @@ async fn busy_unauthenticated_connection_is_evicted_before_idle_authenticated_on
 }
 
 #[test]
-fn only_new_connections_may_exceed_the_unauthenticated_limit() {
+fn only_new_and_silent_connections_may_exceed_the_unauthenticated_limit() {
     let port = PortConnections::new(1000, ByteBudget::unlimited());
     let guards: Vec<_> = (0..500).map(|_| port.register()).collect();
     guards[0].0.mark_authenticated();
+    guards[2..].iter().for_each(|guard| guard.0.end_silence());
     (0..NEW_CONNECTION_SECONDS).for_each(|_| port.tick());
     assert_eq!(port.closed_connection_count(), 0);
     port.tick();
     let open = guards.iter().filter(|guard| !guard.0.is_closing()).map(|guard| guard.0.number);
     let newest = 500 - MAX_UNAUTHENTICATED_CONNECTIONS as u64..500;
-    assert_eq!(open.collect::<Vec<_>>(), [0].into_iter().chain(newest).collect::<Vec<_>>());
+    assert_eq!(open.collect::<Vec<_>>(), [0, 1].into_iter().chain(newest).collect::<Vec<_>>());
 }
 
 #[test]

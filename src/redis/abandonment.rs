@@ -1,0 +1,80 @@
+//! Cancels the requests of a client that has closed its connection.
+//!
+//! A client that has given up usually sends its commands again, so a request that took effect later
+//! would be a duplicate. TCP does not show whether a client has closed the whole connection, or only
+//! its sending side to wait for the replies (a *half-close*). The timing does: a half-close follows
+//! the last command at once, whereas a client that gives up has waited first.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use coterie_core::kv::RequestError;
+use coterie_node::context::env::Env;
+use tokio::sync::Notify;
+
+/// A client whose input ends after this much silence is assumed to have given up.
+const MIN_CLIENT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How long each request may take after a half-close. This is enough for its first attempt.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The cancellation state that the requests of one connection share.
+#[derive(Default)]
+pub(crate) struct Abandonment {
+    /// How long a request may take in total. Set when the client's input ends.
+    max_request_time: OnceLock<Duration>,
+    input_ended: Notify,
+    has_cancelled: AtomicBool,
+}
+
+impl Abandonment {
+    /// Records that the client's input has ended, after it had sent nothing for `silence`.
+    pub(crate) fn on_end_of_input(&self, silence: Duration) {
+        let has_given_up = silence >= MIN_CLIENT_TIMEOUT;
+        let max_time = if has_given_up { MIN_CLIENT_TIMEOUT } else { FIRST_ATTEMPT_TIMEOUT };
+        self.max_request_time.get_or_init(|| max_time);
+        self.input_ended.notify_waiters();
+    }
+
+    /// Returns whether a request has been cancelled. No further request is started after that.
+    pub(crate) fn has_cancelled(&self) -> bool {
+        self.has_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Runs the request that `start` creates. If the client abandons it, the request is dropped,
+    /// which ends its retries and cancels it at the leader.
+    ///
+    /// # Errors
+    /// The request's own error, or [`RequestError::Unfinished`] if it was cancelled in flight.
+    pub(crate) async fn run<T, F, S>(&self, env: &dyn Env, start: S) -> Result<T, RequestError>
+    where
+        S: FnOnce() -> F,
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        if self.has_cancelled() {
+            return Err(RequestError::not_serving("the client has closed the connection"));
+        }
+        tokio::select! { biased;
+            error = self.wait_until_abandoned(env) => Err(error),
+            result = start() => result,
+        }
+    }
+
+    /// Waits until a request that starts now must be cancelled, and returns its error.
+    async fn wait_until_abandoned(&self, env: &dyn Env) -> RequestError {
+        let started = env.now();
+        let max_time = loop {
+            // Register before checking, so that no notification is missed.
+            let input_ended = self.input_ended.notified();
+            match self.max_request_time.get() {
+                Some(max_time) => break *max_time,
+                None => input_ended.await,
+            }
+        };
+        env.sleep_until(started + max_time).await;
+        self.has_cancelled.store(true, Ordering::Relaxed);
+        let reason = "the request was cancelled, because the client has closed the connection";
+        RequestError::Unfinished { reason: reason.to_owned() }
+    }
+}

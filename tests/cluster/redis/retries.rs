@@ -1,0 +1,142 @@
+//! The rules that keep the automatic retries of clients from repeating writes.
+//!
+//! `applications/client_retries.py` checks their combined effect with redis-py.
+
+use std::io::{ErrorKind, Write};
+use std::net::{Shutdown, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
+
+use super::blocking::leader_of_database;
+use super::databases::connect;
+use super::{RespConnection, encode_command};
+
+/// The read timeout of the clients that give up.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Asserts that the connection stays open for `duration`, and that nothing arrives.
+fn expect_silence(stream: &TcpStream, duration: Duration) {
+    stream.set_read_timeout(Some(duration)).expect("a nonzero timeout");
+    let result = stream.peek(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(result, Err(ErrorKind::WouldBlock));
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a nonzero timeout");
+}
+
+/// Sends a command that stalls, and gives up. Only the sending side is closed, so that the reply
+/// shows when the node has cancelled the command.
+fn abandon(client: &mut RespConnection, command: &str) {
+    client.send(&encode_command(command));
+    expect_silence(client.0.get_ref(), CLIENT_TIMEOUT);
+    client.0.get_ref().shutdown(Shutdown::Write).expect("an open socket");
+    let reply = client.read_reply();
+    assert!(format!("{reply:?}").contains("was cancelled"), "{reply:?}");
+}
+
+/// Sends half of a pipeline, runs `stop` until the node rejects clients, and sends the other half.
+fn check_pipeline_is_finished(node: &NodeProcess, key: &str, stop: impl FnOnce() + Send) {
+    const COMMANDS: usize = 2000;
+    let pipeline = encode_command(format!("INCR {key}")).repeat(COMMANDS);
+    // The first part ends within a command, so the test does not depend on the length of the pause.
+    let (first, second) = pipeline.split_at(pipeline.len() / 2 + 1);
+    let mut client = connect(node, "0");
+    client.send(first);
+    assert_eq!(client.read_reply(), ":1");
+    thread::scope(|scope| {
+        scope.spawn(stop);
+        wait_until("the node rejects clients", WAIT_TIMEOUT, || {
+            match node.try_http_request("GET", "/kv/k", &[], &[]) {
+                Ok(reply) if reply.status != 503 => Err(reply.status),
+                _ => Ok(()),
+            }
+        });
+        client.send(second);
+        (2..=COMMANDS)
+            .for_each(|count| assert_eq!(client.read_reply().summary(), count.to_string()));
+        assert_eq!(client.read_reply().summary(), "closed");
+        drop(client);
+    });
+}
+
+#[test]
+fn drain_and_shutdown_finish_a_pipeline_that_is_still_arriving() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    check_pipeline_is_finished(node, "drained", || {
+        assert_eq!(run_coterie_cli(node, &["node", "drain", "--force"]).0, 0);
+    });
+    assert_eq!(RespConnection::open(node.spec.client_address).pipeline("INCR n"), "LOADING");
+    assert_eq!(run_coterie_cli(node, &["node", "resume"]).0, 0);
+    check_pipeline_is_finished(node, "stopped", || node.send_signal("TERM"));
+}
+
+#[test]
+fn error_is_not_retryable_if_another_command_of_the_pipeline_takes_effect() {
+    let cluster = Cluster::start_with(1, &["--max-pending-bytes=1", "--partitions=8"]);
+    let node = &cluster.nodes[0];
+    // The memory budget is 2 MiB, so the node rejects this command.
+    let rejected = format!("MSET{}", format!(" k {}", "x".repeat(1_000_000)).repeat(4));
+    assert_eq!(connect(node, "0").pipeline(&rejected), "TRYAGAIN");
+    assert_eq!(connect(node, "0").pipeline(&format!("INCR n; {rejected}")), "1; ERR");
+}
+
+#[test]
+fn half_closed_connection_gets_all_replies() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let mut client = connect(&cluster.nodes[0], "0");
+    client.send(&["RPUSH jobs a", "BLPOP jobs 0", "INCR n"].map(encode_command).concat());
+    client.0.get_ref().shutdown(Shutdown::Write).expect("an open socket");
+    for expected in ["1", "[jobs a]", "1", "closed"] {
+        assert_eq!(client.read_reply().summary(), expected);
+    }
+}
+
+#[test]
+fn abandoned_commands_are_not_retried_after_an_outage() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    assert_eq!(connect(&cluster.nodes[0], "0").pipeline("RPUSH jobs a b c d"), "4");
+    let leader = leader_of_database(&cluster);
+    let node = &cluster.nodes[leader];
+    let followers = [1, 2].map(|offset| &cluster.nodes[(leader + offset) % 3]);
+    followers.iter().for_each(|follower| follower.pause());
+    (0..4).for_each(|_| abandon(&mut connect(node, "0"), "LPOP jobs"));
+    followers.iter().for_each(|follower| follower.resume());
+    // Only the first command can have been proposed.
+    let remaining = connect(node, "0").pipeline("LLEN jobs");
+    assert!(remaining == "3" || remaining == "4", "{remaining}");
+}
+
+#[test]
+fn abandoned_requests_are_removed_from_the_queue_of_a_remote_leader() {
+    let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-script-timeout=3s"]);
+    assert_eq!(connect(&cluster.nodes[0], "0").pipeline("SET other 1"), "OK");
+    let node = &cluster.nodes[(leader_of_database(&cluster) + 1) % 3];
+    // All other requests queue behind this script until it exceeds its time limit.
+    let mut blocker = connect(node, "0");
+    blocker.send(&encode_command("EVAL while(true)do\tend 0"));
+    expect_silence(blocker.0.get_ref(), CLIENT_TIMEOUT);
+
+    let mut http = TcpStream::connect(node.spec.client_address).expect("a server");
+    let put = "PUT /v1/redis-0/http?timeout=20s HTTP/1.1\r\nhost: localhost\r\n\
+               content-type: application/octet-stream\r\ncontent-length: 1\r\n\r\nv";
+    http.write_all(put.as_bytes()).expect("an open socket");
+    expect_silence(&http, CLIENT_TIMEOUT);
+    drop(http);
+    abandon(&mut connect(node, "0"), "SET redis v");
+
+    assert_eq!(blocker.read_reply().summary(), "ERR");
+    assert_eq!(blocker.pipeline("GET http; GET redis"), "nil; nil");
+}
+
+#[test]
+fn silent_connections_stay_open() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    // These are more than the limit on unauthenticated connections.
+    let open = |_| RespConnection::open(cluster.nodes[0].spec.client_address);
+    let mut clients: Vec<RespConnection> = (0..150).map(open).collect();
+    expect_silence(clients[0].0.get_ref(), Duration::from_secs(11));
+    clients.iter_mut().for_each(|client| assert_eq!(client.call("PING"), "+PONG"));
+}
