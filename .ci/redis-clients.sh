@@ -6,6 +6,8 @@ applications=tests/cluster/redis/applications
 export PYTHONDONTWRITEBYTECODE=1
 python3 -m venv "$dir/env"
 "$dir/env/bin/pip" install -q -r "$applications/requirements.txt"
+# This script starts its own nodes.
+"$dir/env/bin/python" "$applications/client_retries.py" "$coterie" "$((port + 100))"
 start_cluster
 redis-cli -e -p "$port" set greeting hello
 [ "$(redis-cli -p "$((port + 20))" getdel greeting)" = hello ]
