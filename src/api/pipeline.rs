@@ -31,6 +31,7 @@ use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::ConnectionState;
+use coterie_net::cpu_time::check_polls;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::frontend::executor::Executor;
@@ -150,7 +151,7 @@ pub(crate) fn serve(node: &Arc<Node>, request: Request<MessageReader>) -> Respon
     };
     let (sender, frames) = mpsc::channel(1);
     let mut task = JoinSet::new();
-    task.spawn(pipeline.run(request.into_body(), sender));
+    task.spawn(check_polls(pipeline.run(request.into_body(), sender)));
     let mut response = Response::new(Body::new(ResponseFrames { frames, _task: task }));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response

@@ -33,6 +33,7 @@ use coterie_net::connections::ConnectionState;
 use coterie_net::connections::port::{
     self, ConnectionHandler, HttpServerBuilder, RedisClient, RedisFuture,
 };
+use coterie_net::cpu_time::CheckedExecutor;
 use coterie_net::peer::enrollment::{decode_certificate_request, enrollment_result_to_response};
 use coterie_net::proto::peer_server::{Peer, PeerServer};
 use coterie_net::proto::{EnrollReply, EnrollRequest};
@@ -51,7 +52,7 @@ use coterie_proto::v1::kv_server::KvServer;
 use coterie_proto::{CLUSTER_ID_HEADER, v1};
 use coterie_redis::RedisServer;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::body::Body;
@@ -139,7 +140,7 @@ pub async fn serve(
 
 /// Configures the HTTP/1 and HTTP/2 limits and timeouts.
 fn configure_http(limits: &Limits) -> HttpServerBuilder {
-    let mut protocol = HttpServerBuilder::new(TokioExecutor::new());
+    let mut protocol = HttpServerBuilder::new(CheckedExecutor);
     protocol
         .http1()
         .timer(TokioTimer::new())

@@ -42,6 +42,7 @@ use self::liveness::SuspectedNodes;
 use self::pacing::GossipPacer;
 pub use self::sealer::GossipSealer;
 use self::socket::GossipTransport;
+use crate::cpu_time::check_polls;
 use crate::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
 
 mod decompression;
@@ -168,7 +169,7 @@ impl ChitchatDiscovery {
             suspicions: SuspectedNodes::default(),
             reported: BTreeSet::new(),
         };
-        let driver = Mutex::new(Some(tokio::spawn(driver.run(stop.subscribe()))));
+        let driver = Mutex::new(Some(tokio::spawn(check_polls(driver.run(stop.subscribe())))));
         let metadata = metadata_tx;
         let discovered = discovered_rx;
         let health = health_rx;

@@ -19,7 +19,7 @@
 //! * [`gossip`] implements discovery.
 //! * [`tls`] loads certificates, verifies peers and implements the built-in CA.
 //! * [`connections`], [`budget`] and [`bodies`] limit the connections and the memory that clients
-//!   and peers can use.
+//!   and peers can use. [`cpu_time`] measures threads and tasks.
 //!
 //! # Features
 //!
@@ -29,6 +29,7 @@ pub mod bodies;
 pub mod budget;
 pub mod codec;
 pub mod connections;
+pub mod cpu_time;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod gossip;

@@ -34,6 +34,13 @@ pub const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines per node that a failed test prints.
 const LOG_LINES_SHOWN: usize = 40;
 
+/// The environment variable that limits the CPU time of one poll of a node's tasks, in milliseconds.
+pub const MAX_POLL_VARIABLE: &str = "TEST_MAX_POLL_CPU_MS";
+/// The limit in tests. It leaves room for an unoptimized build to process the largest request.
+const MAX_POLL_CPU_MS: &str = "2000";
+/// The message with which a node logs a poll that exceeded the limit.
+const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
+
 /// The configuration for starting a node.
 #[derive(Clone, Debug)]
 pub struct NodeSpec {
@@ -84,6 +91,7 @@ impl NodeSpec {
         command.args(["--peer-listen", &self.peer_address.to_string()]);
         command.args(self.seeds.iter().map(|seed| format!("--seeds={seed}")));
         command.envs(engine_under_test().map(|engine| ("COTERIE_ENGINE", engine)));
+        command.env(MAX_POLL_VARIABLE, MAX_POLL_CPU_MS);
         command.args(&self.arguments).envs(self.environment.iter().cloned()).stdin(Stdio::null());
         command
     }
@@ -95,7 +103,7 @@ pub fn engine_under_test() -> Option<String> {
     std::env::var("COTERIE_TEST_ENGINE").ok()
 }
 
-/// A node process, which is killed on drop.
+/// A node process, which is killed on drop. The drop panics if the node has logged a slow poll.
 pub struct NodeProcess {
     /// The configuration for the next start.
     pub spec: NodeSpec,
@@ -275,11 +283,13 @@ impl NodeProcess {
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         self.kill();
+        let log = self.read_log();
         if std::thread::panicking() {
-            let log = self.read_log();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("--- log of {} ---\n{}", self.spec.name, tail.join("\n"));
+        } else if let Some(line) = log.lines().find(|line| line.contains(SLOW_POLL_MESSAGE)) {
+            panic!("{} must yield, or move this work to another thread: {line}", self.spec.name);
         }
     }
 }

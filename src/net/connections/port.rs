@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncBufReadExt;
@@ -29,6 +29,7 @@ use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
 use crate::connections::protocol::{ClientProtocol, RESP_FIRST_BYTE};
 use crate::connections::stream::MeteredStream;
 use crate::connections::{ConnectionGuard, ConnectionState, FAIR_SHARE_BYTES, PortConnections};
+use crate::cpu_time::{CheckedExecutor, check_polls};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
 
@@ -53,7 +54,7 @@ const MIN_HTTP2_FRAME_BYTES: u32 = 16 << 10;
 const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// The builder that holds hyper's HTTP/1 and HTTP/2 server settings for a port.
-pub type HttpServerBuilder = auto::Builder<TokioExecutor>;
+pub type HttpServerBuilder = auto::Builder<CheckedExecutor>;
 
 /// The TLS configuration of a listener, and whether it serves clients or peers.
 pub type ListenerTls = (Arc<NodeTls>, PortKind);
@@ -145,7 +146,8 @@ pub async fn serve(
                 let guard = connections.register();
                 let service = ConnectionService { handler: Arc::clone(&handler), guard, rejection: None };
                 let listener_tls = listener_tls.clone();
-                tasks.spawn(serve_connection(stream, protocol, service, listener_tls, stopped.clone()));
+                let connection = serve_connection(stream, protocol, service, listener_tls, stopped.clone());
+                tasks.spawn(check_polls(connection));
             }
         }
     }

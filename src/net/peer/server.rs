@@ -15,7 +15,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::types::NodeId;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, StatusCode, Version, header};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::codegen::{BoxStream, Service as _};
@@ -26,6 +26,7 @@ use crate::bodies::{BodyLimits, LimitExemption, LimitedBody, ResponseFuture};
 use crate::budget::ByteBudget;
 use crate::connections::port::{self, ConnectionHandler, HttpServerBuilder, error_response};
 use crate::connections::{self, ConnectionState, PortConnections};
+use crate::cpu_time::CheckedExecutor;
 use crate::peer::introduce::ClusterInfo;
 use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
@@ -182,7 +183,7 @@ pub async fn serve(
 }
 
 fn peer_http_server_builder() -> HttpServerBuilder {
-    let mut http_builder = HttpServerBuilder::new(TokioExecutor::new());
+    let mut http_builder = HttpServerBuilder::new(CheckedExecutor);
     // Nodes use HTTP/2. HTTP/1 is enabled only to return a helpful error when an HTTP client
     // connects to the peer port by mistake.
     http_builder

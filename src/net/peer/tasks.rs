@@ -8,6 +8,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::cpu_time::check_polls;
+
 /// The background tasks of the peer transport, tracked so that they can be stopped and joined at
 /// shutdown.
 pub(crate) struct TransportTasks {
@@ -38,7 +40,7 @@ impl TransportTasks {
         while let Some(result) = tasks.try_join_next() {
             log_task_failure(result);
         }
-        tasks.spawn_on(task, &self.runtime);
+        tasks.spawn_on(check_polls(task), &self.runtime);
         true
     }
 

@@ -1,5 +1,6 @@
 //! Spawning and graceful shutdown of a node's tasks.
 
+use coterie_net::cpu_time::check_polls;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ impl NodeTasks {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock();
         while running.try_join_next().is_some() {}
-        running.spawn(task);
+        running.spawn(check_polls(task));
     }
 
     /// Spawns a task that is canceled on shutdown. The task must be cancel safe.

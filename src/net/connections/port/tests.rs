@@ -125,7 +125,7 @@ impl TestPort {
         let published = handler.1.subscribe();
         let served = Arc::clone(&connections);
         tokio::spawn(async move {
-            let protocol = HttpServerBuilder::new(TokioExecutor::new());
+            let protocol = HttpServerBuilder::new(CheckedExecutor);
             let never = std::future::pending();
             let listener_tls = (plaintext_tls(), PortKind::Clients);
             serve(listener, &served, protocol, handler, listener_tls, never, Duration::ZERO).await;
@@ -460,7 +460,7 @@ async fn send_and_close(bytes: &[u8], listener_tls: ListenerTls) {
     let serving = async {
         let (stream, _) = listener.accept().await.unwrap();
         let (_stop, stopped) = watch::channel(());
-        let protocol = HttpServerBuilder::new(TokioExecutor::new());
+        let protocol = HttpServerBuilder::new(CheckedExecutor);
         serve_connection(stream, protocol, service, listener_tls, stopped).await;
     };
     tokio::join!(sending, serving);

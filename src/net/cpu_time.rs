@@ -1,0 +1,58 @@
+//! The CPU time of threads, and the check that no task blocks an async worker (decision 0110).
+//!
+//! The tasks of a node are spawned through [`check_polls`], which does nothing without the `testing`
+//! feature. With it, and if the test harness sets `TEST_MAX_POLL_CPU_MS`, a poll that uses more CPU
+//! time than that is logged, and the harness then fails the test. Unlike wall-clock time, CPU time
+//! does not grow on a busy machine.
+
+use std::time::Duration;
+
+/// Returns the CPU time that the current thread has used. This takes a system call.
+#[allow(unsafe_code, reason = "std cannot read the CPU time of a thread")]
+pub fn thread_cpu_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: The pointer is valid for writes. The call cannot fail, because the clock exists on
+    // all supported platforms.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Returns `task`. Test builds check the CPU time of its polls.
+#[cfg(not(feature = "testing"))]
+pub fn check_polls<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    task
+}
+
+/// Wraps `task` so that its slow polls are logged.
+#[cfg(feature = "testing")]
+pub fn check_polls<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    static MAX_POLL_TIME: std::sync::LazyLock<Option<Duration>> = std::sync::LazyLock::new(|| {
+        std::env::var("TEST_MAX_POLL_CPU_MS").ok()?.parse().ok().map(Duration::from_millis)
+    });
+    let mut task = Box::pin(task);
+    std::future::poll_fn(move |context| {
+        let Some(max_time) = *MAX_POLL_TIME else { return task.as_mut().poll(context) };
+        let started = thread_cpu_time();
+        let poll = task.as_mut().poll(context);
+        let cpu_time = thread_cpu_time().saturating_sub(started);
+        if cpu_time > max_time {
+            let future = std::any::type_name::<F>();
+            tracing::error!(?cpu_time, future, "a task blocked an async worker");
+        }
+        poll
+    })
+}
+
+/// The executor for the tasks that hyper spawns, such as one for each HTTP/2 request.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckedExecutor;
+
+impl<F> hyper::rt::Executor<F> for CheckedExecutor
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    fn execute(&self, task: F) {
+        tokio::spawn(check_polls(task));
+    }
+}
