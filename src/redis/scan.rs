@@ -27,6 +27,9 @@ use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
 
+/// Matching lets other tasks run after it may have made this many comparisons.
+const MAX_MATCH_STEPS_WITHOUT_YIELD: usize = 1 << 20;
+
 /// A glob pattern. The listing filters by its literal prefix, and the rest is matched here.
 struct KeyPattern<'a> {
     prefix: &'a [u8],
@@ -42,8 +45,22 @@ impl<'a> KeyPattern<'a> {
         Ok(KeyPattern { prefix, rest })
     }
 
-    fn matches(&self, key: &Key) -> bool {
-        key.0.strip_prefix(self.prefix).is_some_and(|rest| glob_match(self.rest, rest))
+    /// Returns the keys of the rows that match. Lets other tasks run if that takes long.
+    async fn select(&self, rows: &[ListedRow]) -> Vec<RespValue> {
+        let mut keys = Vec::new();
+        let mut steps = 0;
+        for row in rows {
+            let Some(rest) = row.key.0.strip_prefix(self.prefix) else { continue };
+            if glob_match(self.rest, rest) {
+                keys.push(RespValue::Bulk(row.key.to_bytes()));
+            }
+            steps += self.rest.len() * rest.len();
+            if steps > MAX_MATCH_STEPS_WITHOUT_YIELD {
+                steps = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        keys
     }
 }
 
@@ -123,8 +140,8 @@ pub(crate) async fn scan(
         let has_type = |row: &ListedRow| {
             wanted_type.is_none_or(|name| name.eq_ignore_ascii_case(type_name(row).as_bytes()))
         };
-        let rows = page.rows.iter().filter(|row| has_type(row) && pattern.matches(&row.key));
-        let keys = rows.map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
+        page.rows.retain(has_type);
+        let keys = pattern.select(&page.rows).await;
         return Ok(database.client.replies.admit(scan_reply(next, keys), true));
     }
     Ok(scan_reply(0, Vec::new()))
@@ -165,8 +182,7 @@ pub(crate) async fn keys(
     if let Some(database) = database {
         let mut pages = KeyPages::matching(database, &pattern, None, MAX_LIST_ROWS);
         while let Some(page) = pages.next().await? {
-            let rows = page.rows.iter().filter(|row| pattern.matches(&row.key));
-            let found = rows.map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
+            let found = pattern.select(&page.rows).await;
             match database.client.replies.admit(RespValue::Array(found), true) {
                 RespValue::Array(found) => keys.extend(found),
                 error => return Err(error),
