@@ -17,6 +17,7 @@
 #include "lua.h"
 
 #include "lauxlib.h"
+#include "lsupervisor.h"  /* Coterie */
 #include "lualib.h"
 
 
@@ -345,12 +346,17 @@ static int luaB_unpack (lua_State *L) {
   i = luaL_optint(L, 2, 1);
   e = luaL_opt(L, luaL_checkint, 3, luaL_getn(L, 1));
   if (i > e) return 0;  /* empty range */
+  /* Coterie: `e - i + 1' overflows as an int (CVE-2025-46817) */
+  if ((unsigned int)e - (unsigned int)i >= LUAI_MAXCSTACK)
+    return luaL_error(L, "too many results to unpack");
   n = e - i + 1;  /* number of elements */
-  if (n <= 0 || !lua_checkstack(L, n))  /* n <= 0 means arith. overflow */
+  if (!lua_checkstack(L, n))
     return luaL_error(L, "too many results to unpack");
   lua_rawgeti(L, 1, i);  /* push arg[i] (avoiding overflow problems) */
-  while (i++ < e)  /* push arg[i + 1...e] */
-    lua_rawgeti(L, 1, i);
+  while (i < e) {  /* push arg[i + 1...e] */
+    lua_checkpoint(L);  /* Coterie */
+    lua_rawgeti(L, 1, ++i);
+  }
   return n;
 }
 

@@ -213,7 +213,8 @@ static int auxgetinfo (lua_State *L, const char *what, lua_Debug *ar,
       }
       case 'n': {
         ar->namewhat = (ci) ? getfuncname(L, ci, &ar->name) : NULL;
-        if (ar->namewhat == NULL) {
+        /* Coterie: the host copies each name into a stack trace */
+        if (ar->namewhat == NULL || strlen(ar->name) > LUA_IDSIZE) {
           ar->namewhat = "";  /* not found */
           ar->name = NULL;
         }

@@ -162,7 +162,11 @@ static int traversetable (global_State *g, Table *h) {
   const TValue *mode;
   if (h->metatable)
     markobject(g, h->metatable);
-  mode = gfasttm(g, h->metatable, TM_MODE);
+  /* Coterie: a script can make it slow to find or scan the mode, which many
+     tables may share. The collector cannot be interrupted, but it can treat
+     the remaining tables as strong. */
+  mode = (h->metatable && luaE_interrupted(g->mainthread)) ?
+         NULL : gfasttm(g, h->metatable, TM_MODE);
   if (mode && ttisstring(mode)) {  /* is there a weak mode? */
     weakkey = (strchr(svalue(mode), 'k') != NULL);
     weakvalue = (strchr(svalue(mode), 'v') != NULL);

@@ -214,7 +214,9 @@ static int skip_sep (LexState *ls) {
   save_and_next(ls);
   while (ls->current == '=') {
     save_and_next(ls);
-    count++;
+    /* Coterie: callers compute 2*(2 + count) (CVE-2025-46819) */
+    if (++count > MAX_INT/4)
+      luaX_lexerror(ls, "long string delimiter too long", 0);
   }
   return (ls->current == s) ? count : (-count) - 1;
 }
@@ -446,6 +448,7 @@ static int llex (LexState *ls, SemInfo *seminfo) {
 
 
 void luaX_next (LexState *ls) {
+  luaE_checkpoint(ls->L);  /* Coterie */
   ls->lastline = ls->linenumber;
   if (ls->lookahead.token != TK_EOS) {  /* is there a look-ahead token? */
     ls->t = ls->lookahead;  /* use this one */

@@ -75,8 +75,13 @@ void *luaM_toobig (lua_State *L) {
 */
 void *luaM_realloc_ (lua_State *L, void *block, size_t osize, size_t nsize) {
   global_State *g = G(L);
+  void *old = block;
   lua_assert((osize == 0) == (block == NULL));
-  block = (*g->frealloc)(g->ud, block, osize, nsize);
+  block = (*g->frealloc)(g->ud, old, osize, nsize);
+  /* Coterie: the supervisor may raise the limit of the allocator */
+  if (block == NULL && nsize > osize && g->growheap != NULL &&
+      g->growheap(g->supervisor, nsize - osize))
+    block = (*g->frealloc)(g->ud, old, osize, nsize);
   if (block == NULL && nsize > 0)
     luaD_throw(L, LUA_ERRMEM);
   lua_assert((nsize == 0) == (block == NULL));

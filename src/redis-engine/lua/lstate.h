@@ -10,6 +10,7 @@
 #include "lua.h"
 
 #include "lobject.h"
+#include "lsupervisor.h"  /* Coterie */
 #include "ltm.h"
 #include "lzio.h"
 
@@ -91,6 +92,13 @@ typedef struct global_State {
   UpVal uvhead;  /* head of double-linked list of all open upvalues */
   struct Table *mt[NUM_TAGS];  /* metatables for basic types */
   TString *tmname[TM_N];  /* array with tag-method names */
+  /* Coterie: see lsupervisor.h */
+  l_mem credit;  /* what checkpoints may charge before the next poll */
+  unsigned long lastpoll;  /* time of the last call of `muststop' */
+  lua_MustStop muststop;
+  lua_GrowHeap growheap;
+  void *supervisor;  /* auxiliary data to `muststop' and `growheap' */
+  lu_byte interrupted;
 } global_State;
 
 

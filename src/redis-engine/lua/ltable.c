@@ -46,6 +46,9 @@
 
 #define MAXASIZE	(1 << MAXBITS)
 
+/* Coterie: a rehash of up to 2^ATOMICBITS nodes is never interrupted */
+#define ATOMICBITS	10
+
 
 #define hashpow2(t,n)      (gnode(t, lmod((n), sizenode(t))))
   
@@ -316,6 +319,12 @@ static void resize (lua_State *L, Table *t, int nasize, int nhsize) {
   /* re-insert elements from hash part */
   for (i = twoto(oldhsize) - 1; i >= 0; i--) {
     Node *old = nold+i;
+    /* Coterie: colliding keys make this loop quadratic. An interruption
+       loses entries, so the small tables of the host are exempt. */
+    if (oldhsize > ATOMICBITS && luaE_interrupted(L)) {
+      luaM_freearray(L, nold, twoto(oldhsize), Node);
+      luaD_throw(L, LUA_ERRMEM);
+    }
     if (!ttisnil(gval(old)))
       setobjt2t(L, luaH_set(L, t, key2tval(old)), gval(old));
   }
@@ -434,7 +443,8 @@ static TValue *newkey (lua_State *L, Table *t, const TValue *key) {
 */
 const TValue *luaH_getnum (Table *t, int key) {
   /* (1 <= key && key <= t->sizearray) */
-  if (cast(unsigned int, key-1) < cast(unsigned int, t->sizearray))
+  /* Coterie: `key-1' overflows as an int (CVE-2025-46817) */
+  if (cast(unsigned int, key) - 1 < cast(unsigned int, t->sizearray))
     return &t->array[key-1];
   else {
     lua_Number nk = cast_num(key);
