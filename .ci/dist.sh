@@ -40,6 +40,7 @@ stage_output share/fish/vendor_completions.d/coterie.fish "$binary" completions 
 stage_output share/zsh/site-functions/_coterie "$binary" completions zsh
 install -D -m 644 -t "$stage/lib/systemd/system" docker/machines/coterie.service
 install -D -m 644 -t "$stage/share/doc/coterie" docker/machines/coterie.toml CHANGELOG.md LICENSE
+install -m 644 src/redis-engine/lua/LICENSE "$stage/share/doc/coterie/LICENSE.lua"
 
 # The tarball has the layout of /usr/local, below one top-level directory.
 name="coterie-$version-$(uname -m)-linux"

@@ -88,6 +88,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="not_serving"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="clock"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="time_ahead"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="shard_stuck"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="fence_ahead"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="memory"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="failed"}', values: 1x70 }
@@ -125,6 +126,7 @@ tests:
           - { labels: '{alertname="CoterieNodeNotServing"}', value: 1 }
           - { labels: '{alertname="CoterieClockSkew"}', value: 1 }
           - { labels: '{alertname="CoterieGroupTimeAhead"}', value: 1 }
+          - { labels: '{alertname="CoterieShardStuck"}', value: 1 }
           - { labels: '{alertname="CoterieReapFenceAhead"}', value: 1 }
           - { labels: '{alertname="CoterieMemoryAboveLimit"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }

@@ -110,6 +110,13 @@ groups:
         annotations:
           summary: "Shards with a replica on {{ $labels.instance }} have no leader."
           runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
+      - alert: CoterieShardStuck
+        expr: coterie_condition{condition="shard_stuck"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Long-running scripts or commands block shards that {{ $labels.instance }} leads."
+          runbook_url: docs/how-to/runbooks.md#a-shard-is-stuck
       - alert: CoterieSystemGroupWithoutLeader
         expr: coterie_condition{condition="no_system_leader"} == 1
         for: 1m

@@ -95,8 +95,9 @@ pub struct Evicted;
 /// Receives all messages of a namespace. Unlike a [`Subscriber`], a listener has handled a message
 /// by the time that the node acknowledges it to the publisher.
 pub trait Listener: Send + Sync {
-    /// Handles a message. Must not block, publish or subscribe.
-    fn on_message(&self, message: &TopicMessage);
+    /// Handles a message, and returns a number that is added to the message's deliveries. Must not
+    /// block, publish or subscribe.
+    fn on_message(&self, message: &TopicMessage) -> u64;
 }
 
 /// The messages that wait for one subscriber.
@@ -185,8 +186,8 @@ impl SubscriptionRegistry {
         match operation {
             BroadcastOperation::Publish(messages) => {
                 for message in messages {
-                    self.notify_listeners(namespace, message);
-                    result.counts.push(self.deliver(namespace, message));
+                    let listened = self.notify_listeners(namespace, message);
+                    result.counts.push(listened + self.deliver(namespace, message));
                     if self.max_matching_steps(patterns, message) > MAX_STEPS_WITHOUT_YIELD {
                         tokio::task::yield_now().await;
                     }
@@ -220,12 +221,11 @@ impl SubscriptionRegistry {
         names.map(|(name, _)| name).take_while(is_listed).cloned().collect()
     }
 
-    fn notify_listeners(&self, namespace: Namespace, message: &TopicMessage) {
+    fn notify_listeners(&self, namespace: Namespace, message: &TopicMessage) -> u64 {
         let listeners = self.listeners.read();
         let listeners = listeners.iter().filter(|(listened, _)| *listened == namespace);
-        for listener in listeners.filter_map(|(_, listener)| listener.upgrade()) {
-            listener.on_message(message);
-        }
+        let listeners = listeners.filter_map(|(_, listener)| listener.upgrade());
+        listeners.map(|listener| listener.on_message(message)).sum()
     }
 
     /// Adds a message to the mailboxes of its subscribers, and returns the number of deliveries.

@@ -274,7 +274,7 @@ with_defaults! {
         pub databases: BTreeMap<u8, String> = BTreeMap::new(),
         /// Whether clients may run Lua scripts.
         pub scripts: bool = true,
-        /// The maximum running time of a script.
+        /// The maximum CPU time of a script.
         pub script_timeout: Duration = Duration::from_secs(1),
         /// The maximum size of a script's Lua heap.
         pub script_memory_bytes: u64 = 64 << 20,

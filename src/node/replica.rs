@@ -39,6 +39,7 @@ use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
 use crate::context::meters::KeyspaceRateLimiters;
 use crate::context::traces::Tracer;
+use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
 use crate::telemetry::Metrics;
@@ -71,6 +72,8 @@ pub struct LocalNode {
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
     pub(crate) hot_keys: HotKeySampler,
+    /// The turns that the leaders of shards are executing on this node.
+    pub turns: RunningTurns,
     encryption: EncryptionState,
     pub(crate) metrics: Arc<Metrics>,
     /// The tracer for distributed tracing, or `None` if no trace collector is configured.

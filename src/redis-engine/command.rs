@@ -247,6 +247,9 @@ pub enum CommandError {
         /// The limit.
         max_ms: u64,
     },
+    /// A script was stopped by `SCRIPT KILL`.
+    #[error("ERR Script killed by user with SCRIPT KILL; it had no effect")]
+    ScriptKilled,
     /// A script needed too much memory.
     #[error(
         "ERR script exceeded its memory limit of {max_bytes} bytes and had no effect; see --redis-script-memory"
@@ -290,6 +293,7 @@ impl CommandError {
                 | CommandError::ReplyTooLarge { .. }
                 | CommandError::SortWeightsTooLarge { .. }
                 | CommandError::ScriptTimeout { .. }
+                | CommandError::ScriptKilled
                 | CommandError::ScriptOutOfMemory { .. }
         )
     }
@@ -317,7 +321,7 @@ impl From<CommandError> for RespValue {
 /// The limits of Lua scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScriptLimits {
-    /// The maximum running time of one script in milliseconds.
+    /// The maximum CPU time of one script in milliseconds.
     pub max_time_ms: u64,
     /// The maximum size of the Lua heap.
     pub max_memory_bytes: u64,

@@ -19,12 +19,14 @@
 //! * `pipeline` keeps clients from resending commands that have taken effect, and `abandonment`
 //!   cancels the requests of clients that have given up.
 //!
-//! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts`, `clients`, `info`,
-//! `command_info` and `server_info`. `state` holds what they share between connections.
+//! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
+//! `clients`, `info`, `command_info` and `server_info`. `state` holds what they share between
+//! connections.
 
 mod abandonment;
 mod clients;
 mod command_info;
+mod compiler;
 mod connection;
 mod cross_shard;
 mod cursors;

@@ -19,9 +19,10 @@ use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::{Argument, CommandError};
 use coterie_redis_engine::reply::{OK, RespValue};
-use coterie_redis_engine::script::{MAX_SCRIPT_BYTES, check_syntax, sha1_hex};
+use coterie_redis_engine::script::{MAX_SCRIPT_BYTES, sha1_hex};
 use parking_lot::Mutex;
 
+use crate::compiler::Compiler;
 use crate::errors::{error_reply, unknown_subcommand};
 use crate::pubsub::SCRIPT_NAMESPACE;
 
@@ -38,11 +39,15 @@ const DIGEST_LENGTH: usize = 40;
 const LOAD_TOPIC: &[u8] = b"load";
 const EVAL_TOPIC: &[u8] = b"eval";
 const FLUSH_TOPIC: &[u8] = b"flush";
+const KILL_TOPIC: &[u8] = b"kill";
+
+/// Hashing a larger script lets other tasks run, because a transaction can contain many scripts.
+const MAX_HASHED_BYTES_WITHOUT_YIELD: usize = 4 << 10;
 
 const SCRIPT_HELP: [&str; 4] = [
     "SCRIPT EXISTS sha1 [sha1 ...]: check whether this node has cached each script",
     "SCRIPT FLUSH [ASYNC|SYNC]: empty the script cache of every node",
-    "SCRIPT KILL: has no effect, because a script is aborted when it reaches its time limit",
+    "SCRIPT KILL: abort the long-running scripts on every node, and discard their writes",
     "SCRIPT LOAD script: cache a script on every node, and return its SHA-1 digest",
 ];
 
@@ -50,6 +55,9 @@ const SCRIPT_HELP: [&str; 4] = [
 pub(crate) struct ScriptCache {
     node: Arc<Node>,
     scripts: Arc<SharedScripts>,
+    compiler: Compiler,
+    /// The broadcast holds only a weak reference to this listener.
+    _killer: Arc<ScriptKiller>,
 }
 
 impl ScriptCache {
@@ -57,7 +65,10 @@ impl ScriptCache {
         let scripts = Arc::new(SharedScripts::default());
         let listener: Weak<SharedScripts> = Arc::downgrade(&scripts);
         node.broadcasts().add_listener(SCRIPT_NAMESPACE, listener);
-        ScriptCache { node, scripts }
+        let killer = Arc::new(ScriptKiller(Arc::clone(&node)));
+        let listener: Weak<ScriptKiller> = Arc::downgrade(&killer);
+        node.broadcasts().add_listener(SCRIPT_NAMESPACE, listener);
+        ScriptCache { compiler: Compiler::new(Arc::clone(&node)), node, scripts, _killer: killer }
     }
 
     /// Returns the number of cached scripts.
@@ -98,8 +109,8 @@ impl ScriptCache {
                  at least one key",
             ));
         }
-        if subcommand.eq_ignore_ascii_case(b"flush") {
-            // The cache is shared by all databases.
+        if subcommand.eq_ignore_ascii_case(b"flush") || subcommand.eq_ignore_ascii_case(b"kill") {
+            // These affect the scripts of all databases.
             let required = RequiredAccess::Cluster(Permission::Write);
             if let Err(denial) = self.node.access().authorize(Some(caller), required) {
                 log_denied_request(&self.node, "redis", caller, &denial);
@@ -131,10 +142,10 @@ impl ScriptCache {
                 Ok(RespValue::Array(digests.iter().map(exists).map(RespValue::count).collect()))
             }
             ("FLUSH", modes) if modes.len() <= 1 && modes.iter().all(is_mode) => {
-                self.broadcast(FLUSH_TOPIC, b"").await.map(|()| OK)
+                self.broadcast(FLUSH_TOPIC, b"").await.map(|_| OK)
             }
             ("FLUSH", _) => Err(RespValue::error("ERR SCRIPT FLUSH accepts only SYNC or ASYNC")),
-            ("KILL", []) => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
+            ("KILL", []) => self.kill().await,
             ("KILL", _) => Err(CommandError::WrongArity("script|kill").into()),
             ("HELP", []) => Ok(RespValue::Array(SCRIPT_HELP.map(RespValue::simple).into())),
             (name, _) => Err(unknown_subcommand("SCRIPT", name)),
@@ -157,28 +168,52 @@ impl ScriptCache {
     }
 
     /// Caches the script of an `EVAL` on all nodes, if it is new and valid.
-    async fn remember(&self, caller: &Caller, source: &[u8]) {
+    async fn remember(&self, caller: &Caller, source: &Argument) {
         let is_new =
             source.len() <= MAX_SCRIPT_BYTES && self.find(sha1_hex(source).as_bytes()).is_none();
-        if is_new && self.may_add_scripts(caller) && check_syntax(source).is_ok() {
+        if source.len() > MAX_HASHED_BYTES_WITHOUT_YIELD {
+            tokio::task::yield_now().await;
+        }
+        if is_new && self.may_add_scripts(caller) && self.compiler.check(source).await.is_ok() {
             // If the node is not serving, the `EVAL` itself reports that.
             let _not_serving = self.broadcast(EVAL_TOPIC, source).await;
         }
     }
 
-    async fn load(&self, source: &[u8]) -> Result<RespValue, RespValue> {
-        check_syntax(source)?;
+    async fn load(&self, source: &Argument) -> Result<RespValue, RespValue> {
+        self.compiler.check(source).await?;
         // Broadcast a script even if it is cached here, because another node may have restarted.
         self.broadcast(LOAD_TOPIC, source).await?;
         Ok(RespValue::bulk(sha1_hex(source)))
     }
 
-    /// Applies a change to the caches of all nodes, including this one.
-    async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> Result<(), RespValue> {
+    /// Kills the scripts on all nodes, because the leader of a shard can be on any of them.
+    async fn kill(&self) -> Result<RespValue, RespValue> {
+        match self.broadcast(KILL_TOPIC, b"").await? {
+            0 => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
+            _ => Ok(OK),
+        }
+    }
+
+    /// Sends a message to all nodes, including this one. Returns the sum of the listeners' results.
+    async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> Result<u64, RespValue> {
         let payload = Bytes::copy_from_slice(payload);
         let messages = vec![TopicMessage { topic: Key::new(topic), payload }];
         let published = self.node.broadcasts().publish(SCRIPT_NAMESPACE, messages).await;
-        published.map(drop).map_err(error_reply)
+        published.map(|counts| counts.iter().sum()).map_err(error_reply)
+    }
+}
+
+/// The listener that executes `SCRIPT KILL` on a node, and counts the killed scripts.
+struct ScriptKiller(Arc<Node>);
+
+impl Listener for ScriptKiller {
+    fn on_message(&self, message: &TopicMessage) -> u64 {
+        let local = &self.0.local;
+        match message.topic.as_bytes() {
+            KILL_TOPIC => local.turns.kill_calls(local.env.now()),
+            _ => 0,
+        }
     }
 }
 
@@ -187,7 +222,14 @@ impl ScriptCache {
 struct SharedScripts(Mutex<Scripts>);
 
 impl Listener for SharedScripts {
-    fn on_message(&self, message: &TopicMessage) {
+    fn on_message(&self, message: &TopicMessage) -> u64 {
+        self.apply(message);
+        0
+    }
+}
+
+impl SharedScripts {
+    fn apply(&self, message: &TopicMessage) {
         let origin = match message.topic.as_bytes() {
             LOAD_TOPIC => Origin::Loaded,
             EVAL_TOPIC => Origin::Evaluated,
@@ -304,7 +346,7 @@ mod tests {
     fn broadcasts_add_and_remove_scripts() {
         let shared = SharedScripts::default();
         let send = |topic| {
-            shared.on_message(&TopicMessage { topic: Key::new(topic), payload: "return 1".into() })
+            shared.apply(&TopicMessage { topic: Key::new(topic), payload: "return 1".into() })
         };
         let digest = *b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
         send(LOAD_TOPIC);

@@ -10,12 +10,13 @@ use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::context::audit::{CallPart, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL};
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
-use coterie_redis_engine::command::{Effect, ScriptLimits};
+use coterie_redis_engine::command::Effect;
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 
 use crate::command_info::call_mode;
+use crate::compiler::script_limits;
 use crate::database::Database;
 use crate::errors::{error_reply, is_transient, read_error_reply};
 
@@ -193,10 +194,7 @@ fn build_call(
 ) -> ProcedureCall {
     let node = database.client.node;
     let settings = &node.config.redis;
-    let script_limits = settings.scripts.then_some(ScriptLimits {
-        max_time_ms: settings.script_timeout.as_millis() as u64,
-        max_memory_bytes: settings.script_memory_bytes,
-    });
+    let script_limits = settings.scripts.then(|| script_limits(&node.config));
     let mut call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard,

@@ -11,6 +11,7 @@ mod failures;
 mod order;
 mod pubsub;
 mod retries;
+mod scripts;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -318,7 +318,7 @@ settings! {
         "redis-scripts" "true|false" config.redis.scripts as BOOL,
             "Allow Redis clients to run Lua scripts";
         "redis-script-timeout" "DURATION" config.redis.script_timeout as DURATION,
-            "Abort a Lua script that runs for longer than this. Its shard waits while it runs";
+            "Abort a Lua script that uses more CPU time than this. Its shard waits while it runs";
         "redis-script-memory" "SIZE" config.redis.script_memory_bytes as SIZE,
             "Abort a Lua script that uses more memory than this";
         "redis-pipeline-order" "partition|strict" config.redis.pipeline_order as PIPELINE_ORDER,

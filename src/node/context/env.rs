@@ -31,6 +31,11 @@ pub trait Env: Send + Sync {
         self.wall_ms().saturating_mul(1000)
     }
 
+    /// Returns the CPU time that the current thread has used. Simulations do not model it.
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns a random number.
     fn random(&self) -> u64;
 
@@ -107,6 +112,10 @@ impl Env for SystemEnv {
         // observed.
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn thread_cpu_time(&self) -> Duration {
+        coterie_net::cpu_time::thread_cpu_time()
     }
 
     fn random(&self) -> u64 {

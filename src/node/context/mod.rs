@@ -13,3 +13,4 @@ pub(crate) mod pacing;
 pub mod start_error;
 pub(crate) mod tasks;
 pub(crate) mod traces;
+pub mod turns;

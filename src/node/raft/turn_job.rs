@@ -4,7 +4,7 @@
 //! after the last applied entry, for as long as no further entry is applied. If one is, the
 //! scheduler discards the turn.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +22,14 @@ use coterie_core::shard::procedure::turn::{
 };
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::shard::stored::StoredValue;
-use coterie_core::types::{GroupId, Key, KeyspaceId, Record, ReplicaId, Revision, Term};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Moment, Record, ReplicaId, Revision, Term};
 use coterie_storage::store::Store;
 use tokio::sync::Semaphore;
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
 use crate::context::tasks::NodeTasks;
+use crate::context::turns::RunningTurn;
 use crate::raft::calls::ShardTombstoneRuns;
 use crate::raft::overlay::RowOverlay;
 use crate::raft::turn_memory::{TurnBudget, TurnGrant};
@@ -165,7 +166,12 @@ impl TurnJob {
             read_error: OnceCell::new(),
         };
         let started = local.env.now();
-        let resources = NodeResources { local, memory: grant.working_memory() };
+        let resources = NodeResources {
+            local,
+            memory: grant.working_memory(),
+            turn: local.turns.register(group, started),
+            last_cpu_reading: Cell::new(None),
+        };
         let output = self.context.execute(&self.calls, &rows, &resources);
         local.metrics.turn_seconds.observe(local.env.now().since(started));
         local.metrics.turns.inc();
@@ -179,11 +185,41 @@ impl TurnJob {
 struct NodeResources<'a> {
     local: &'a LocalNode,
     memory: WorkingMemory,
+    turn: RunningTurn<'a>,
+    last_cpu_reading: Cell<Option<CpuReading>>,
+}
+
+/// A reading of the thread's CPU time. It takes a system call, so it is reused for a millisecond.
+#[derive(Clone, Copy)]
+struct CpuReading {
+    at_ms: u64,
+    cpu_ms: u64,
 }
 
 impl TurnResources for NodeResources<'_> {
     fn now_ms(&self) -> u64 {
         self.local.env.now().0 / 1000
+    }
+
+    fn cpu_ms(&self) -> u64 {
+        let at_ms = self.now_ms();
+        if let Some(reading) = self.last_cpu_reading.get().filter(|last| last.at_ms == at_ms) {
+            return reading.cpu_ms;
+        }
+        let cpu_ms = self.local.env.thread_cpu_time().as_millis() as u64;
+        self.last_cpu_reading.set(Some(CpuReading { at_ms, cpu_ms }));
+        cpu_ms
+    }
+
+    fn set_killable(&self, call_started_ms: Option<u64>) {
+        match call_started_ms {
+            Some(ms) => self.turn.allow_kill(Moment::default() + Duration::from_millis(ms)),
+            None => self.turn.forbid_kill(),
+        }
+    }
+
+    fn is_killed(&self) -> bool {
+        self.turn.is_killed()
     }
 
     fn memory(&self) -> &WorkingMemory {

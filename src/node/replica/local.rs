@@ -138,6 +138,7 @@ impl LocalNode {
             hint_log,
             meters: Arc::default(),
             hot_keys: HotKeySampler::new(env.now()),
+            turns: Default::default(),
             encryption: Default::default(),
             metrics: Arc::clone(metrics),
             files,

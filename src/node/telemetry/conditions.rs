@@ -27,6 +27,8 @@ conditions! {
     NoLeader = "no_leader",
     /// The system group has had no leader for some time.
     NoSystemLeader = "no_system_leader",
+    /// A shard's leader has been executing one request for some time, while the others wait.
+    ShardStuck = "shard_stuck",
     /// A keyspace has more replicas than there are nodes to store them.
     UnderReplicated = "under_replicated",
     /// A region that transfers have bypassed has not handed over its rows yet.

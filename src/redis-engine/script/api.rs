@@ -1,6 +1,6 @@
 //! The `redis` library, through which a script runs commands.
 
-use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use coterie_core::cluster::access::Permission;
 use coterie_core::shard::procedure::transaction::TransactionError;
@@ -9,9 +9,9 @@ use crate::arguments::to_key;
 use crate::batch::CommandArguments;
 use crate::command::{Argument, CommandError, CommandResult, Context, Effect, KeySpec};
 use crate::reply::RespValue;
-use crate::script::budget;
+use crate::script::budget::{self, Buffer, Reservation};
 use crate::script::convert::{ReplyToLua, tagged};
-use crate::script::native::{Call, ScriptError, as_number, define, format_number};
+use crate::script::native::{Call, ScriptError, as_number, define, error_text, format_number};
 use crate::script::source::sha1_hex;
 
 /// The maximum size of a message in the server log.
@@ -43,7 +43,9 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     let library = lua.create_table_from(CONSTANTS)?;
     library.raw_set("REDIS_VERSION", "7.2.0")?;
     define(lua, &library, "error_reply", |call| reply_table(call, "err", with_error_prefix))?;
-    define(lua, &library, "status_reply", |call| reply_table(call, "ok", str::to_owned))?;
+    define(lua, &library, "status_reply", |call| {
+        reply_table(call, "ok", |_, text| Ok(text.clone()))
+    })?;
     define(lua, &library, "sha1hex", digest)?;
     define(lua, &library, "log", log)?;
     define(lua, &library, "setresp", select_protocol)?;
@@ -59,19 +61,32 @@ fn raise(message: &str) -> Error {
     ScriptError::Reply(format!("ERR {message}")).into()
 }
 
-fn reply_table(call: &Call<'_>, tag: &str, normalize: fn(&str) -> String) -> Result<Value> {
+fn reply_table(
+    call: &Call<'_>,
+    tag: &str,
+    normalize: fn(&Lua, &LuaString) -> Result<LuaString>,
+) -> Result<Value> {
     match call.value(1) {
         Value::String(text) if call.arguments.len() == 1 => {
-            tagged(call.lua, tag, normalize(&text.to_string_lossy()))
+            tagged(call.lua, tag, normalize(call.lua, text)?)
         }
         _ => tagged(call.lua, "err", "ERR wrong number or type of arguments"),
     }
 }
 
 /// Adds the prefix `ERR` to an error that consists of a single word.
-fn with_error_prefix(text: &str) -> String {
-    let text = text.strip_prefix('-').unwrap_or(text).trim_end_matches(['\r', '\n']);
-    if text.contains(' ') { text.to_owned() } else { format!("ERR {text}") }
+fn with_error_prefix(lua: &Lua, text: &LuaString) -> Result<LuaString> {
+    let bytes = text.as_bytes();
+    let mut text = bytes.strip_prefix(b"-").unwrap_or(&bytes[..]);
+    while let [rest @ .., b'\r' | b'\n'] = text {
+        text = rest;
+    }
+    let mut output = Buffer::new(lua)?;
+    if !text.contains(&b' ') {
+        output.push(b"ERR ")?;
+    }
+    output.push(text)?;
+    output.finish()
 }
 
 fn digest(call: &Call<'_>) -> Result<String> {
@@ -151,22 +166,22 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     /// Implements `redis.call`, which raises an error reply.
     pub(super) fn call(&mut self, lua: &Lua, values: MultiValue) -> Result<Value> {
         match self.execute(lua, values)? {
-            RespValue::Error(text) => Err(ScriptError::Reply(text).into()),
-            reply => ReplyToLua::new(lua, is_resp3(lua)).convert(&reply),
+            RespValue::Error(text) => Err(ScriptError::Reply(error_text(text.as_bytes())).into()),
+            reply => to_lua(lua, &reply),
         }
     }
 
     /// Implements `redis.pcall`, which returns an error reply.
     pub(super) fn protected_call(&mut self, lua: &Lua, values: MultiValue) -> Result<Value> {
-        let reply = self.execute(lua, values)?;
-        ReplyToLua::new(lua, is_resp3(lua)).convert(&reply)
+        to_lua(lua, &self.execute(lua, values)?)
     }
 
     /// Implements `redis.acl_check_cmd`. For a command that writes, it checks the write permission
     /// on all keys.
     pub(super) fn is_permitted(&self, lua: &Lua, values: MultiValue) -> Result<bool> {
         let invalid = |_| raise("Invalid command passed to redis.acl_check_cmd()");
-        let arguments = to_arguments(lua, values)?.map_err(invalid)?;
+        let _copies = reserve_arguments(lua, &values)?;
+        let arguments = to_arguments(values).map_err(invalid)?;
         let command = (self.context.resolve)(&arguments).map_err(invalid)?;
         let permission =
             if command.effect == Effect::Read { Permission::Read } else { Permission::Write };
@@ -178,7 +193,8 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
 
     fn execute(&mut self, lua: &Lua, values: MultiValue) -> Result<RespValue> {
         budget::check(lua)?;
-        let result = to_arguments(lua, values)?.and_then(|arguments| self.run(&arguments));
+        let _copies = reserve_arguments(lua, &values)?;
+        let result = to_arguments(values).and_then(|arguments| self.run(&arguments));
         // Overwritten values are kept for a rollback, outside the Lua heap.
         if self.context.transaction.undo_bytes() > self.max_undo_bytes {
             return Err(budget::abort_out_of_memory(lua));
@@ -201,8 +217,10 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
         let reply = self.context.run(arguments)?;
         // A blocking command has returned the reply for a timeout, and must not wait.
         self.context.blocked = None;
-        self.published_bytes += self.context.published_bytes_since(publication_count);
+        let published_bytes = self.context.published_bytes_since(publication_count);
+        self.published_bytes += published_bytes;
         self.context.check_reply_size(self.published_bytes)?;
+        self.context.transaction.reserve_memory(published_bytes)?;
         Ok(reply)
     }
 
@@ -224,30 +242,37 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     }
 }
 
-/// Converts the arguments of `redis.call`. The inner error is the reply to invalid arguments.
-fn to_arguments(
-    lua: &Lua,
-    values: MultiValue,
-) -> Result<std::result::Result<CommandArguments, CommandError>> {
+/// Converts the reply to a command, whose memory is reserved in the meantime.
+fn to_lua(lua: &Lua, reply: &RespValue) -> Result<Value> {
+    let _reply = Reservation::new(lua, reply.memory_bytes())?;
+    ReplyToLua::new(lua, is_resp3(lua)).convert(reply)
+}
+
+/// Reserves the memory for copies of the arguments of `redis.call`. The same large string may be
+/// passed thousands of times.
+fn reserve_arguments<'a>(lua: &'a Lua, values: &MultiValue) -> Result<Reservation<'a>> {
+    let lengths = values.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
+    let mut reservation = Reservation::within_script_limit(lua, lengths.sum())?;
+    reservation.grow(values.len() * (size_of::<Value>() + size_of::<Argument>()))?;
+    Ok(reservation)
+}
+
+/// Converts the arguments of `redis.call`.
+fn to_arguments(values: MultiValue) -> std::result::Result<CommandArguments, CommandError> {
     if values.is_empty() {
         let problem = "Please specify at least one argument for this redis lib call";
-        return Ok(Err(CommandError::invalid(problem)));
+        return Err(CommandError::invalid(problem));
     }
-    // Each argument is copied, and the same large string may be passed thousands of times.
-    let mut free_bytes = budget::free_bytes(lua);
     let mut arguments = CommandArguments::with_capacity(values.len());
     for value in values {
         if let Value::String(text) = value {
-            let text = text.as_bytes();
-            let remaining = free_bytes.checked_sub(text.len());
-            free_bytes = remaining.ok_or_else(|| budget::abort_out_of_memory(lua))?;
-            arguments.push(Argument::new(&text));
+            arguments.push(Argument::new(&text.as_bytes()));
         } else if let Some(number) = as_number(&value) {
             arguments.push(Argument::new(format_number(number, 17).as_bytes()));
         } else {
             let problem = "Lua redis lib command arguments must be strings or integers";
-            return Ok(Err(CommandError::invalid(problem)));
+            return Err(CommandError::invalid(problem));
         }
     }
-    Ok(Ok(arguments))
+    Ok(arguments)
 }

@@ -1,30 +1,30 @@
-//! Enforcement of a script's time and memory limits.
+//! Enforcement of a script's time and memory limits (decision 0110).
 //!
-//! Lua cannot be preempted, so everything that can run for long calls [`check`] regularly. Lua code
-//! does so through an instruction hook, and functions written in Rust through a [`Meter`]. The
-//! allocator limits the Lua heap, and [`Buffer`] limits the results that Rust functions build.
+//! While a script runs, a [`Budget`] supervises its Lua state. The patched interpreter calls it
+//! every few milliseconds to check the time limit, and whenever the heap needs to grow. Functions
+//! that are written in Rust check the time limit through a [`Meter`], and hold a [`Reservation`]
+//! for the data that they copy out of the heap.
 //!
-//! Exceeding a limit [aborts](abort) the script. That raises a Lua error and also records the
-//! reason, so that `pcall` and the other functions that catch errors can raise it again.
+//! Exceeding a limit [aborts](abort) the script. The interpreter then raises an error at every
+//! instruction, so the script cannot continue even if it catches the error.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::cell::{OnceCell, RefCell};
+use std::ffi::{c_int, c_void};
 
-use mlua::{Error, Function, HookTriggers, Lua, LuaString, Result, VmState};
+use coterie_core::shard::procedure::transaction::TransactionError;
+use coterie_core::shard::procedure::working_memory::{MemoryReservation, WorkingMemory};
+use mlua::{Error, Lua, LuaString, Result, lua_State};
 
 use crate::command::{CommandError, ScriptLimits};
 
-/// The number of instructions between calls of the hook.
-const HOOK_INSTRUCTIONS: u32 = 100;
+/// The heap's reservation grows by at least this much at a time.
+const HEAP_STEP_BYTES: usize = 32 << 10;
 
-/// One instruction, such as a comparison of strings, can take time proportional to the size of the
-/// heap. Beyond this size the hook is therefore called more often.
-pub(super) const LARGE_HEAP_BYTES: usize = 8 << 20;
+/// Caught errors are collected once their size exceeds this plus a quarter of the heap.
+const MIN_COLLECTED_ERROR_BYTES: usize = 256 << 10;
 
-/// The number of instructions between calls of the hook once the heap is large.
-const LARGE_HEAP_HOOK_INSTRUCTIONS: u32 = 16;
-
-/// The hook adds up the heap sizes that it sees, and reads the clock when they reach this sum.
-const HOOK_CHECK_BYTES: usize = 1 << 20;
+/// The initial capacity of a [`Buffer`].
+const MIN_BUFFER_BYTES: usize = 128;
 
 /// A [`Meter`] reads the clock after this much work. One unit is the cost of processing a byte.
 const METER_CHECK_UNITS: usize = 64 << 10;
@@ -32,85 +32,177 @@ const METER_CHECK_UNITS: usize = 64 << 10;
 /// The work of reading or creating one Lua value.
 pub(super) const VALUE_UNITS: usize = 64;
 
-/// The work of starting to traverse a table, which may have many empty slots.
-pub(super) const TABLE_UNITS: usize = 1024;
+/// The limits of one use of a Lua state.
+pub(super) struct Allowance<'a> {
+    pub(super) limits: ScriptLimits,
+    /// The account for the heap and for all copies of its data.
+    pub(super) memory: &'a WorkingMemory,
+    /// Returns the reason if the script must stop. It must not use the Lua state.
+    pub(super) stop_reason: &'a dyn Fn() -> Option<CommandError>,
+}
 
-/// The limits of the running script, stored in the Lua state.
-struct Budget {
-    limits: ScriptLimits,
-    /// The size of the heap at which allocations fail.
+/// The supervisor of a Lua state. The interpreter can call it during any use of the state, so none
+/// of its cells stays borrowed while the state is used.
+struct Budget<'a> {
+    lua: &'a Lua,
+    allowance: &'a Allowance<'a>,
+    /// The size of the heap at which the script has exceeded its own limit.
     max_heap_bytes: usize,
-    /// A function that returns whether the time limit has passed.
-    is_overdue: Function,
-    has_large_heap: bool,
-    abort_reason: Option<CommandError>,
+    /// The memory of the heap. Its size is the limit of the allocator.
+    heap: RefCell<&'a mut MemoryReservation>,
+    /// The memory of the caught errors that have not been collected.
+    errors: RefCell<MemoryReservation>,
+    abort_reason: OnceCell<CommandError>,
 }
 
-/// How a script has used its budget.
-pub(super) struct Usage {
-    /// Whether the heap was large at some point, which leaves the state with a slower hook.
-    pub(super) had_large_heap: bool,
-    pub(super) abort_reason: Option<CommandError>,
-}
+impl Budget<'_> {
+    fn abort(&self, reason: CommandError) {
+        self.abort_reason.get_or_init(|| reason);
+        interpreter::interrupt(self.lua);
+    }
 
-/// Installs the instruction hook in a new state. Coroutines inherit it.
-pub(super) fn install(lua: &Lua) -> Result<()> {
-    set_hook(lua, HOOK_INSTRUCTIONS)
-}
+    fn out_of_memory(&self) -> CommandError {
+        CommandError::ScriptOutOfMemory { max_bytes: self.allowance.limits.max_memory_bytes }
+    }
 
-fn set_hook(lua: &Lua, instructions: u32) -> Result<()> {
-    let unchecked_bytes = AtomicUsize::new(0);
-    lua.set_global_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
-        let heap_bytes = lua.used_memory();
-        let previous_bytes = unchecked_bytes.fetch_add(heap_bytes, Ordering::Relaxed);
-        if previous_bytes + heap_bytes >= HOOK_CHECK_BYTES {
-            unchecked_bytes.store(0, Ordering::Relaxed);
-            check(lua)?;
+    /// Returns whether the script has been aborted, or must be aborted now.
+    fn must_stop(&self) -> bool {
+        if self.abort_reason.get().is_none()
+            && let Some(reason) = (self.allowance.stop_reason)()
+        {
+            self.abort_reason.get_or_init(|| reason);
         }
-        Ok(VmState::Continue)
-    })
+        self.abort_reason.get().is_some()
+    }
+
+    /// Raises the limit of the allocator, so that it accepts at least `bytes` more bytes.
+    fn grow_heap(&self, bytes: usize) -> std::result::Result<(), CommandError> {
+        let needed_bytes = self.lua.used_memory().saturating_add(bytes);
+        if needed_bytes > self.max_heap_bytes {
+            return Err(self.out_of_memory());
+        }
+        let limit_bytes = needed_bytes.saturating_add(HEAP_STEP_BYTES).min(self.max_heap_bytes);
+        self.heap.borrow_mut().resize(limit_bytes).map_err(TransactionError::from)?;
+        self.lua.set_memory_limit(limit_bytes).map(drop).map_err(CommandError::invalid)
+    }
 }
 
-/// Starts to enforce `limits`. Memory that is already in use does not count.
-pub(super) fn start(lua: &Lua, limits: ScriptLimits, is_overdue: Function) -> Result<()> {
-    let max_memory_bytes = usize::try_from(limits.max_memory_bytes).unwrap_or(usize::MAX);
-    let max_heap_bytes = lua.used_memory().saturating_add(max_memory_bytes);
-    lua.set_app_data(Budget {
-        limits,
-        max_heap_bytes,
-        is_overdue,
-        has_large_heap: false,
-        abort_reason: None,
-    });
-    lua.set_memory_limit(max_heap_bytes).map(drop)
+/// The bindings of `lua/lsupervisor.h`.
+#[allow(unsafe_code, reason = "mlua has no bindings for our additions to the interpreter")]
+mod interpreter {
+    use super::{Budget, Lua, c_int, c_void, lua_State};
+
+    type MustStop = unsafe extern "C" fn(*const c_void) -> c_int;
+    type GrowHeap = unsafe extern "C" fn(*const c_void, usize) -> c_int;
+
+    unsafe extern "C" {
+        fn lua_supervise(
+            state: *mut lua_State,
+            must_stop: Option<MustStop>,
+            grow_heap: Option<GrowHeap>,
+            supervisor: *const c_void,
+        );
+        fn lua_supervisor(state: *mut lua_State) -> *const c_void;
+        fn lua_interrupt(state: *mut lua_State);
+        fn lua_interrupted(state: *mut lua_State) -> c_int;
+    }
+
+    unsafe extern "C" fn must_stop(supervisor: *const c_void) -> c_int {
+        // SAFETY: The interpreter passes the pointer from `supervise`, which is still running.
+        let budget = unsafe { &*supervisor.cast::<Budget<'_>>() };
+        budget.must_stop().into()
+    }
+
+    unsafe extern "C" fn grow_heap(supervisor: *const c_void, bytes: usize) -> c_int {
+        // SAFETY: The interpreter passes the pointer from `supervise`, which is still running.
+        let budget = unsafe { &*supervisor.cast::<Budget<'_>>() };
+        budget.grow_heap(bytes).map_err(|reason| budget.abort(reason)).is_ok().into()
+    }
+
+    /// Removes the supervisor of a state on drop.
+    struct Supervised<'a>(&'a Lua);
+
+    impl Drop for Supervised<'_> {
+        fn drop(&mut self) {
+            // SAFETY: The state is valid and locked.
+            self.0.exec_raw_lua(|raw| unsafe {
+                lua_supervise(raw.state(), None, None, std::ptr::null());
+            });
+        }
+    }
+
+    /// Calls `work` while `budget` is the supervisor of its state.
+    pub(super) fn supervise<T>(budget: &Budget<'_>, work: impl FnOnce() -> T) -> T {
+        budget.lua.exec_raw_lua(|raw| {
+            let _supervised = Supervised(budget.lua);
+            let supervisor = std::ptr::from_ref(budget).cast();
+            // SAFETY: `_supervised` removes the pointer before `budget` can be dropped, even after
+            // a panic. The state stays locked until then, so no other thread can use the pointer.
+            unsafe { lua_supervise(raw.state(), Some(must_stop), Some(grow_heap), supervisor) };
+            work()
+        })
+    }
+
+    /// Calls `action` with the supervisor of a state, if it has one.
+    pub(super) fn with_budget<T>(lua: &Lua, action: impl FnOnce(&Budget<'_>) -> T) -> Option<T> {
+        // SAFETY: The state is valid and locked. The pointer is therefore null, or was set by a
+        // call of `supervise` further up this thread's stack.
+        lua.exec_raw_lua(|raw| {
+            unsafe { lua_supervisor(raw.state()).cast::<Budget<'_>>().as_ref() }.map(action)
+        })
+    }
+
+    /// Makes the interpreter raise an error at every further checkpoint.
+    pub(super) fn interrupt(lua: &Lua) {
+        // SAFETY: The state is valid and locked.
+        lua.exec_raw_lua(|raw| unsafe { lua_interrupt(raw.state()) });
+    }
+
+    /// Passes a checkpoint, and returns whether the state is interrupted.
+    pub(super) fn is_interrupted(lua: &Lua) -> bool {
+        // SAFETY: The state is valid and locked, and the function raises no Lua error.
+        lua.exec_raw_lua(|raw| unsafe { lua_interrupted(raw.state()) != 0 })
+    }
 }
 
-/// Stops enforcing the limits.
-pub(super) fn finish(lua: &Lua) -> Result<Usage> {
-    lua.set_memory_limit(0)?;
-    let budget = lua.remove_app_data::<Budget>();
-    Ok(Usage {
-        had_large_heap: budget.as_ref().is_some_and(|budget| budget.has_large_heap),
-        abort_reason: budget.and_then(|budget| budget.abort_reason),
-    })
+/// Calls `work` while the limits of `allowance` apply to `lua`.
+///
+/// `heap` grows to cover the whole heap, and should be kept until the state is closed or idle. The
+/// script's own memory limit does not count the memory that is already in use.
+///
+/// # Errors
+/// Returns the reason if the script was aborted. The state must then be discarded.
+pub(super) fn enforce<T>(
+    lua: &Lua,
+    allowance: &Allowance<'_>,
+    heap: &mut MemoryReservation,
+    work: impl FnOnce() -> T,
+) -> std::result::Result<T, CommandError> {
+    let max_memory_bytes = usize::try_from(allowance.limits.max_memory_bytes).unwrap_or(usize::MAX);
+    let budget = Budget {
+        lua,
+        allowance,
+        max_heap_bytes: lua.used_memory().saturating_add(max_memory_bytes),
+        heap: RefCell::new(heap),
+        errors: RefCell::new(allowance.memory.new_reservation()),
+        abort_reason: OnceCell::new(),
+    };
+    budget.grow_heap(0)?;
+    let output = interpreter::supervise(&budget, work);
+    lua.set_memory_limit(0).map_err(CommandError::invalid)?;
+    budget.abort_reason.into_inner().map_or(Ok(output), Err)
 }
 
 /// Ends the script with `reason` as the reply, and returns the error to raise. The script cannot
 /// catch it, and its writes are discarded.
 pub(super) fn abort(lua: &Lua, reason: CommandError) -> Error {
-    abort_with(lua, |_| reason)
+    interpreter::with_budget(lua, |budget| budget.abort(reason));
+    aborted()
 }
 
 /// Aborts the script because it needs more memory than it may use.
 pub(super) fn abort_out_of_memory(lua: &Lua) -> Error {
-    abort_with(lua, |limits| CommandError::ScriptOutOfMemory { max_bytes: limits.max_memory_bytes })
-}
-
-fn abort_with(lua: &Lua, reason: impl FnOnce(ScriptLimits) -> CommandError) -> Error {
-    if let Some(mut budget) = lua.app_data_mut::<Budget>() {
-        let limits = budget.limits;
-        budget.abort_reason.get_or_insert_with(|| reason(limits));
-    }
+    interpreter::with_budget(lua, |budget| budget.abort(budget.out_of_memory()));
     aborted()
 }
 
@@ -118,49 +210,72 @@ fn aborted() -> Error {
     Error::runtime("the script was aborted")
 }
 
-/// Returns whether an error reports a failed allocation.
-pub(super) fn is_out_of_memory(error: &Error) -> bool {
-    match error {
-        Error::CallbackError { cause, .. } => is_out_of_memory(cause),
-        error => matches!(error, Error::MemoryError(_)),
-    }
-}
-
-/// Fails if the script has been aborted.
-pub(super) fn check_not_aborted(lua: &Lua) -> Result<()> {
-    match lua.app_data_ref::<Budget>() {
-        Some(budget) if budget.abort_reason.is_some() => Err(aborted()),
-        _ => Ok(()),
-    }
-}
-
-/// Aborts the script if its time limit has passed.
+/// Aborts the script if its time limit has passed, or if it has been killed.
 pub(super) fn check(lua: &Lua) -> Result<()> {
-    check_not_aborted(lua)?;
-    let is_heap_large = lua.used_memory() > LARGE_HEAP_BYTES;
-    let Some(mut budget) = lua.app_data_mut::<Budget>() else { return Ok(()) };
-    budget.has_large_heap |= is_heap_large;
-    let is_overdue = budget.is_overdue.clone();
-    drop(budget);
-    if is_heap_large {
-        set_hook(lua, LARGE_HEAP_HOOK_INSTRUCTIONS)?;
+    if interpreter::with_budget(lua, |budget| budget.must_stop()) == Some(true) {
+        interpreter::interrupt(lua);
+        return Err(aborted());
     }
-    match is_overdue.call(()) {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(abort_with(lua, |limits| CommandError::ScriptTimeout {
-            max_ms: limits.max_time_ms,
-        })),
-        Err(error) if is_out_of_memory(&error) => Err(abort_out_of_memory(lua)),
-        // If the script could catch this error, it could evade the time limit by running with a
-        // full stack.
-        Err(_) => Err(abort(lua, CommandError::invalid("script caused a stack overflow"))),
-    }
+    Ok(())
 }
 
 /// Returns how many more bytes the script may allocate.
-pub(super) fn free_bytes(lua: &Lua) -> usize {
-    let max_heap_bytes = lua.app_data_ref::<Budget>().map_or(0, |budget| budget.max_heap_bytes);
-    max_heap_bytes.saturating_sub(lua.used_memory())
+fn free_bytes(lua: &Lua) -> usize {
+    let max_heap_bytes = interpreter::with_budget(lua, |budget| budget.max_heap_bytes);
+    max_heap_bytes.unwrap_or(0).saturating_sub(lua.used_memory())
+}
+
+/// Accounts for a caught error of a Rust function.
+///
+/// The heap has only a small handle to the error's text and stack trace, so the garbage collector
+/// would let any number of them accumulate.
+pub(super) fn charge_caught_error(lua: &Lua, error: &Error) -> Result<()> {
+    let bytes = size_of::<Error>() + error.to_string().len();
+    let max_bytes = MIN_COLLECTED_ERROR_BYTES + lua.used_memory() / 4;
+    let charge = |budget: &Budget<'_>| {
+        let mut total_bytes = budget.errors.borrow().bytes() + bytes;
+        if total_bytes > max_bytes {
+            lua.gc_collect()?;
+            total_bytes = bytes;
+        }
+        resize(lua, &mut budget.errors.borrow_mut(), total_bytes)
+    };
+    interpreter::with_budget(lua, charge).unwrap_or(Ok(()))
+}
+
+fn resize(lua: &Lua, reservation: &mut MemoryReservation, bytes: usize) -> Result<()> {
+    reservation.resize(bytes).map_err(|error| abort(lua, TransactionError::from(error).into()))
+}
+
+/// Memory for data outside the Lua heap. It is released on drop.
+pub(super) struct Reservation<'a> {
+    lua: &'a Lua,
+    memory: MemoryReservation,
+}
+
+impl<'a> Reservation<'a> {
+    /// Reserves `bytes`, or aborts the script if the node does not have them.
+    pub(super) fn new(lua: &'a Lua, bytes: usize) -> Result<Reservation<'a>> {
+        let memory =
+            interpreter::with_budget(lua, |budget| budget.allowance.memory.new_reservation());
+        let mut reservation = Reservation { lua, memory: memory.ok_or_else(aborted)? };
+        reservation.grow(bytes)?;
+        Ok(reservation)
+    }
+
+    /// Like [`new`](Self::new), but the data must also fit into the script's free memory.
+    pub(super) fn within_script_limit(lua: &'a Lua, bytes: usize) -> Result<Reservation<'a>> {
+        if bytes > free_bytes(lua) {
+            return Err(abort_out_of_memory(lua));
+        }
+        Reservation::new(lua, bytes)
+    }
+
+    /// Reserves `bytes` more, or aborts the script if the node does not have them.
+    pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
+        let total_bytes = self.memory.bytes().saturating_add(bytes);
+        resize(self.lua, &mut self.memory, total_bytes)
+    }
 }
 
 /// Counts the work of one call of a Rust function, and checks the time limit at intervals.
@@ -175,6 +290,11 @@ impl<'a> Meter<'a> {
     }
 
     pub(super) fn charge(&mut self, units: usize) -> Result<()> {
+        // Accessing a value can take far longer than its units suggest, for example in a table with
+        // colliding keys. The interpreter's checkpoints allow for that.
+        if units >= VALUE_UNITS && interpreter::is_interrupted(self.lua) {
+            return Err(aborted());
+        }
         self.unchecked_units += units;
         if self.unchecked_units < METER_CHECK_UNITS {
             return Ok(());
@@ -189,11 +309,18 @@ pub(super) struct Buffer<'a> {
     pub(super) meter: Meter<'a>,
     bytes: Vec<u8>,
     max_bytes: usize,
+    /// The memory for the capacity of `bytes`.
+    reservation: Reservation<'a>,
 }
 
 impl<'a> Buffer<'a> {
-    pub(super) fn new(lua: &'a Lua) -> Buffer<'a> {
-        Buffer { meter: Meter::new(lua), bytes: Vec::new(), max_bytes: free_bytes(lua) }
+    pub(super) fn new(lua: &'a Lua) -> Result<Buffer<'a>> {
+        Ok(Buffer {
+            meter: Meter::new(lua),
+            bytes: Vec::new(),
+            max_bytes: free_bytes(lua),
+            reservation: Reservation::new(lua, 0)?,
+        })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -201,14 +328,21 @@ impl<'a> Buffer<'a> {
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<()> {
-        if bytes.len() > self.max_bytes - self.bytes.len() {
+        let length = self.bytes.len() + bytes.len();
+        if length > self.max_bytes {
             return Err(abort_out_of_memory(self.meter.lua));
+        }
+        let old_capacity = self.bytes.capacity();
+        if length > old_capacity {
+            let capacity = (length + length / 4).max(MIN_BUFFER_BYTES).min(self.max_bytes);
+            self.reservation.grow(capacity - old_capacity)?;
+            self.bytes.reserve_exact(capacity - self.bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
         self.meter.charge(bytes.len() + 1)
     }
 
     pub(super) fn finish(self) -> Result<LuaString> {
-        self.meter.lua.create_string(self.bytes)
+        self.meter.lua.create_string(&self.bytes)
     }
 }

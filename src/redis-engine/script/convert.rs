@@ -1,16 +1,19 @@
 //! Conversion between replies and Lua values, by the rules of the Redis scripting API.
 
 use bytes::Bytes;
-use mlua::{IntoLua, Lua, Result, Table, Value};
+use mlua::{IntoLua, Lua, LuaString, Result, Table, Value};
 
 use crate::command::CommandError;
 use crate::reply::{RespValue, format_double};
-use crate::script::budget::{self, Meter, TABLE_UNITS, VALUE_UNITS};
-use crate::script::native::as_number;
+use crate::script::budget::{self, Meter, Reservation, VALUE_UNITS};
+use crate::script::native::{as_number, error_text};
 use crate::wire::MAX_REPLY_DEPTH;
 
 /// The maximum nesting of a script's reply. The reply to `EXEC` adds one more level.
 const MAX_TABLE_DEPTH: usize = MAX_REPLY_DEPTH - 1;
+
+/// The memory of a value in a reply, besides its text. An array may have spare capacity.
+const VALUE_MEMORY_BYTES: usize = 2 * size_of::<RespValue>();
 
 /// Creates a table with one field, which is how Lua represents the reply types that it lacks.
 pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Value> {
@@ -84,23 +87,28 @@ impl<'a> ReplyToLua<'a> {
 /// Converts the value that a script returns into a reply. Metatables are ignored.
 ///
 /// A small heap can describe a huge reply, because tables and strings can be shared. The size is
-/// therefore checked as the reply grows.
+/// therefore checked, and the memory reserved, before each value is copied.
 pub(super) struct LuaToReply<'a> {
     lua: &'a Lua,
     meter: Meter<'a>,
     is_resp3: bool,
     size_bytes: usize,
     max_bytes: usize,
+    reservation: Reservation<'a>,
 }
 
 impl<'a> LuaToReply<'a> {
-    pub(super) fn new(lua: &'a Lua, is_resp3: bool, max_bytes: usize) -> LuaToReply<'a> {
-        LuaToReply { lua, meter: Meter::new(lua), is_resp3, size_bytes: 0, max_bytes }
+    pub(super) fn new(lua: &'a Lua, is_resp3: bool, max_bytes: usize) -> Result<LuaToReply<'a>> {
+        let reservation = Reservation::new(lua, 0)?;
+        let meter = Meter::new(lua);
+        Ok(LuaToReply { lua, meter, is_resp3, size_bytes: 0, max_bytes, reservation })
     }
 
     pub(super) fn convert(&mut self, value: &Value, depth: usize) -> Result<RespValue> {
-        let reply = match value {
-            Value::String(text) => RespValue::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
+        self.reservation.grow(VALUE_MEMORY_BYTES)?;
+        self.count(RespValue::Null.size_bytes())?;
+        Ok(match value {
+            Value::String(text) => self.bulk(text)?,
             Value::Integer(number) => RespValue::Integer(*number),
             // Redis converts with a C cast, which yields the minimum for a number out of range.
             Value::Number(number) if number.abs() < i64::MAX as f64 => {
@@ -110,23 +118,19 @@ impl<'a> LuaToReply<'a> {
             Value::Boolean(flag) if self.is_resp3 => RespValue::Boolean(*flag),
             Value::Boolean(true) => RespValue::Integer(1),
             Value::Table(_) if depth == MAX_TABLE_DEPTH => {
-                RespValue::error("ERR reached lua stack limit")
+                self.error(b"ERR reached lua stack limit")?
             }
-            Value::Table(table) => match tagged_scalar(table)? {
+            Value::Table(table) => match self.tagged_scalar(table)? {
                 Some(reply) => reply,
-                None => return self.collection(table, depth + 1),
+                None => self.collection(table, depth + 1)?,
             },
             _ => RespValue::Null,
-        };
-        self.count(&reply)?;
-        Ok(reply)
+        })
     }
 
     fn collection(&mut self, table: &Table, depth: usize) -> Result<RespValue> {
-        self.count(&RespValue::Array(Vec::new()))?;
         let mut values = Vec::new();
         if let Value::Table(map) = table.raw_get("map")? {
-            self.meter.charge(TABLE_UNITS)?;
             for entry in map.pairs::<Value, Value>() {
                 let (key, value) = entry?;
                 values.push(self.convert(&key, depth)?);
@@ -135,7 +139,6 @@ impl<'a> LuaToReply<'a> {
             return Ok(RespValue::Map(values));
         }
         if let Value::Table(set) = table.raw_get("set")? {
-            self.meter.charge(TABLE_UNITS)?;
             for entry in set.pairs::<Value, Value>() {
                 values.push(self.convert(&entry?.0, depth)?);
             }
@@ -148,34 +151,66 @@ impl<'a> LuaToReply<'a> {
         Ok(RespValue::Array(values))
     }
 
-    fn count(&mut self, reply: &RespValue) -> Result<()> {
-        self.size_bytes += reply.size_bytes();
+    /// Converts a table that represents a single value. Big numbers and verbatim strings become
+    /// bulk strings, as they do in RESP2.
+    fn tagged_scalar(&mut self, table: &Table) -> Result<Option<RespValue>> {
+        if let Value::String(text) = table.raw_get("err")? {
+            return self.error(&text.as_bytes()).map(Some);
+        }
+        if let Value::String(text) = table.raw_get("ok")? {
+            return self.status(&text.as_bytes()).map(Some);
+        }
+        if let Some(number) = as_number(&table.raw_get("double")?) {
+            return Ok(Some(RespValue::Double(number)));
+        }
+        let text = match table.raw_get("verbatim_string")? {
+            Value::Table(verbatim) if verbatim.raw_get::<Value>("format")?.is_string() => {
+                verbatim.raw_get("string")?
+            }
+            _ => table.raw_get("big_number")?,
+        };
+        let Value::String(text) = text else { return Ok(None) };
+        self.bulk(&text).map(Some)
+    }
+
+    fn bulk(&mut self, text: &LuaString) -> Result<RespValue> {
+        let text = text.as_bytes();
+        self.count(text.len())?;
+        Ok(RespValue::Bulk(Bytes::copy_from_slice(&text)))
+    }
+
+    fn error(&mut self, message: &[u8]) -> Result<RespValue> {
+        let mut text = error_text(message);
+        text.shrink_to_fit();
+        self.count(text.len())?;
+        Ok(RespValue::Error(text))
+    }
+
+    /// Converts a status, whose invalid bytes become replacement characters of three bytes each.
+    fn status(&mut self, bytes: &[u8]) -> Result<RespValue> {
+        let parts = || {
+            bytes.utf8_chunks().flat_map(|chunk| {
+                [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "\u{fffd}" }]
+            })
+        };
+        let mut length = 0;
+        for part in parts() {
+            self.count(part.len())?;
+            length += part.len();
+        }
+        let mut text = String::with_capacity(length);
+        text.extend(parts());
+        Ok(RespValue::Simple(text.into()))
+    }
+
+    /// Accounts for `bytes` more bytes of the reply.
+    fn count(&mut self, bytes: usize) -> Result<()> {
+        self.size_bytes += bytes;
         if self.size_bytes > self.max_bytes {
             let reason = CommandError::ReplyTooLarge { max_bytes: self.max_bytes };
             return Err(budget::abort(self.lua, reason));
         }
-        self.meter.charge(VALUE_UNITS + reply.size_bytes())
+        self.reservation.grow(bytes)?;
+        self.meter.charge(VALUE_UNITS + bytes)
     }
-}
-
-/// Converts a table that represents a single value. Big numbers and verbatim strings become bulk
-/// strings, as they do in RESP2.
-fn tagged_scalar(table: &Table) -> Result<Option<RespValue>> {
-    if let Value::String(text) = table.raw_get("err")? {
-        return Ok(Some(RespValue::Error(text.to_string_lossy())));
-    }
-    if let Value::String(text) = table.raw_get("ok")? {
-        return Ok(Some(RespValue::Simple(text.to_string_lossy().into())));
-    }
-    if let Some(number) = as_number(&table.raw_get("double")?) {
-        return Ok(Some(RespValue::Double(number)));
-    }
-    let text = match table.raw_get("verbatim_string")? {
-        Value::Table(verbatim) if verbatim.raw_get::<Value>("format")?.is_string() => {
-            verbatim.raw_get("string")?
-        }
-        _ => table.raw_get("big_number")?,
-    };
-    let Value::String(text) = text else { return Ok(None) };
-    Ok(Some(RespValue::Bulk(Bytes::copy_from_slice(&text.as_bytes()))))
 }

@@ -5,7 +5,7 @@
 
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
-use crate::script::budget::{Buffer, Meter, TABLE_UNITS, VALUE_UNITS};
+use crate::script::budget::{Buffer, Meter, VALUE_UNITS};
 use crate::script::native::{Call, as_number, define, format_number, type_name};
 
 /// The maximum nesting of arrays and objects, which bounds the recursion in both directions.
@@ -139,7 +139,7 @@ fn check_one_argument(call: &Call<'_>) -> Result<()> {
 fn encode(call: &Call<'_>) -> Result<LuaString> {
     check_one_argument(call)?;
     let options = JsonOptions::current(call.lua);
-    let mut encoder = Encoder { call, options, output: Buffer::new(call.lua) };
+    let mut encoder = Encoder { call, options, output: Buffer::new(call.lua)? };
     encoder.value(call.value(1), 0)?;
     encoder.output.finish()
 }
@@ -224,7 +224,7 @@ impl Encoder<'_> {
 
     /// Returns the highest index if the table is to be encoded as an array.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>> {
-        self.output.meter.charge(TABLE_UNITS)?;
+        self.output.meter.charge(VALUE_UNITS)?;
         let mut count = 0;
         let mut length = 0;
         for entry in table.pairs::<Value, Value>() {
@@ -379,30 +379,30 @@ impl Decoder<'_> {
         }
     }
 
-    /// Reads a string, starting at its opening quote. It is never longer than its encoding.
+    /// Reads a string, starting at its opening quote.
     fn string(&mut self) -> Result<Token> {
-        let mut text = Vec::new();
+        let mut text = Buffer::new(self.call.lua)?;
         let mut rest = &self.input[self.offset + 1..];
         let problem = loop {
             let plain_bytes = rest.iter().take_while(|byte| !b"\"\\\0".contains(byte)).count();
-            text.extend_from_slice(&rest[..plain_bytes]);
+            text.push(&rest[..plain_bytes])?;
             rest = &rest[plain_bytes..];
             match rest {
                 [b'"', after @ ..] => {
                     self.offset = self.input.len() - after.len();
-                    return Ok(Token::Scalar(Value::String(self.call.lua.create_string(text)?)));
+                    return Ok(Token::Scalar(Value::String(text.finish()?)));
                 }
                 [b'\\', b'u', ..] => {
                     let Some((character, after)) = parse_unicode_escape(rest) else {
                         break "invalid unicode escape code";
                     };
-                    text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                    text.push(character.encode_utf8(&mut [0; 4]).as_bytes())?;
                     rest = after;
                 }
                 [b'\\', after @ ..] => {
                     let escape = ESCAPES.iter().find(|(letter, _)| after.first() == Some(letter));
                     let Some((_, byte)) = escape else { break "invalid escape code" };
-                    text.push(*byte);
+                    text.push(&[*byte])?;
                     rest = &after[1..];
                 }
                 _ => break "unexpected end of string",

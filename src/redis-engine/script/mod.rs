@@ -8,8 +8,8 @@
 //!
 //! * It raises an error, or does not catch the error of a command. As in Redis, the reply is that
 //!   error, and the earlier writes take effect.
-//! * It is *aborted*, because it exceeds a limit or accesses a key that it must not. It cannot catch
-//!   that, and none of its writes or messages take effect.
+//! * It is *aborted*, because it exceeds a limit, is killed, or accesses a key that it must not. It
+//!   cannot catch that, and none of its writes or messages take effect.
 //!
 //! `sandbox` sets up and pools the Lua states, and `budget` enforces the limits. `api` is the
 //! `redis` library, and `convert` translates replies. `json`, `msgpack`, `bit` and `structs` are the
@@ -30,9 +30,8 @@ mod structs;
 #[cfg(test)]
 mod tests;
 
-use std::time::{Duration, Instant};
-
 use coterie_core::shard::procedure::transaction::TransactionError;
+use coterie_core::shard::procedure::working_memory::WorkingMemory;
 
 use crate::arguments::parse_integer;
 use crate::command::{
@@ -40,12 +39,13 @@ use crate::command::{
 };
 use crate::route::{Route, ServerCommand};
 use crate::script::api::Database;
-use crate::script::sandbox::{Allowance, Invocation};
+use crate::script::budget::Allowance;
+use crate::script::sandbox::Invocation;
 use crate::script::source::{DeclaredAccess, Source};
 pub use crate::script::source::{MAX_SCRIPT_BYTES, sha1_hex};
 
-/// A script gets its full time limit if it starts within this time of the start of its call. The
-/// scripts of one long transaction therefore share a limit.
+/// A script gets its full time limit if its call has used at most this much CPU time since its
+/// first script started. The scripts of one long transaction therefore share a limit.
 const MAX_START_DELAY_MS: u64 = 100;
 
 const KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
@@ -64,19 +64,24 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::local("script", -2, Route::Server(ServerCommand::Script)),
 ];
 
-/// Compiles a script without running it, within the default [`ScriptLimits`].
+/// Compiles a script without running it. Blocks for up to the time limit.
+///
+/// `cpu_ms` returns the CPU time of the current thread in milliseconds.
 ///
 /// # Errors
-/// Fails if the script is too large, or if its header or its code is invalid.
-pub fn check_syntax(source: &[u8]) -> Result<(), CommandError> {
-    let limits = ScriptLimits::default();
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "limits CPU time, which simulations do not model"
-    )]
-    let started = Instant::now();
-    let is_overdue = || started.elapsed() > Duration::from_millis(limits.max_time_ms);
-    sandbox::compile(Source::parse(source)?, &Allowance { limits, is_overdue: &is_overdue })
+/// Fails if the script is too large, if its header or its code is invalid, or if compiling it
+/// exceeds a limit.
+pub fn check_syntax(
+    source: &[u8],
+    limits: ScriptLimits,
+    memory: &WorkingMemory,
+    cpu_ms: &dyn Fn() -> u64,
+) -> Result<(), CommandError> {
+    let max_ms = limits.max_time_ms;
+    let deadline_ms = cpu_ms().saturating_add(max_ms);
+    let stop_reason = || (cpu_ms() > deadline_ms).then_some(CommandError::ScriptTimeout { max_ms });
+    let allowance = Allowance { limits, memory, stop_reason: &stop_reason };
+    sandbox::compile(Source::parse(source)?, &allowance)
 }
 
 fn evaluate(
@@ -99,12 +104,15 @@ fn evaluate(
     }
 
     let environment = context.transaction.environment();
-    let started_ms = environment.elapsed_ms();
-    let deadline_ms = started_ms.min(MAX_START_DELAY_MS).saturating_add(limits.max_time_ms);
-    if started_ms > deadline_ms {
-        return Err(CommandError::ScriptTimeout { max_ms: limits.max_time_ms });
-    }
-    let is_overdue = || environment.elapsed_ms() > deadline_ms;
+    let deadline_ms =
+        environment.cpu_ms().min(MAX_START_DELAY_MS).saturating_add(limits.max_time_ms);
+    let stop_reason = || {
+        if environment.is_killed() {
+            return Some(CommandError::ScriptKilled);
+        }
+        let timeout = CommandError::ScriptTimeout { max_ms: limits.max_time_ms };
+        (environment.cpu_ms() > deadline_ms).then_some(timeout)
+    };
     let invocation = Invocation {
         source,
         keys,
@@ -113,16 +121,19 @@ fn evaluate(
         max_reply_bytes: environment.limits().max_reply_bytes,
     };
     let is_read_only = effect == Effect::Read || source.access == DeclaredAccess::ReadOnly;
-    let outer_deadline_ms = context.transaction.replace_deadline(deadline_ms);
+    environment.set_killable(true);
+    context.transaction.set_cpu_deadline(Some(deadline_ms));
     let database = Database::new(context, is_read_only, limits.max_memory_bytes);
-    let allowance = Allowance { limits, is_overdue: &is_overdue };
+    let allowance = Allowance { limits, memory: environment.memory(), stop_reason: &stop_reason };
     let result = sandbox::run(&invocation, database, &allowance);
-    context.transaction.replace_deadline(outer_deadline_ms);
-    let timeout = CommandError::ScriptTimeout { max_ms: limits.max_time_ms };
+    context.transaction.set_cpu_deadline(None);
+    environment.set_killable(false);
     match result {
-        Err(CommandError::Transaction(TransactionError::DeadlineExceeded)) => Err(timeout),
-        // The limit may have passed since the last periodic check.
-        Ok(_) if is_overdue() => Err(timeout),
+        // The script may have had to stop since the last periodic check, or during a command.
+        Ok(_) | Err(CommandError::Transaction(TransactionError::DeadlineExceeded)) => {
+            stop_reason().map_or(result, Err)
+        }
+        _ if environment.is_killed() => Err(CommandError::ScriptKilled),
         result => result,
     }
 }

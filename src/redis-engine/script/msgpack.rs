@@ -4,7 +4,7 @@
 
 use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
 
-use crate::script::budget::{Buffer, Meter, TABLE_UNITS, VALUE_UNITS};
+use crate::script::budget::{Buffer, Meter, VALUE_UNITS};
 use crate::script::native::{Call, MAX_RESULTS, define};
 
 /// Tables below this depth are encoded as nil, as in Redis. This also ends cycles.
@@ -33,7 +33,7 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
     if call.arguments.is_empty() {
         return Err(call.bad_argument(0, "MessagePack pack needs input."));
     }
-    let mut output = Buffer::new(call.lua);
+    let mut output = Buffer::new(call.lua)?;
     for value in &call.arguments {
         encode(&mut output, value, 0)?;
     }
@@ -88,7 +88,7 @@ fn encode_integer(output: &mut Buffer<'_>, number: i64) -> Result<()> {
 
 /// Encodes a table as an array if its keys are exactly 1 to n, and otherwise as a map.
 fn encode_table(output: &mut Buffer<'_>, table: &Table, depth: usize) -> Result<()> {
-    output.meter.charge(TABLE_UNITS)?;
+    output.meter.charge(VALUE_UNITS)?;
     let mut count = 0;
     let mut max_index = 0;
     table.for_each(|key: Value, _: Value| {

@@ -15,6 +15,9 @@ pub(super) const SCRIPT_CHUNK_NAME: &str = "@user_script";
 /// The number of stack frames that are searched for the script's current line.
 const MAX_SEARCHED_FRAMES: usize = 12;
 
+/// The number of bytes of an error message that are copied out of the Lua heap.
+pub(super) const MAX_ERROR_BYTES: usize = 64 << 10;
+
 /// The number of values that Lua lets one function return.
 pub(super) const MAX_RESULTS: usize = 8000;
 
@@ -32,6 +35,14 @@ pub(super) enum ScriptError {
 impl From<ScriptError> for Error {
     fn from(error: ScriptError) -> Error {
         Error::external(error)
+    }
+}
+
+/// Converts an error message to text. A long message is truncated.
+pub(super) fn error_text(message: &[u8]) -> String {
+    match message.split_at_checked(MAX_ERROR_BYTES) {
+        Some((start, [_, ..])) => format!("{}...", String::from_utf8_lossy(start)),
+        _ => String::from_utf8_lossy(message).into_owned(),
     }
 }
 

@@ -3,13 +3,12 @@
 -- `host` holds functions written in Rust, and `libraries` the libraries that Redis adds to Lua.
 local host, libraries = ...
 
-local error, load, next, rawget, rawset = error, load, next, rawget, rawset
+local error, loadstring, next, rawget, rawset = error, loadstring, next, rawget, rawset
 local setmetatable, tonumber, type = setmetatable, tonumber, type
-local raw_pcall, raw_xpcall, raw_unpack = pcall, xpcall, unpack
+local raw_pcall, raw_xpcall = pcall, xpcall
 local create, raw_resume = coroutine.create, coroutine.resume
-local concat, raw_insert, raw_remove, raw_sort = table.concat, table.insert, table.remove, table.sort
-local sub = string.sub
-local check_time, recover, search = host.check_time, host.recover, host.search
+local concat, sub = table.concat, string.sub
+local recover, search = host.recover, host.search
 
 -- Lua creates these messages in places where a failed allocation would end the process. As long as
 -- they are referenced, creating them allocates nothing.
@@ -34,18 +33,12 @@ local globals = {
   tonumber = tonumber,
   tostring = tostring,
   type = type,
+  unpack = unpack,
 }
 
-local function check_type(value, expected, position, name)
-  if type(value) ~= expected then
-    host.fail("bad argument #" .. position .. " to '" .. name .. "' ("
-      .. expected .. " expected, got " .. type(value) .. ")")
-  end
-end
-
 ---------------------------------------------------------------------------------------------------
--- Catching errors. Every caught error passes through `recover`, which raises it again if the script
--- has been aborted.
+-- Catching errors. Every caught error passes through `recover`, which converts the errors of Rust
+-- functions to plain values.
 
 local function finish_pcall(ok, ...)
   if ok then return true, ... end
@@ -59,8 +52,7 @@ function globals.pcall(...)
   return finish_pcall(raw_pcall(...))
 end
 
--- The handler runs after the stack has been unwound. Lua would run it at the point of the error,
--- which can be inside the hook, where the time limit is not enforced.
+-- The handler runs after the stack has been unwound, so that `recover` has stack space.
 local function finish_xpcall(handler, ok, ...)
   if ok then return true, ... end
   local is_handled, result = raw_pcall(handler, recover((...)))
@@ -77,9 +69,7 @@ local function finish_resume(ok, ...)
   return false, recover((...))
 end
 
--- Each coroutine counts its own instructions, so many short ones would never reach the hook.
 local function resume(...)
-  check_time()
   return finish_resume(raw_resume(...))
 end
 coroutine.resume = resume
@@ -102,76 +92,6 @@ end
 
 function globals.gcinfo()
   return 0
-end
-
----------------------------------------------------------------------------------------------------
--- Tables. The loops in Lua's C functions cannot be interrupted, and a table with 30 entries can
--- have a length of a billion.
-
--- Larger indices would overflow the `int` arithmetic of `unpack` (CVE-2025-46817).
-local MAX_UNPACK_INDEX = 2 ^ 30
--- Moving up to this many elements needs no check of the time limit.
-local MAX_UNCHECKED_MOVES = 1000
-
-function globals.unpack(list, first, last)
-  check_type(list, "table", 1, "unpack")
-  first = first == nil and 1 or tonumber(first)
-  last = last == nil and #list or tonumber(last)
-  check_type(first, "number", 2, "unpack")
-  check_type(last, "number", 3, "unpack")
-  if first > last then return end
-  if not (first > -MAX_UNPACK_INDEX and last < MAX_UNPACK_INDEX) then
-    host.fail("too many results to unpack")
-  end
-  return raw_unpack(list, first, last)
-end
-
--- Checks the cost of moving the elements from `position` to the end of `list`.
-local function check_moves(list, position)
-  position = tonumber(position)
-  if position and type(list) == "table" then
-    local length = #list
-    if not (position >= 0 and position < 2 ^ 31 and length - position <= MAX_UNCHECKED_MOVES) then
-      host.check_moves(length, position)
-    end
-  end
-end
-
-function table.insert(list, ...)
-  local position, value = ...
-  if value ~= nil or select("#", ...) > 1 then check_moves(list, position) end
-  raw_insert(list, ...)
-end
-
-function table.remove(list, position)
-  if position ~= nil then check_moves(list, position) end
-  return raw_remove(list, position)
-end
-
-local function is_less(left, right)
-  return left < right
-end
-
--- The comparison is always a Lua function, so that the hook runs during the sort.
-function table.sort(list, precedes)
-  check_type(list, "table", 1, "sort")
-  if precedes == nil then return raw_sort(list, is_less) end
-  check_type(precedes, "function", 2, "sort")
-  raw_sort(list, function(left, right) return precedes(left, right) end)
-end
-
-function table.foreach(entries, visit)
-  for key, value in next, entries do
-    local result = visit(key, value)
-    if result ~= nil then return result end
-  end
-end
-
-function table.foreachi(list, visit)
-  for index = 1, #list do
-    local result = visit(index, rawget(list, index))
-    if result ~= nil then return result end
-  end
 end
 
 ---------------------------------------------------------------------------------------------------
@@ -231,26 +151,6 @@ function string.gsub(subject, pattern, replacement, max_count)
 end
 
 ---------------------------------------------------------------------------------------------------
--- Numbers. These C functions can convert thousands of long strings to numbers in one call.
-
-local MAX_UNCHECKED_CONVERSIONS = 8
-local char, format, max, min = string.char, string.format, math.max, math.min
-
--- Returns its arguments. If there are many, it first converts them in Lua, where the hook runs. The
--- conversions in C then take no longer than the time limit.
-local function check_conversions(...)
-  if select("#", ...) > MAX_UNCHECKED_CONVERSIONS then
-    for _, argument in next, { ... } do tonumber(argument) end
-  end
-  return ...
-end
-
-function string.char(...) return char(check_conversions(...)) end
-function string.format(...) return format(check_conversions(...)) end
-function math.max(...) return max(check_conversions(...)) end
-function math.min(...) return min(check_conversions(...)) end
-
----------------------------------------------------------------------------------------------------
 -- Read-only tables. Scripts see each shared table only through an empty proxy.
 
 local contents = {}
@@ -301,9 +201,7 @@ setmetatable(globals, {
 -- The interface for `sandbox.rs`.
 
 local MAX_CACHED_SCRIPTS = 256
-local MAX_CACHED_SOURCE_BYTES = 512 * 1024
--- Some inputs take quadratic time to compile. The time limit is checked between chunks of this size.
-local COMPILE_CHUNK_BYTES = 4096
+local MAX_CACHED_SOURCE_BYTES = 256 * 1024
 
 local cache = {}
 local cached_scripts = 0
@@ -312,12 +210,7 @@ local cached_bytes = 0
 -- Returns the function for `code`, or nil and a message. `code` must not be bytecode.
 function host.compile(code, chunk_name)
   if cache[code] then return cache[code] end
-  local offset = 0
-  local script, problem = load(function()
-    if offset > 0 and offset < #code then check_time() end
-    offset = offset + COMPILE_CHUNK_BYTES
-    return sub(code, offset - COMPILE_CHUNK_BYTES + 1, offset)
-  end, chunk_name)
+  local script, problem = loadstring(code, chunk_name)
   if not script then return nil, recover(problem) end
   setfenv(script, environment)
   if cached_scripts == MAX_CACHED_SCRIPTS or cached_bytes + #code > MAX_CACHED_SOURCE_BYTES then

@@ -11,33 +11,23 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value};
 use parking_lot::Mutex;
 
-use crate::command::{Argument, CommandError, CommandResult, ScriptLimits};
+use crate::command::{Argument, CommandError, CommandResult};
 use crate::reply::RespValue;
 use crate::script::api::{self, Database, Resp3Selected};
-use crate::script::budget::{self, LARGE_HEAP_BYTES, Meter, VALUE_UNITS};
+use crate::script::budget::{self, Allowance, Meter, VALUE_UNITS};
 use crate::script::convert::{LuaToReply, tagged};
 use crate::script::json::{self, JsonOptions};
-use crate::script::native::{self, Call, SCRIPT_CHUNK_NAME, ScriptError, define};
+use crate::script::native::{self, Call, SCRIPT_CHUNK_NAME, ScriptError, define, error_text};
 use crate::script::source::Source;
 use crate::script::{bit, msgpack, strings, structs};
 
-/// The maximum number of states that are kept for reuse. Each holds at most `LARGE_HEAP_BYTES`.
+/// The maximum number of states that are kept for reuse.
 const MAX_IDLE_STATES: usize = 8;
 
-/// The size of one element of a Lua array.
-const ELEMENT_BYTES: f64 = 16.0;
-
-/// The message with which Lua reports a failed allocation.
-const OUT_OF_MEMORY: &str = "not enough memory";
+/// The maximum size of the heap of a state that is kept for reuse.
+const MAX_IDLE_HEAP_BYTES: usize = 2 << 20;
 
 static IDLE_STATES: Mutex<Vec<Sandbox>> = Mutex::new(Vec::new());
-
-/// The limits of one use of a sandbox.
-pub(super) struct Allowance<'a> {
-    pub(super) limits: ScriptLimits,
-    /// Returns whether the time limit has passed.
-    pub(super) is_overdue: &'a dyn Fn() -> bool,
-}
 
 /// One run of a script.
 pub(super) struct Invocation<'a> {
@@ -72,24 +62,20 @@ fn with_sandbox<T>(
     allowance: &Allowance<'_>,
     work: impl FnOnce(&Sandbox) -> Result<T>,
 ) -> std::result::Result<T, CommandError> {
-    let to_command_error = |error: mlua::Error| match budget::is_out_of_memory(&error) {
-        true => CommandError::ScriptOutOfMemory { max_bytes: allowance.limits.max_memory_bytes },
-        false => CommandError::invalid(describe(&error)),
-    };
+    let to_command_error = |error: mlua::Error| CommandError::invalid(describe(&error));
+    // This is declared before the state, so that it is released after the state is closed.
+    let mut heap = allowance.memory.new_reservation();
     let idle = IDLE_STATES.lock().pop();
     let sandbox = idle.map_or_else(Sandbox::new, Ok).map_err(to_command_error)?;
-    let lua = &sandbox.lua;
-    let result = lua.scope(|scope| {
-        let is_overdue = scope.create_function(|_, ()| Ok((allowance.is_overdue)()))?;
-        budget::start(lua, allowance.limits, is_overdue)?;
-        work(&sandbox)
+    let mut is_reusable = false;
+    let result = budget::enforce(&sandbox.lua, allowance, &mut heap, || {
+        let result = work(&sandbox);
+        // This can run the garbage collector, which the script may have made slow.
+        is_reusable = result.is_ok() && sandbox.prepare_for_reuse();
+        result
     });
-    let usage = budget::finish(lua).map_err(to_command_error)?;
-    if let Some(reason) = usage.abort_reason {
-        return Err(reason);
-    }
-    let output = result.map_err(to_command_error)?;
-    if !usage.had_large_heap && sandbox.is_reusable() {
+    let output = result?.map_err(to_command_error)?;
+    if is_reusable {
         let mut idle = IDLE_STATES.lock();
         if idle.len() < MAX_IDLE_STATES {
             idle.push(sandbox);
@@ -124,7 +110,6 @@ impl Sandbox {
         ])?;
         let setup = lua.load(include_str!("sandbox.lua")).set_name("=sandbox");
         setup.set_mode(ChunkMode::Text).call::<()>((&host, libraries))?;
-        budget::install(&lua)?;
         Ok(Sandbox {
             compile: host.raw_get("compile")?,
             run: host.raw_get("run")?,
@@ -139,8 +124,8 @@ impl Sandbox {
         let (script, problem): (Option<Function>, Value) =
             self.compile.call((code, SCRIPT_CHUNK_NAME))?;
         script.ok_or_else(|| {
-            let problem =
-                problem.as_string().map(|text| text.to_string_lossy()).unwrap_or_default();
+            let problem = problem.as_string().map(|text| error_text(&text.as_bytes()));
+            let problem = problem.unwrap_or_default();
             ScriptError::Message(format!("Error compiling script (new function): {problem}")).into()
         })
     }
@@ -172,7 +157,7 @@ impl Sandbox {
 
         if has_succeeded {
             let is_resp3 = api::is_resp3(lua);
-            return LuaToReply::new(lua, is_resp3, invocation.max_reply_bytes).convert(&result, 0);
+            return LuaToReply::new(lua, is_resp3, invocation.max_reply_bytes)?.convert(&result, 0);
         }
         let message = error_reply_text(lua, result)?;
         let digest = invocation.source.sha1_hex();
@@ -190,8 +175,11 @@ impl Sandbox {
         Ok(array)
     }
 
-    fn is_reusable(&self) -> bool {
-        self.lua.used_memory() <= LARGE_HEAP_BYTES && self.is_unmodified.call(()).unwrap_or(false)
+    /// Frees the garbage of a large heap, and returns whether the state can run another script.
+    fn prepare_for_reuse(&self) -> bool {
+        let is_small = || self.lua.used_memory() <= MAX_IDLE_HEAP_BYTES;
+        self.is_unmodified.call(()).unwrap_or(false)
+            && (is_small() || self.lua.gc_collect().is_ok() && is_small())
     }
 }
 
@@ -199,12 +187,12 @@ impl Sandbox {
 fn error_reply_text(lua: &Lua, error: Value) -> Result<String> {
     Ok(match error {
         Value::Table(table) => match table.raw_get("err")? {
-            Value::String(text) => text.to_string_lossy(),
+            Value::String(text) => error_text(&text.as_bytes()),
             _ => "ERR unknown error".to_owned(),
         },
         Value::Boolean(flag) => format!("ERR {flag}"),
         other => match lua.coerce_string(other.clone())? {
-            Some(text) => format!("ERR {}", text.to_string_lossy()),
+            Some(text) => format!("ERR {}", error_text(&text.as_bytes())),
             None => format!("ERR {}", native::type_name(&other)),
         },
     })
@@ -214,23 +202,18 @@ fn error_reply_text(lua: &Lua, error: Value) -> Result<String> {
 fn host_functions(lua: &Lua) -> Result<Table> {
     let host = lua.create_table()?;
     define(lua, &host, "recover", recover)?;
-    define(lua, &host, "check_moves", check_moves)?;
-    define(lua, &host, "check_time", |call| budget::check(call.lua))?;
     define(lua, &host, "current_line", |call| Ok(native::current_line(call.lua)))?;
-    define(lua, &host, "fail", |call| Err::<(), _>(call.error(call.string(1)?.display())))?;
-    define(lua, &host, "collect_garbage", |call| {
-        call.lua.gc_collect()?;
-        budget::check(call.lua)
+    define(lua, &host, "fail", |call| {
+        Err::<(), _>(call.error(error_text(&call.string(1)?.as_bytes())))
     })?;
+    define(lua, &host, "collect_garbage", |call| call.lua.gc_collect())?;
     Ok(host)
 }
 
-/// Converts a caught error to the value that the script sees, unless the script must not continue.
+/// Converts a caught error to the value that the script sees.
 fn recover(call: &Call<'_>) -> Result<Value> {
     let lua = call.lua;
-    budget::check_not_aborted(lua)?;
     match call.value(1) {
-        Value::String(text) if *text == OUT_OF_MEMORY => Err(budget::abort_out_of_memory(lua)),
         Value::String(text) => {
             // A position in `sandbox.lua` would mean nothing to the script's author.
             let bytes = text.as_bytes();
@@ -240,13 +223,13 @@ fn recover(call: &Call<'_>) -> Result<Value> {
             let message = rest.splitn(2, |&byte| byte == b' ').last().unwrap_or_default();
             lua.create_string(message).map(Value::String)
         }
-        Value::Error(error) if budget::is_out_of_memory(error) => {
-            Err(budget::abort_out_of_memory(lua))
+        Value::Error(error) => {
+            budget::charge_caught_error(lua, error)?;
+            match error.downcast_ref() {
+                Some(ScriptError::Reply(text)) => tagged(lua, "err", text.as_str()),
+                _ => lua.create_string(describe(error)).map(Value::String),
+            }
         }
-        Value::Error(error) => match error.downcast_ref() {
-            Some(ScriptError::Reply(text)) => tagged(lua, "err", text.as_str()),
-            _ => lua.create_string(describe(error)).map(Value::String),
-        },
         other => Ok(other.clone()),
     }
 }
@@ -260,18 +243,6 @@ fn describe(error: &mlua::Error) -> String {
     };
     message.truncate(message.find("\nstack traceback:").unwrap_or(message.len()));
     message
-}
-
-/// Implements `check_moves(length, position)`, which precedes a long loop in `table.insert` or
-/// `table.remove`. It rejects a loop over more elements than the heap can hold.
-fn check_moves(call: &Call<'_>) -> Result<()> {
-    let position = call.number(2)?;
-    let moved_bytes = (call.number(1)? - position) * ELEMENT_BYTES;
-    let is_in_range = position.abs() <= f64::from(i32::MAX);
-    if !is_in_range || moved_bytes > call.lua.used_memory() as f64 {
-        return Err(call.error("position out of bounds"));
-    }
-    budget::check(call.lua)
 }
 
 /// Replaces `math.random` and `math.randomseed`, whose generator is shared by the whole process.

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use crate::script::budget::{self, Buffer, Meter};
+use crate::script::budget::{Buffer, Meter, Reservation};
 use crate::script::native::{Call, define};
 use crate::script::pattern::{Capture, Matcher};
 
@@ -114,7 +114,7 @@ fn substitute(call: &Call<'_>) -> Result<(LuaString, i64)> {
     let template = call.string(3)?.as_bytes();
     let max_count = call.optional_integer(4)?.unwrap_or(i64::MAX);
     let mut matcher = Matcher::new(call.lua, &subject, &pattern, true);
-    let mut output = Buffer::new(call.lua);
+    let mut output = Buffer::new(call.lua)?;
     let mut count = 0;
     let mut copied = 0;
     let mut from = 0;
@@ -155,9 +155,7 @@ fn repeat(call: &Call<'_>) -> Result<LuaString> {
     let text = call.string(1)?.as_bytes();
     let count = usize::try_from(call.integer(2)?).unwrap_or(0);
     let length = text.len().saturating_mul(count);
-    if length > budget::free_bytes(call.lua) {
-        return Err(budget::abort_out_of_memory(call.lua));
-    }
+    let _copy = Reservation::within_script_limit(call.lua, length)?;
     let repeated = call.lua.create_string(text.repeat(count.min(length)))?;
     Meter::new(call.lua).charge(length)?;
     Ok(repeated)

@@ -4,7 +4,7 @@
 
 use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
 
-use crate::script::budget::{Buffer, Meter};
+use crate::script::budget::{Buffer, Meter, VALUE_UNITS};
 use crate::script::native::{Call, MAX_RESULTS, as_number, define};
 
 /// The maximum size of an integer field.
@@ -137,7 +137,7 @@ impl<'a> Format<'a> {
 fn pack(call: &Call<'_>) -> Result<LuaString> {
     let options = call.string(1)?.as_bytes();
     let mut format = Format::new(call, &options);
-    let mut output = Buffer::new(call.lua);
+    let mut output = Buffer::new(call.lua)?;
     let mut position = 1;
     while let Some(Field { kind, size, padding }) = format.next_field(output.len())? {
         output.push(&[0; MAX_INTEGER_BYTES][..padding])?;
@@ -219,6 +219,7 @@ fn unpack(call: &Call<'_>) -> Result<MultiValue> {
         match kind {
             FieldKind::Padding => {}
             FieldKind::Characters | FieldKind::Terminated => {
+                format.meter.charge(VALUE_UNITS)?;
                 values.push_back(Value::String(call.lua.create_string(field)?));
             }
             FieldKind::Signed | FieldKind::Unsigned | FieldKind::Float => {

@@ -1,14 +1,17 @@
 //! Tests of scripts, run through `EVAL` against an in-memory shard.
 //!
-//! The shard's clock advances by 1 ms whenever it is read, so the time limit is deterministic. A
-//! loop that never checks the limit hangs its test.
+//! The shard's clock advances by 1 ms whenever it is read, so the time limit counts the checks and
+//! does not depend on the machine's load. A loop that never checks the limit hangs its test.
 
 use coterie_core::cluster::access::Permission;
+use coterie_core::shard::procedure::working_memory::WorkingMemory;
+use mlua::{Lua, LuaOptions, StdLib};
 use proptest::prelude::*;
 
-use super::{MAX_SCRIPT_BYTES, check_syntax, sha1_hex};
+use super::native::MAX_ERROR_BYTES;
+use super::{MAX_SCRIPT_BYTES, sha1_hex};
 use crate::batch::{CommandArguments, Unit};
-use crate::command::Argument;
+use crate::command::{Argument, CommandError, ScriptLimits};
 use crate::reply::RespValue;
 use crate::testing::{TestDatabase, parse_command, render};
 
@@ -17,6 +20,15 @@ const OUT_OF_MEMORY: &str = "!ERR script exceeded its memory limit";
 
 fn eval(database: &mut TestDatabase, script: &str) -> String {
     render(&database.run_arguments(&["eval", script, "0"]))
+}
+
+fn check_syntax(source: &[u8]) -> Result<(), CommandError> {
+    super::check_syntax(source, ScriptLimits::default(), &WorkingMemory::with_limit(1 << 30), &|| 0)
+}
+
+/// Creates a state without the sandbox.
+fn plain_lua() -> Lua {
+    Lua::new_with(StdLib::STRING | StdLib::TABLE, LuaOptions::default()).unwrap()
 }
 
 fn eval_command(script: &str) -> CommandArguments {
@@ -226,7 +238,7 @@ fn syntax_check_compiles_without_running() {
 
 #[test]
 fn bytecode_is_rejected() {
-    let lua = mlua::Lua::new();
+    let lua = plain_lua();
     let bytecode = lua.load("return 1").into_function().unwrap().dump(false);
     assert!(check_syntax(&bytecode).is_err());
     assert!(check_syntax(&[b"#!lua\n", &bytecode[..]].concat()).is_err());
@@ -322,6 +334,8 @@ fn time_limit_aborts_the_script() {
             "table.sort({3, 2, 1}, function() while true do end end)",
             "local t = {} for i = 1, 2000 do t[i] = i end while true do table.sort(t) end",
             "while true do collectgarbage() end",
+            "table.insert({}, -2 ^ 31 + 1, 1)",
+            "table.insert({}, 2 ^ 31 + 1, nil)",
             &format!("{sparse} while true do table.foreachi(t, math.randomseed) end"),
             &format!("{dag} cjson.encode(t)"),
             &format!("{dag} cmsgpack.pack(t)"),
@@ -330,7 +344,114 @@ fn time_limit_aborts_the_script() {
         ],
     );
     check_all(&mut database, &[(&format!("{dag} return t"), TIMEOUT)]);
-    check_all(&mut database, &[(&"do end ".repeat(20_000), TIMEOUT)]);
+    check_all(&mut database, &[(&format!("return {}x", "x or ".repeat(200_000)), TIMEOUT)]);
+}
+
+/// The setup of each script is short, and the rest is one instruction or one call of a C function.
+#[test]
+fn time_limit_interrupts_single_operations() {
+    let mut database = TestDatabase::default();
+    database.script_limits.max_time_ms = 50;
+    let rehash = "local t = {} for i = 1, 65537 do t[2 ^ 52 + i * 131071] = 1 end";
+    let sort = "local s, t = ('a'):rep(2 ^ 22), {} for i = 1, 1e4 do t[i] = s end table.sort(t)";
+    let collect = "local weak, t = {}, {} for i = 1, 1e5 do t[i] = setmetatable({}, weak) end
+        weak.__mode = ('x'):rep(4e6) collectgarbage()";
+    check_all(&mut database, &[(rehash, TIMEOUT), (sort, TIMEOUT), (collect, TIMEOUT)]);
+}
+
+#[test]
+fn time_limit_counts_only_cpu_time() {
+    let mut database = TestDatabase::default();
+    database.shard.slowdown = 100;
+    let script = "for i = 1, 50 do redis.call('incr', 'a') end return redis.call('get', 'a')";
+    assert_eq!(eval(&mut database, script), "50");
+}
+
+#[test]
+fn killed_script_is_aborted() {
+    let mut database = TestDatabase::default();
+    database.script_limits.max_time_ms = u64::MAX;
+    database.shard.kill_at_cpu_ms = 10;
+    check_aborted(&mut database, "!ERR Script killed by user", &["while true do end"]);
+}
+
+/// Covers CVE-2025-49844. The second call of the reader frees a chunk name that is not anchored.
+#[test]
+fn chunk_name_survives_garbage_collection_during_compilation() {
+    let script = "local reads, strings = 0, {}
+        local _, problem = load(function()
+            reads = reads + 1
+            if reads ~= 2 then return nil end
+            collectgarbage()
+            for i = 1, 1000 do strings[i] = '=x' .. 10000 + i end
+            return '+'
+        end)
+        return problem";
+    let problem: String = plain_lua().load(script).eval().unwrap();
+    assert!(problem.starts_with("(load):1:"), "{problem}");
+}
+
+/// Covers CVE-2025-46819, which needs a delimiter of 1 GiB. The lexer rejects that too, but such a
+/// test would be too slow. `only_safe_globals_exist` shows that scripts cannot compile other code.
+#[test]
+fn delimiter_of_a_long_string_is_limited_by_the_size_of_the_source() {
+    let script = |length| format!("return [{0}[a]{0}]", "=".repeat(length));
+    check_like_redis(&[(&script(MAX_SCRIPT_BYTES / 4), "a")]);
+    check_all(&mut TestDatabase::default(), &[(&script(MAX_SCRIPT_BYTES), "!ERR script has")]);
+}
+
+#[test]
+fn long_errors_are_truncated() {
+    let mut database = TestDatabase::default();
+    let setup = "local s = ('\\255'):rep(1e6)";
+    for script in [
+        format!("{setup} error(s, 0)"),
+        format!("{setup} error({{err = s}})"),
+        format!("{setup} return {{err = s}}"),
+        format!("{setup} return redis.error_reply(s)"),
+        format!("{setup} return _G[s]"),
+        format!("return 1 {}", "x".repeat(500_000)),
+    ] {
+        let reply = eval(&mut database, &script);
+        assert!(reply.starts_with('!') && reply.contains("..."), "{script:.60}: {reply:.60}");
+        assert!(reply.len() < 4 * MAX_ERROR_BYTES, "{script:.60}");
+    }
+}
+
+#[test]
+fn heap_and_copies_of_its_data_use_working_memory() {
+    const MAX_BYTES: usize = 8 << 20;
+    let mut database = TestDatabase::default();
+    database.script_limits.max_time_ms = u64::MAX;
+    database.shard.memory = WorkingMemory::with_limit(MAX_BYTES);
+    let exceeded = "!ERR the request needs more than";
+    let copies = "local s, t = ('\\255'):rep(1e5), {} for i = 1, 100 do t[i] = s end";
+    check_aborted(
+        &mut database,
+        exceeded,
+        &[
+            "local s, t = ('a'):rep(1e5), {} for i = 1, 100 do t[i] = s .. i end",
+            "string.rep('a', 5e6)",
+            &format!("{copies} redis.call('exists', unpack(t))"),
+            &format!("{copies} cjson.encode(t)"),
+            &format!("{copies} cmsgpack.pack(t)"),
+            &format!("{copies} struct.pack(('s'):rep(100), unpack(t))"),
+            &format!("{copies} for i = 1, 100 do redis.call('publish', 'a', s) end"),
+        ],
+    );
+    check_all(
+        &mut database,
+        &[
+            (&format!("{copies} return t"), exceeded),
+            (&format!("{copies} return {{ok = s:rep(25)}}"), exceeded),
+            // The errors total 20 MB, so they must be collected in time.
+            (
+                "local s = ('a'):rep(5e4) for i = 1, 400 do pcall(function() return _G[s] end) end",
+                "nil",
+            ),
+        ],
+    );
+    assert_eq!(database.shard.memory.free_bytes(), MAX_BYTES);
 }
 
 #[test]
@@ -410,12 +531,13 @@ fn overflowing_arguments_are_errors() {
     check_all(
         &mut TestDatabase::default(),
         &[
+            // The cases of `unpack` cover CVE-2025-46817.
             ("unpack({}, 0, 2 ^ 31 - 1)", "!ERR user_script:1: too many results"),
             ("unpack({}, -2 ^ 31, 2 ^ 31 - 1)", "!ERR user_script:1: too many results"),
-            ("unpack({}, 0 / 0, 1)", "!ERR user_script:1: too many results"),
-            ("unpack({}, 1, 1e5)", "!ERR too many results"),
-            ("table.insert({}, -2 ^ 31 + 1, 1)", "!ERR user_script:1: position out of bounds"),
-            ("table.insert({}, 2 ^ 31 + 1, nil)", "!ERR user_script:1: position out of bounds"),
+            ("return select('#', unpack({}, 0 / 0, 1))", "2"),
+            ("return select('#', unpack({}, 2 ^ 31 - 2, 2 ^ 31 - 1))", "2"),
+            ("return type(unpack({1}, -2 ^ 31, -2 ^ 31))", "nil"),
+            ("unpack({}, 1, 1e5)", "!ERR user_script:1: too many results"),
             ("return string.rep('', 2 ^ 62)", ""),
             ("return ('a'):find('a', -2 ^ 63)", "1"),
             ("return bit.tohex(65535, -2 ^ 31)", "0000FFFF"),
@@ -609,7 +731,7 @@ proptest! {
         start in -3..6_i32,
     ) {
         let arguments = [String::from_utf8(subject).unwrap(), pattern.concat(), start.to_string()];
-        let lua = mlua::Lua::new();
+        let lua = plain_lua();
         lua.globals().set("ARGV", arguments.clone()).unwrap();
         let expected: String = lua.load(PATTERN_SCRIPT).eval().unwrap();
         let mut command = vec!["eval", PATTERN_SCRIPT, "0"];

@@ -40,8 +40,12 @@ pub struct MemoryShard {
     pub is_disk_full: bool,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
-    /// The running time of the current call. It advances by 1 ms whenever it is read.
-    elapsed_ms: Cell<u64>,
+    /// The ratio of a call's running time to its CPU time, which is high on a busy machine.
+    pub slowdown: u64,
+    /// The CPU time at which a killable call is killed.
+    pub kill_at_cpu_ms: u64,
+    /// The CPU time of the current call. It advances by 1 ms whenever a clock is read.
+    cpu_ms: Cell<u64>,
     calls: u64,
 }
 
@@ -65,7 +69,9 @@ impl Default for MemoryShard {
             is_only_shard: true,
             is_disk_full: false,
             rows_read: Cell::new(0),
-            elapsed_ms: Cell::new(0),
+            slowdown: 1,
+            kill_at_cpu_ms: u64::MAX,
+            cpu_ms: Cell::new(0),
             calls: 0,
         }
     }
@@ -81,7 +87,7 @@ impl MemoryShard {
         call: impl FnOnce(&mut ShardTransaction<'_>) -> T,
     ) -> Result<T, AbortReason> {
         self.calls += 1;
-        self.elapsed_ms.set(0);
+        self.cpu_ms.set(0);
         let seed = self.calls.wrapping_mul(0xd6e8_feb8_6659_fd93);
         let _scope = self.memory.enter_scope();
         let mut transaction = ShardTransaction::new(&*self, &*self, seed);
@@ -195,6 +201,16 @@ impl CallEnvironment for MemoryShard {
     }
 
     fn elapsed_ms(&self) -> u64 {
-        self.elapsed_ms.replace(self.elapsed_ms.get() + 1)
+        self.cpu_ms() * self.slowdown
+    }
+
+    fn cpu_ms(&self) -> u64 {
+        self.cpu_ms.replace(self.cpu_ms.get() + 1)
+    }
+
+    fn set_killable(&self, _is_killable: bool) {}
+
+    fn is_killed(&self) -> bool {
+        self.cpu_ms.get() >= self.kill_at_cpu_ms
     }
 }

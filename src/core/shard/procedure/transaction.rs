@@ -75,6 +75,15 @@ pub trait CallEnvironment {
 
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
+
+    /// Returns the CPU time in milliseconds that the call has used since it first called this.
+    fn cpu_ms(&self) -> u64;
+
+    /// Starts or ends a part of the call that an operator can kill, such as a script.
+    fn set_killable(&self, is_killable: bool);
+
+    /// Returns whether the latest killable part of the call has been killed.
+    fn is_killed(&self) -> bool;
 }
 
 /// Why a read or write failed. The procedure may report the error in its reply and continue, except
@@ -98,7 +107,7 @@ pub enum TransactionError {
     /// The call needs all keys of a keyspace that has several shards.
     #[error("the request accesses all keys, but the keyspace has several shards")]
     SeveralShards,
-    /// The call has passed its [deadline](ShardTransaction::replace_deadline).
+    /// The call has passed its [deadline](ShardTransaction::set_deadline).
     #[error("the request ran for too long and had no effect; split it into smaller requests")]
     DeadlineExceeded,
     /// The key belongs to another shard.
@@ -246,6 +255,7 @@ pub struct ShardTransaction<'a> {
     saw_expired_value: Cell<bool>,
     denied: std::cell::OnceCell<DeniedAccess>,
     deadline_ms: u64,
+    cpu_deadline_ms: Option<u64>,
     /// The work since the deadline was last checked, in rows.
     unchecked_rows: Cell<usize>,
 }
@@ -269,14 +279,21 @@ impl<'a> ShardTransaction<'a> {
             saw_expired_value: Cell::new(false),
             denied: std::cell::OnceCell::new(),
             deadline_ms: u64::MAX,
+            cpu_deadline_ms: None,
             unchecked_rows: Cell::new(0),
         }
     }
 
-    /// Sets the [running time](CallEnvironment::elapsed_ms) after which reads fail, and returns the
-    /// previous one. A new transaction has no deadline.
-    pub fn replace_deadline(&mut self, deadline_ms: u64) -> u64 {
-        std::mem::replace(&mut self.deadline_ms, deadline_ms)
+    /// Sets the [running time](CallEnvironment::elapsed_ms) after which reads fail. A new
+    /// transaction has no deadline.
+    pub fn set_deadline(&mut self, deadline_ms: u64) {
+        self.deadline_ms = deadline_ms;
+    }
+
+    /// Sets or removes an additional deadline in [CPU time](CallEnvironment::cpu_ms). It also counts
+    /// as passed once the call is [killed](CallEnvironment::is_killed).
+    pub fn set_cpu_deadline(&mut self, deadline_ms: Option<u64>) {
+        self.cpu_deadline_ms = deadline_ms;
     }
 
     /// Counts the work of processing one item of `bytes` bytes, and checks the deadline at
@@ -299,7 +316,12 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if the deadline has passed.
     pub fn check_deadline(&self) -> Result<(), TransactionError> {
-        if self.environment.elapsed_ms() > self.deadline_ms {
+        let environment = self.environment;
+        let has_passed =
+            |deadline_ms| environment.cpu_ms() > deadline_ms || environment.is_killed();
+        if environment.elapsed_ms() > self.deadline_ms
+            || self.cpu_deadline_ms.is_some_and(has_passed)
+        {
             return Err(TransactionError::DeadlineExceeded);
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! as a sequence that directly follows the state that the turn has read, which the
 //! [scheduler](crate::shard::procedure::scheduler) ensures.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -93,6 +93,16 @@ pub struct TurnContext {
 pub trait TurnResources {
     /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
+
+    /// Returns the CPU time of the turn's thread in milliseconds.
+    fn cpu_ms(&self) -> u64;
+
+    /// Allows the call that started at the given monotonic time to be killed, or with `None`,
+    /// rejects further kills.
+    fn set_killable(&self, call_started_ms: Option<u64>);
+
+    /// Returns whether the call was killed since kills were last allowed.
+    fn is_killed(&self) -> bool;
 
     /// Returns the turn's working memory.
     fn memory(&self) -> &WorkingMemory;
@@ -241,8 +251,14 @@ impl Turn<'_> {
         let context = self.context;
         let procedure = context.procedures.get(call.procedure).ok_or(Ok(CallResponse::Failed))?;
         let resources = self.resources;
-        let has_read_ttl_start = Cell::new(false);
-        let environment = Environment { context, call, resources, started_ms, has_read_ttl_start };
+        let environment = Environment {
+            context,
+            call,
+            resources,
+            started_ms,
+            first_cpu_ms: OnceCell::new(),
+            has_read_ttl_start: Cell::new(false),
+        };
         let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
         plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
         let _scope = resources.memory().enter_scope();
@@ -298,6 +314,8 @@ struct Environment<'a> {
     call: &'a Call,
     resources: &'a dyn TurnResources,
     started_ms: u64,
+    /// The first reading of the CPU time. It takes a system call, which most calls do not need.
+    first_cpu_ms: OnceCell<u64>,
     /// Whether the call may have started a TTL, which requires a confirmed time.
     has_read_ttl_start: Cell<bool>,
 }
@@ -349,5 +367,18 @@ impl CallEnvironment for Environment<'_> {
 
     fn elapsed_ms(&self) -> u64 {
         self.resources.now_ms().saturating_sub(self.started_ms)
+    }
+
+    fn cpu_ms(&self) -> u64 {
+        let cpu_ms = self.resources.cpu_ms();
+        cpu_ms.saturating_sub(*self.first_cpu_ms.get_or_init(|| cpu_ms))
+    }
+
+    fn set_killable(&self, is_killable: bool) {
+        self.resources.set_killable(is_killable.then_some(self.started_ms));
+    }
+
+    fn is_killed(&self) -> bool {
+        self.resources.is_killed()
     }
 }

@@ -4,6 +4,7 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, RaftSummary, Warning};
 
+use crate::context::turns::STUCK_TURN_TIME;
 use crate::dispatcher::ClusterComponents;
 use crate::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
 use crate::service::report::ReportService;
@@ -96,6 +97,21 @@ pub(super) fn leaderless_group_warnings(
     });
     let system = system.map(|text| Condition::NoSystemLeader.warning(text));
     system.into_iter().chain(others.map(|text| Condition::NoLeader.warning(text)))
+}
+
+/// Returns a warning if shards that this node leads are blocked by a long-running request.
+pub(super) fn stuck_shard_warning(service: &ReportService, state: &SystemState) -> Option<String> {
+    let stuck = service.local.turns.stuck_groups(service.local.env.now());
+    (!stuck.is_empty()).then(|| {
+        format!(
+            "{} shards are stuck: a script or command has run for more than {} s, and other \
+             requests wait for it; stop a script with the Redis command SCRIPT KILL; affected \
+             groups: {}",
+            stuck.len(),
+            STUCK_TURN_TIME.as_secs(),
+            format_group_names(&stuck, state)
+        )
+    })
 }
 
 /// Returns a warning if the leaders of groups lack entries that this node has committed.

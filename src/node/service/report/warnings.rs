@@ -91,6 +91,7 @@ pub(super) fn general_warnings(
         warnings.extend(warn(Condition::ReplicaCorrupt, attached.verifier.warnings()));
         let stats = attached.groups.gateway.stats();
         warnings.extend(groups::leaderless_group_warnings(&stats, state));
+        warnings.extend(warn(Condition::ShardStuck, groups::stuck_shard_warning(service, state)));
         warnings.extend(warn(Condition::ReplicaDiverged, groups::diverged_warning(&stats, state)));
         warnings.extend(warn(Condition::TimeAhead, groups::time_ahead_warning(&stats, state)));
         warnings.extend(warn(Condition::FenceAhead, fence_ahead_warning(attached)));

@@ -54,6 +54,16 @@ impl TurnResources for Resources {
         0
     }
 
+    fn cpu_ms(&self) -> u64 {
+        0
+    }
+
+    fn set_killable(&self, _call_started_ms: Option<u64>) {}
+
+    fn is_killed(&self) -> bool {
+        false
+    }
+
     fn track_reply(&self, reply: Bytes) -> Option<Bytes> {
         Some(reply)
     }

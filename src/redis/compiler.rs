@@ -1,0 +1,96 @@
+//! Checks the syntax of scripts on the blocking pool, before they enter the cache.
+//!
+//! Some sources take quadratic time to compile, and their size does not tell which. Every script
+//! therefore first gets a short attempt. The few that need longer wait in a second queue, where they
+//! cannot delay the others. Each queue runs one compilation at a time.
+
+use std::sync::Arc;
+
+use coterie_core::kv::RequestError;
+use coterie_core::shard::procedure::working_memory::{MemorySource, WorkingMemory};
+use coterie_net::budget::ByteReservation;
+use coterie_node::config::Config;
+use coterie_node::context::env::run_blocking;
+use coterie_node::service::Node;
+use coterie_redis_engine::command::{Argument, CommandError, ScriptLimits};
+use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::script::check_syntax;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::errors::error_reply;
+
+/// The CPU time of the first attempt to compile a script.
+const SHORT_ATTEMPT_MS: u64 = 20;
+
+/// Returns the configured limits of scripts.
+pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
+    ScriptLimits {
+        max_time_ms: config.redis.script_timeout.as_millis() as u64,
+        max_memory_bytes: config.redis.script_memory_bytes,
+    }
+}
+
+/// The two queues of scripts to compile.
+pub(crate) struct Compiler {
+    node: Arc<Node>,
+    short_attempts: Arc<Semaphore>,
+    long_attempts: Arc<Semaphore>,
+}
+
+impl Compiler {
+    pub(crate) fn new(node: Arc<Node>) -> Compiler {
+        let short_attempts = Arc::new(Semaphore::new(1));
+        Compiler { node, short_attempts, long_attempts: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Checks that a script compiles within the limits of scripts.
+    pub(crate) async fn check(&self, source: &Argument) -> Result<(), RespValue> {
+        let limits = script_limits(&self.node.config);
+        let short =
+            ScriptLimits { max_time_ms: limits.max_time_ms.min(SHORT_ATTEMPT_MS), ..limits };
+        let mut result = self.attempt(&self.short_attempts, source, short).await;
+        if short != limits && matches!(result, Err(CommandError::ScriptTimeout { .. })) {
+            result = self.attempt(&self.long_attempts, source, limits).await;
+        }
+        result.map_err(|error| match error {
+            CommandError::Transaction(_) => error_reply(RequestError::Overloaded {
+                limit: "the memory for client requests",
+                max: self.node.clients.pending.max_bytes,
+            }),
+            error => error.into(),
+        })
+    }
+
+    async fn attempt(
+        &self,
+        queue: &Arc<Semaphore>,
+        source: &Argument,
+        limits: ScriptLimits,
+    ) -> Result<(), CommandError> {
+        // Acquiring cannot fail, because the semaphore is never closed.
+        let permit = Arc::clone(queue).acquire_owned().await;
+        let source = source.clone();
+        let env = Arc::clone(&self.node.local.env);
+        let heap = CompilerHeap(Mutex::new(self.node.clients.pending.new_reservation()));
+        run_blocking(&*self.node.local.env, move || {
+            // The job holds the permit, because it continues if the client disconnects.
+            let _permit = permit;
+            let memory = WorkingMemory::new(Arc::new(heap), usize::MAX);
+            check_syntax(&source, limits, &memory, &|| env.thread_cpu_time().as_millis() as u64)
+        })
+        .await
+    }
+}
+
+/// The memory of one compilation, as a share of the budget for client requests.
+#[derive(Debug)]
+struct CompilerHeap(Mutex<ByteReservation>);
+
+impl MemorySource for CompilerHeap {
+    fn try_grant(&self, total_bytes: usize) -> bool {
+        let mut reservation = self.0.lock();
+        let missing_bytes = total_bytes.saturating_sub(reservation.bytes());
+        reservation.try_grow(missing_bytes)
+    }
+}
