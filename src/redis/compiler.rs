@@ -1,6 +1,6 @@
 //! Checks the syntax of scripts on the blocking pool, before they enter the cache.
 //!
-//! Some sources take quadratic time to compile, and their size does not tell which. Every script
+//! Some sources take quadratic time to compile, and their size does not show which. Every script
 //! therefore first gets a short attempt. The few that need longer wait in a second queue, where they
 //! cannot delay the others. Each queue runs one compilation at a time.
 

@@ -36,7 +36,7 @@ const LOG_LINES_SHOWN: usize = 40;
 
 /// The environment variable that limits the CPU time of one poll of a node's tasks, in milliseconds.
 pub const MAX_POLL_VARIABLE: &str = "TEST_MAX_POLL_CPU_MS";
-/// The limit in tests. It leaves room for an unoptimized build to process the largest request.
+/// The limit in tests. An unoptimized build processes the largest request in less time.
 const MAX_POLL_CPU_MS: &str = "2000";
 /// The message with which a node logs a poll that exceeded the limit.
 const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
