@@ -185,7 +185,7 @@ impl LeaderBalancer {
                 && !voting_nodes(group).is_disjoint(&successors)
         };
         for group in host.group_ids_matching(led) {
-            self.transfer_leadership_to_any_voter(host, snapshots, group);
+            self.transfer_leadership_to_one_of(host, snapshots, group, &successors);
         }
     }
 
@@ -245,23 +245,32 @@ impl LeaderBalancer {
     ///
     /// The first attempt picks the most preferred candidate. Later attempts pick one at random,
     /// because the preferred candidate may itself be unable to lead, for example if its rows are
-    /// inconsistent. A node whose disk is full is a candidate only if all eligible voters have one.
+    /// inconsistent. A node whose disk is full is a candidate only if no up-to-date voter has space.
     pub(super) fn transfer_leadership_to_any_voter(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
         id: GroupId,
     ) -> bool {
+        let eligible_nodes = self.nodes_eligible_for_leadership();
+        self.transfer_leadership_to_one_of(host, snapshots, id, &eligible_nodes)
+    }
+
+    fn transfer_leadership_to_one_of(
+        &mut self,
+        host: &mut GroupHost,
+        snapshots: &Snapshots,
+        id: GroupId,
+        eligible_nodes: &BTreeSet<NodeId>,
+    ) -> bool {
         let Some(group) = host.group(id) else { return false };
-        let voters = &voting_nodes(group) & &self.nodes_eligible_for_leadership();
-        let with_space = &voters - &self.deps.topology.load().full;
-        let eligible_nodes = if with_space.is_empty() { voters } else { with_space };
-        let mut candidates = order_by_leader_preference(&self.deps, host, id, voting_nodes(group));
-        candidates.retain(|node| {
+        let is_ready = |node: &NodeId| {
             let replica = voter_on_node(group, *node);
             eligible_nodes.contains(node)
                 && replica.is_some_and(|replica| is_replica_up_to_date(snapshots, group, replica))
-        });
+        };
+        let voters = order_by_leader_preference(&self.deps, host, id, voting_nodes(group));
+        let candidates = select_successors(voters, is_ready, &self.deps.topology.load().full);
         let random_index = self.deps.local.env.random().checked_rem(candidates.len() as u64);
         let Some(random_index) = random_index else { return false };
         let is_retry = self.cooldowns.is_active(id, host.now);
@@ -429,6 +438,19 @@ fn is_replica_up_to_date(snapshots: &Snapshots, group: &GroupReplica, replica: R
     is_caught_up(group, Some(replica)) && !snapshots.is_sending_to(group.id, replica)
 }
 
+/// Returns the voters that are ready to lead, without those whose disk is full unless all are.
+fn select_successors(
+    mut voters: Vec<NodeId>,
+    is_ready: impl Fn(&NodeId) -> bool,
+    full: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    voters.retain(is_ready);
+    if voters.iter().any(|node| !full.contains(node)) {
+        voters.retain(|node| !full.contains(node));
+    }
+    voters
+}
+
 fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {
     let membership = group.raft.log().membership();
     membership
@@ -460,6 +482,14 @@ mod tests {
             cooldowns.is_active(GroupId::for_test(1), last)
                 && !cooldowns.is_active(GroupId::for_test(1), last + 1)
         );
+    }
+
+    #[test]
+    fn full_voter_takes_over_while_the_voter_with_space_lags() {
+        let voters = vec![NodeId(2), NodeId(3)];
+        let full = BTreeSet::from([NodeId(2)]);
+        assert_eq!(select_successors(voters.clone(), |_| true, &full), [NodeId(3)]);
+        assert_eq!(select_successors(voters, |node| *node != NodeId(3), &full), [NodeId(2)]);
     }
 
     #[test]
