@@ -2,12 +2,14 @@
 //!
 //! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], and [`hot_keys`] finds the
 //!   most requested keys.
+//! * Storage: [`disk_space`] decides which writes a nearly full disk accepts.
 //! * Background work: [`admission`] decides whether it may start, [`throttle`] limits its rate, and
 //!   [`pacing`] lowers that rate while the node is busy.
 //! * Slow components: [`latency`] and [`distance`] rank the replicas that can serve a request, and
 //!   [`disk_stall`] detects a stalled disk.
 
 pub mod admission;
+pub mod disk_space;
 pub mod disk_stall;
 pub mod distance;
 pub mod hot_keys;

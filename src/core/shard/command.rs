@@ -23,6 +23,7 @@ use crate::codec::{
     encode_to_vec,
 };
 use crate::listing::KeyRange;
+use crate::load::disk_space::DiskSpace;
 use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::procedure::rows::WriteSet;
@@ -371,24 +372,23 @@ impl Action {
         matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
     }
 
-    /// Returns whether the action can store data, as opposed to reading it, removing it or changing
-    /// its expiry. Such an action is rejected on a full disk.
-    pub(crate) fn adds_data(&self) -> bool {
+    /// Returns the least disk space with which the action is accepted.
+    pub(crate) fn required_disk_space(&self) -> DiskSpace {
         match self {
             Action::Put(_)
             | Action::Append(_)
             | Action::GetAndSet(_)
             | Action::Replace(_)
             | Action::Add(_)
-            | Action::BoundedAdd { .. } => true,
-            Action::CompareAndSet { new_value, .. } => new_value.is_some(),
-            Action::UpdateSet(update) => !update.add.is_empty(),
-            Action::Delete
-            | Action::GetAndDelete
-            | Action::Check(_)
-            | Action::Read
-            | Action::SetExpiry(_)
-            | Action::SetTtl(_) => false,
+            | Action::BoundedAdd { .. } => DiskSpace::Available,
+            Action::CompareAndSet { new_value: Some(_), .. } => DiskSpace::Available,
+            Action::UpdateSet(update) if !update.add.is_empty() => DiskSpace::Available,
+            Action::SetExpiry(_) | Action::SetTtl(_) => DiskSpace::ReserveOnly,
+            Action::CompareAndSet { .. }
+            | Action::UpdateSet(_)
+            | Action::Delete
+            | Action::GetAndDelete => DiskSpace::DeletesOnly,
+            Action::Check(_) | Action::Read => DiskSpace::Exhausted,
         }
     }
 }

@@ -62,6 +62,7 @@ use smallvec::SmallVec;
 
 use self::effects::plan_writes;
 use self::two_phase::TwoPhaseStep;
+use crate::load::disk_space::DiskSpace;
 use crate::plant;
 use crate::raft::entry::{Entry, Payload};
 use crate::shard::applied_state::AppliedState;
@@ -188,19 +189,15 @@ impl StateMachine {
         keys
     }
 
-    /// Returns whether `command` must be rejected if the disk is full: it can add data, and its
+    /// Returns whether `command` must be rejected because it needs more than `space`, and its
     /// session lets it execute. Otherwise it may be a retry, whose reply the session determines.
-    /// If `is_reserve_exhausted`, every write counts as adding data, because of its log entry.
     ///
     /// Commands without operations on keys never need space. They remove data, or finish work that
     /// was admitted earlier, such as a prepared transaction.
-    pub fn needs_disk_space(&self, command: &Command, is_reserve_exhausted: bool) -> bool {
+    pub fn needs_disk_space(&self, command: &Command, space: DiskSpace) -> bool {
         // The entry will advance the group's time, so no session counts as started in the future.
         let is_new = |tag| self.check_session(tag, u64::MAX).is_none();
-        let needs_space = |action: &Action| {
-            action.adds_data() || (is_reserve_exhausted && !action.is_read_only())
-        };
-        command.operation.ops().iter().any(|op| needs_space(&op.action))
+        command.operation.ops().iter().any(|op| !space.allows(op.action.required_disk_space()))
             && command.session.is_none_or(is_new)
     }
 

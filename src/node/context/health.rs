@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::NodeId;
 use coterie_proto::v1::Warning;
@@ -21,16 +22,6 @@ use crate::telemetry::Condition;
 /// Maximum number of distinct peers whose protocol violations produce a warning in the node's
 /// status.
 const MAX_REPORTED_PEERS: usize = 16;
-
-/// How much free space the disk has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DiskSpace {
-    Available = 0,
-    /// The disk is full except for a reserved amount. The reserve is used only for operations that
-    /// free space, such as deletes and keyspace drops.
-    ReserveOnly = 1,
-    Exhausted = 2,
-}
 
 /// The health of this node and its storage. Checked on every write.
 #[derive(Default)]
@@ -62,7 +53,7 @@ impl NodeHealth {
     pub(crate) fn check_disk_space(&self, required: DiskSpace) -> Result<(), ReplicaRejection> {
         if self.failed.load(Ordering::Acquire) {
             Err(ReplicaRejection::LogFailed)
-        } else if self.disk_space.load(Ordering::Acquire) > required as u8 {
+        } else if !self.disk_space().allows(required) {
             Err(ReplicaRejection::DiskFull)
         } else {
             Ok(())
@@ -110,14 +101,23 @@ impl NodeHealth {
                 DiskSpace::Available => {
                     tracing::info!("disk space is available again; accepting writes")
                 }
-                DiskSpace::ReserveOnly => tracing::warn!("{DISK_FULL}"),
+                DiskSpace::ReserveOnly | DiskSpace::DeletesOnly => tracing::warn!("{DISK_FULL}"),
                 DiskSpace::Exhausted => tracing::warn!("{RESERVE_EXHAUSTED}"),
             }
         }
     }
 
+    pub(crate) fn disk_space(&self) -> DiskSpace {
+        match self.disk_space.load(Ordering::Acquire) {
+            space if space == DiskSpace::Available as u8 => DiskSpace::Available,
+            space if space == DiskSpace::ReserveOnly as u8 => DiskSpace::ReserveOnly,
+            space if space == DiskSpace::DeletesOnly as u8 => DiskSpace::DeletesOnly,
+            _ => DiskSpace::Exhausted,
+        }
+    }
+
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_space.load(Ordering::Acquire) != DiskSpace::Available as u8
+        self.disk_space() != DiskSpace::Available
     }
 
     /// Sets whether the disk has stalled or is persistently slow. Returns whether that is a change.
@@ -229,7 +229,7 @@ impl NodeHealth {
     pub(crate) fn fault_warnings(&self) -> Vec<Warning> {
         let failure = self.failure_cause().map(|cause| Condition::Failed.warning(cause));
         let mut warnings = Vec::from_iter(failure);
-        if self.check_disk_space(DiskSpace::ReserveOnly) == Err(ReplicaRejection::DiskFull) {
+        if self.check_disk_space(DiskSpace::DeletesOnly) == Err(ReplicaRejection::DiskFull) {
             warnings.push(Condition::DiskFull.warning(RESERVE_EXHAUSTED));
         } else if self.is_disk_full() {
             warnings.push(Condition::DiskFull.warning(DISK_FULL));
@@ -252,8 +252,8 @@ pub(crate) const DISK_STALLED: &str = "disk is stalled: WAL commits hang or are 
 const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
      keyspaces";
 /// The warning for a full disk whose reserved space has also been used up.
-const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; free space on the disk \
-     outside the data directory";
+const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; drop a keyspace or free \
+     space on the disk outside the data directory";
 
 #[cfg(test)]
 mod tests {
@@ -265,11 +265,12 @@ mod tests {
         assert_eq!(health.check_writable(), Ok(()));
         for (disk_space, deletable) in [
             (DiskSpace::ReserveOnly, Ok(())),
+            (DiskSpace::DeletesOnly, Ok(())),
             (DiskSpace::Exhausted, Err(ReplicaRejection::DiskFull)),
         ] {
             health.set_disk_space(disk_space);
             assert_eq!(health.check_writable(), Err(ReplicaRejection::DiskFull));
-            assert_eq!(health.check_disk_space(DiskSpace::ReserveOnly), deletable);
+            assert_eq!(health.check_disk_space(DiskSpace::DeletesOnly), deletable);
         }
         health.set_disk_space(DiskSpace::Available);
         assert_eq!(health.check_writable(), Ok(()));

@@ -29,7 +29,7 @@ use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, Row, Term};
 
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::disk_reserve::is_shard_full;
+use crate::raft::disk_reserve::shard_disk_space;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
@@ -357,7 +357,7 @@ impl GroupReplica {
                 awaited_keys: calls.scheduler.awaited_keys(),
                 time,
                 limits: deps.turns.limits,
-                is_disk_full: is_shard_full(deps, self.raft.log().membership()),
+                disk_space: shard_disk_space(deps, self.raft.log().membership()),
                 seed: deps.local.env.random(),
             },
             calls: turn_calls,

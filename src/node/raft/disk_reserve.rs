@@ -6,26 +6,33 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::message::{GroupRequest, ReplicaRejection};
+use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::message::GroupRequest;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
 use coterie_core::types::{GroupId, NodeId};
 
-use crate::context::health::DiskSpace;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::host::GroupHost;
 use crate::raft::machine::GroupStateMachine;
 
-/// Returns whether a shard that this node leads lacks the disk space for writes that add data.
-pub(super) fn is_shard_full(deps: &RaftDriverDependencies, membership: &Membership) -> bool {
-    if deps.local.health.is_disk_full() {
-        return true;
+/// Returns the writes for which a shard that this node leads has disk space.
+pub(super) fn shard_disk_space(
+    deps: &RaftDriverDependencies,
+    membership: &Membership,
+) -> DiskSpace {
+    let local_space = deps.local.health.disk_space();
+    if local_space != DiskSpace::Available {
+        return local_space;
     }
     let topology = deps.topology.load();
     // The topology lags behind this node's own state.
     let full_peers = topology.full.iter().copied().filter(|node| *node != deps.local_id).collect();
-    depends_on_full_disk(membership, &topology.up, &full_peers)
+    match depends_on_full_disk(membership, &topology.up, &full_peers) {
+        true => DiskSpace::ReserveOnly,
+        false => DiskSpace::Available,
+    }
 }
 
 /// Returns whether the group cannot commit an entry without one of the nodes in `full`.
@@ -44,33 +51,26 @@ fn depends_on_full_disk(
         && !has_quorum(&|node| up.contains(node) && !full.contains(node))
 }
 
-/// Rejects a command that adds data, if this node leads shard `id` and the shard is full. Rejects
-/// every write to a key once the reserve is exhausted, which leaves the rest for dropping keyspaces.
+/// Rejects a command if this node leads shard `id`, and the shard lacks the disk space for it.
 pub(super) fn check_disk_space(
     deps: &RaftDriverDependencies,
     host: &GroupHost,
     id: GroupId,
     request: &GroupRequest,
 ) -> Result<(), ForwardRejection> {
-    let command = match request {
-        GroupRequest::Propose(command) => Some(command),
-        GroupRequest::Call(call) if call.session.is_some() => None,
-        _ => return Ok(()),
-    };
+    let GroupRequest::Propose(command) = request else { return Ok(()) };
     let Some(group) = host.group(id) else { return Ok(()) };
     // The system group is exempt, so that keyspaces can be dropped and nodes can be added.
     let GroupStateMachine::Strong(machine) = &group.machine else { return Ok(()) };
-    if !group.raft.is_leader() || !is_shard_full(deps, group.raft.log().membership()) {
+    if !group.raft.is_leader() {
         return Ok(());
     }
-    let space = deps.local.health.check_disk_space(DiskSpace::ReserveOnly);
-    let is_exhausted = space == Err(ReplicaRejection::DiskFull);
-    if is_exhausted && matches!(request, GroupRequest::Call(_)) {
-        return Err(ForwardRejection::DiskFull);
+    let space = shard_disk_space(deps, group.raft.log().membership());
+    if space == DiskSpace::Available {
+        return Ok(());
     }
-    let command = command.and_then(|command| Command::decode_shared(command).ok());
-    let Some(command) = command.filter(|command| machine.needs_disk_space(command, is_exhausted))
-    else {
+    let command = Command::decode_shared(command).ok();
+    let Some(command) = command.filter(|command| machine.needs_disk_space(command, space)) else {
         return Ok(());
     };
     // A new leader recognizes a retry only once it has applied the entries of earlier terms.

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::load::admission::Utilization;
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;
@@ -32,7 +33,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
-use crate::context::health::{DiskSpace, NodeHealth};
+use crate::context::health::NodeHealth;
 use crate::context::tasks::StopSignal;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
@@ -149,7 +150,7 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
-        self.health.check_disk_space(DiskSpace::ReserveOnly)?;
+        self.health.check_disk_space(DiskSpace::DeletesOnly)?;
         let unflushed_backlog = self.unflushed_bytes_utilization();
         let mut queue = self.queue.lock();
         if queue.closed {

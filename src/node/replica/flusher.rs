@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::Moment;
 use coterie_storage::group_log::{self, CommitError};
@@ -12,7 +13,6 @@ use coterie_storage::store::StoreError;
 use coterie_storage::wal::WalError;
 
 use crate::context::env::run_blocking;
-use crate::context::health::DiskSpace;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 
@@ -150,7 +150,7 @@ impl LocalNode {
                 let reserve = self.live.disk_reserve_bytes.get().max(engine.min_reserve_bytes);
                 // Acknowledged rows that are not flushed yet will also need space.
                 let unflushed = self.store.unflushed_bytes() as u64;
-                let space = classify_disk_space(free, engine.reusable_bytes, unflushed, reserve);
+                let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
                 // Only a flush frees the space of a dropped keyspace, and it skips that keyspace's
@@ -310,67 +310,5 @@ impl LocalNode {
         self.metrics.engine_checkpoints.inc();
         tracing::debug!(through = through.0, segments, "checkpoint");
         Ok(())
-    }
-}
-
-/// Decides whether the disk has enough space for all writes, only for deletes, or for nothing.
-///
-/// `free` is the free disk space, `reusable` is the unused space inside the engine's files, and
-/// `unflushed` is the size of the memtables, all in bytes.
-///
-/// Ordinary writes must leave `reserve` bytes free, after allowing for unflushed rows to take twice
-/// their size on disk. Deletes and memtable flushes may continue until only half of the reserve is
-/// left. They stop at that point because the engine must never run out of disk space.
-///
-/// If the engine has a lot of reusable space, its files barely grow, so both thresholds are
-/// lowered. The thresholds never drop to zero, because the engine cannot actually reuse all the
-/// space that it reports.
-fn classify_disk_space(free: u64, reusable: u64, unflushed: u64, reserve: u64) -> DiskSpace {
-    let has_some = reusable > 2 * unflushed;
-    let has_much = reusable >= reserve.saturating_add(2 * unflushed);
-    let for_deletes = if has_some { unflushed.max(reserve / 8) } else { reserve / 2 };
-    let for_writes = match has_much {
-        true => reserve / 4 + unflushed,
-        false => (reserve / 2).max(reserve.saturating_sub(reusable)).saturating_add(2 * unflushed),
-    };
-    match free {
-        _ if free < for_deletes => DiskSpace::Exhausted,
-        _ if free < for_writes => DiskSpace::ReserveOnly,
-        _ => DiskSpace::Available,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_space_is_reserved_for_deletes_and_unflushed_rows() {
-        // Each case gives the free disk space, the reusable space inside the engine's files and the
-        // unflushed memtable size, in bytes. The disk reserve is 100 bytes.
-        let cases = [
-            ((100, 0, 0), DiskSpace::Available),
-            ((99, 0, 0), DiskSpace::ReserveOnly),
-            ((119, 0, 10), DiskSpace::ReserveOnly),
-            ((49, 0, 0), DiskSpace::Exhausted),
-            ((49, 15, 10), DiskSpace::Exhausted),
-            ((49, 25, 10), DiskSpace::ReserveOnly),
-            ((60, 50, 0), DiskSpace::Available),
-            ((30, 200, 5), DiskSpace::Available),
-            ((29, 200, 5), DiskSpace::ReserveOnly),
-            ((19, 200, 20), DiskSpace::Exhausted),
-        ];
-        for ((free, reusable, unflushed), expected) in cases {
-            assert_eq!(
-                classify_disk_space(free, reusable, unflushed, 100),
-                expected,
-                "{free} {reusable} {unflushed}"
-            );
-        }
-        assert_eq!(
-            classify_disk_space(100, 0, 10, u64::MAX),
-            DiskSpace::Exhausted,
-            "a huge reserve must not overflow"
-        );
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of batches and transactions.
 
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::types::{Key, Revision};
@@ -230,7 +231,7 @@ fn database_with_full_disk() -> TestDatabase {
     ] {
         assert_eq!(database.run(line).error_text(), None, "{line}");
     }
-    database.shard.is_disk_full = true;
+    database.shard.disk_space = DiskSpace::ReserveOnly;
     database
 }
 
@@ -254,6 +255,25 @@ fn full_disk_accepts_commands_that_remove_move_or_expire_data() {
         ("EVAL return(redis.call('del',KEYS[1])) 1 k", "1"),
     ] {
         database_with_full_disk().check(line, expected);
+    }
+}
+
+#[test]
+fn rewrites_stop_before_deletes_and_reads_never_stop() {
+    for (space, line, expected) in [
+        (DiskSpace::DeletesOnly, "EXPIRE k 10", "!OOM"),
+        (DiskSpace::DeletesOnly, "RENAME k renamed", "!OOM"),
+        (DiskSpace::DeletesOnly, "RPOPLPUSH queue queue", "!OOM"),
+        (DiskSpace::DeletesOnly, "DEL k queue", "2"),
+        (DiskSpace::DeletesOnly, "LPOP queue", "a"),
+        (DiskSpace::DeletesOnly, "LPOP single", "a"),
+        (DiskSpace::Exhausted, "DEL k", "!OOM"),
+        (DiskSpace::Exhausted, "DEL missing", "0"),
+        (DiskSpace::Exhausted, "GET k", "1"),
+    ] {
+        let mut database = database_with_full_disk();
+        database.shard.disk_space = space;
+        database.check(line, expected);
     }
 }
 

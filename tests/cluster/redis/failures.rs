@@ -195,3 +195,22 @@ fn large_values_across_shards_are_read_atomically_and_writes_are_not_split() {
     assert_eq!(client.pipeline(&format!("MSET a w b w c w {{large}}0 {value}x")), "ERR");
     assert_eq!(client.pipeline("MGET a b c"), "[v v v]");
 }
+
+/// Regression test: below half of the reserve, one write made the leader reject a whole pipeline.
+#[test]
+fn exhausted_disk_rejects_only_the_writes_of_a_pipeline() {
+    let cluster = Cluster::start_with(1, &["--replication-factor=1", "--partitions=4"]);
+    let node = &cluster.nodes[0];
+    run_cli(node, "keyspace create jobs --mode=strong --shards=1");
+    let mut client = RespConnection::open(node.spec.client_address);
+    wait_until("the keyspace accepts writes", WAIT_TIMEOUT, || {
+        let replies = client.pipeline("SELECT jobs; SET k v");
+        if replies == "OK; OK" { Ok(()) } else { Err(replies) }
+    });
+    run_cli(node, "config set disk-reserve 100000TiB");
+    wait_until("the disk is full", WAIT_TIMEOUT, || {
+        let replies = client.pipeline("SET k v");
+        if replies == "OOM" { Ok(()) } else { Err(replies) }
+    });
+    assert_eq!(client.pipeline("GET k; DEL k; LPOP empty; GET k"), "v; OOM; nil; v");
+}

@@ -1,13 +1,14 @@
-//! Decides whether the writes of a procedure add data, so that a full disk must reject them.
+//! Decides how much disk space the writes of a procedure require.
 //!
-//! The decision depends only on the rows, not on the command that wrote them. Writes are accepted
-//! if they leave the shard smaller, if they only move data, or if they only change expiry times.
+//! The decision depends only on the rows, not on the command that wrote them. Writes may use the
+//! reserve if they leave the shard smaller, only move data, or only change expiry times.
 //! Overwriting a value with another of the same size counts as adding data, because both storage
 //! engines append the new value and reclaim the old one later.
 
 use std::collections::BTreeSet;
 
 use crate::listing::{Direction, KeyRange};
+use crate::load::disk_space::DiskSpace;
 use crate::shard::procedure::rows::{ReadFailed, ShardRows, Table, Value};
 use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
@@ -25,11 +26,13 @@ pub(super) struct RowChange<'a> {
     pub(super) after: Option<Value>,
 }
 
-/// Returns whether `changes` add data. `rows` must include them.
-pub(super) fn adds_data(
+/// Returns the least disk space with which `changes` are accepted. `rows` must include them.
+pub(super) fn required_disk_space(
     changes: &[RowChange<'_>],
     rows: &dyn ShardRows,
-) -> Result<bool, ReadFailed> {
+) -> Result<DiskSpace, ReadFailed> {
+    // The size of the rows whose data does not change. They are written again with a new expiry.
+    let mut rewritten = 0;
     let mut added = 0;
     let mut removed = 0;
     let mut removes_rows = false;
@@ -38,10 +41,13 @@ pub(super) fn adds_data(
             added += after.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removed += before.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removes_rows |= after.is_none();
+        } else {
+            rewritten += after.as_ref().map_or(0, |value| data_bytes(*table, key, value));
         }
     }
-    if added == 0 {
-        return Ok(false);
+    let written = added + rewritten;
+    if written == 0 {
+        return Ok(DiskSpace::DeletesOnly);
     }
     // The elements of a collection whose header is gone are deleted in the background. Count only
     // as many of them as the decision needs.
@@ -51,7 +57,7 @@ pub(super) fn adds_data(
     for prefix in replaced.filter(|prefix| !kept.contains(prefix)) {
         removes_rows = true;
         let mut unread = KeyRange::with_prefix(prefix);
-        while removed < added {
+        while removed <= written {
             let page = rows.scan(Table::Elements, &unread, Direction::Forward, PAGE_ROWS)?;
             let Some((last_key, _)) = page.last() else { break };
             unread = unread.after(last_key, Direction::Forward);
@@ -59,7 +65,13 @@ pub(super) fn adds_data(
             removed += sizes.sum::<usize>();
         }
     }
-    Ok(added > removed || (added == removed && !removes_rows))
+    Ok(if written < removed {
+        DiskSpace::DeletesOnly
+    } else if added == 0 || added < removed || (added == removed && removes_rows) {
+        DiskSpace::ReserveOnly
+    } else {
+        DiskSpace::Available
+    })
 }
 
 /// Returns the size of the data in a row.

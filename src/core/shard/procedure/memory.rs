@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
+use crate::load::disk_space::DiskSpace;
 use crate::shard::procedure::rows::{
     MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
@@ -36,8 +37,8 @@ pub struct MemoryShard {
     pub awaited: BTreeSet<Key>,
     /// Whether the keyspace has no other shards.
     pub is_only_shard: bool,
-    /// Whether writes that add data are rejected.
-    pub is_disk_full: bool,
+    /// The writes for which there is disk space.
+    pub disk_space: DiskSpace,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
     /// The ratio of a call's running time to its CPU time, which is high on a busy machine.
@@ -67,7 +68,7 @@ impl Default for MemoryShard {
             locked: BTreeSet::new(),
             awaited: BTreeSet::new(),
             is_only_shard: true,
-            is_disk_full: false,
+            disk_space: DiskSpace::Available,
             rows_read: Cell::new(0),
             slowdown: 1,
             kill_at_cpu_ms: u64::MAX,
@@ -196,8 +197,8 @@ impl CallEnvironment for MemoryShard {
         self.awaited.contains(key)
     }
 
-    fn is_disk_full(&self) -> bool {
-        self.is_disk_full
+    fn disk_space(&self) -> DiskSpace {
+        self.disk_space
     }
 
     fn elapsed_ms(&self) -> u64 {

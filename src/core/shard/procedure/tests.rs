@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
+use crate::load::disk_space::DiskSpace;
 use crate::shard::collection::header::{CollectionHeader, CollectionType};
 use crate::shard::procedure::memory::MemoryShard;
 use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, Value, WriteSet};
@@ -169,7 +170,7 @@ fn full_disk_aborts_a_call_that_adds_data_without_checking() {
         })
     };
     assert_eq!(put(&mut shard, "k", "long"), Ok(Ok(())));
-    shard.is_disk_full = true;
+    shard.disk_space = DiskSpace::ReserveOnly;
     for (key, value) in [("new", ""), ("k", "longer"), ("k", "same")] {
         assert_eq!(put(&mut shard, key, value), Err(AbortReason::DiskFull), "{key} {value}");
     }

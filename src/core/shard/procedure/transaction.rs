@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange, Page};
+use crate::load::disk_space::DiskSpace;
 use crate::rng::SplitMix64;
-use crate::shard::procedure::growth::{RowChange, adds_data};
+use crate::shard::procedure::growth::{RowChange, required_disk_space};
 use crate::shard::procedure::rows::{
     MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
     is_full_page,
@@ -70,8 +71,8 @@ pub trait CallEnvironment {
     /// Returns whether a parked call waits for `key` to be written.
     fn is_awaited(&self, key: &Key) -> bool;
 
-    /// Returns whether the shard lacks the disk space for writes that add data.
-    fn is_disk_full(&self) -> bool;
+    /// Returns the writes for which the shard has disk space.
+    fn disk_space(&self) -> DiskSpace;
 
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
@@ -132,10 +133,10 @@ pub enum TransactionError {
         /// The limit.
         max_bytes: usize,
     },
-    /// The writes add data, and the disk is full.
+    /// The disk is too full for the writes.
     #[error(
-        "disk is full: the request would add data, and had no effect; delete keys, drop a keyspace \
-         or add disk space (see --disk-reserve)"
+        "disk is full: the request needs more space, and had no effect; delete keys, drop a \
+         keyspace or add disk space (see --disk-reserve)"
     )]
     DiskFull,
     /// The writes of the call no longer fit into one log entry.
@@ -571,8 +572,7 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
-    /// Checks that there is disk space for the writes since the previous check, taken together. On
-    /// a full disk, they may only remove or move data, or change its expiry.
+    /// Checks that there is disk space for the writes since the previous check, taken together.
     ///
     /// [`finish`](Self::finish) does this too, and aborts the call if the check fails. A procedure
     /// that executes several requests calls this after each, so that they fail individually.
@@ -580,23 +580,29 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
     pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
-        if self.environment.is_disk_full() && self.abort_if_failed(self.new_writes_add_data())? {
+        let space = self.environment.disk_space();
+        if space != DiskSpace::Available
+            && !space.allows(self.abort_if_failed(self.space_for_new_writes())?)
+        {
             return Err(TransactionError::DiskFull);
         }
         self.admitted = self.savepoint();
         Ok(())
     }
 
-    fn new_writes_add_data(&self) -> Result<bool, ReadFailed> {
+    fn space_for_new_writes(&self) -> Result<DiskSpace, ReadFailed> {
         // The first undo record of a row shows what it was before these writes.
         let mut previous_writes = BTreeMap::new();
         for undo in &self.undo_log[self.admitted.0..] {
             previous_writes.entry((undo.table, &undo.key)).or_insert(&undo.previous_write);
         }
         let written = |table: Table, key: &Key| self.writes.table(table).get(key)?.clone();
+        if previous_writes.is_empty() {
+            return Ok(DiskSpace::Exhausted);
+        }
         // Deletes alone need no reads.
         if previous_writes.keys().all(|(table, key)| written(*table, key).is_none()) {
-            return Ok(false);
+            return Ok(DiskSpace::DeletesOnly);
         }
         let mut changes = Vec::with_capacity(previous_writes.len());
         for ((table, key), previous_write) in previous_writes {
@@ -606,7 +612,7 @@ impl<'a> ShardTransaction<'a> {
             };
             changes.push(RowChange { table, key, before, after: written(table, key) });
         }
-        adds_data(&changes, &self.view())
+        required_disk_space(&changes, &self.view())
     }
 
     /// Returns the current position in the writes.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::cluster::access::Permission;
+use crate::load::disk_space::DiskSpace;
 use crate::plant;
 use crate::ring::Partitioning;
 use crate::rng::SplitMix64;
@@ -83,8 +84,8 @@ pub struct TurnContext {
     pub time: TurnTime,
     /// The limits of each call.
     pub limits: CallLimits,
-    /// Whether the shard lacks the disk space for writes that add data.
-    pub is_disk_full: bool,
+    /// The writes for which the shard has disk space.
+    pub disk_space: DiskSpace,
     /// The seed from which the calls' random numbers are derived.
     pub seed: u64,
 }
@@ -361,8 +362,8 @@ impl CallEnvironment for Environment<'_> {
         self.context.awaited_keys.contains(key)
     }
 
-    fn is_disk_full(&self) -> bool {
-        self.context.is_disk_full
+    fn disk_space(&self) -> DiskSpace {
+        self.context.disk_space
     }
 
     fn elapsed_ms(&self) -> u64 {

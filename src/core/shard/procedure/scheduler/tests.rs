@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::cluster::access::KeyPermissions;
+use crate::load::disk_space::DiskSpace;
 use crate::ring::Partitioning;
 use crate::shard::command::{Command, Operation, SessionTag};
 use crate::shard::procedure::memory::MemoryShard;
@@ -107,7 +108,7 @@ impl Leader {
             awaited_keys: Default::default(),
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
-            is_disk_full: false,
+            disk_space: DiskSpace::Available,
             seed: 1,
         };
         let last = LogPosition::default();
