@@ -167,12 +167,16 @@ impl Store {
         self.trees.invalidate_keyspace(keyspace);
     }
 
-    /// Returns whether a dropped keyspace still takes up space in the engine, because the memtable
-    /// with its drop has not been flushed.
+    /// Returns whether a dropped keyspace may still take up space, because the memtable with its
+    /// drop has not been flushed.
     pub fn has_unflushed_keyspace_drop(&self) -> bool {
+        !self.unflushed_keyspace_drops().is_empty()
+    }
+
+    fn unflushed_keyspace_drops(&self) -> BTreeSet<KeyspaceId> {
         let tables = self.tables.read();
-        let mut memtables = std::iter::once(&tables.active).chain(&tables.frozen);
-        memtables.any(|memtable| !memtable.dropped_keyspaces().is_empty())
+        let memtables = std::iter::once(&tables.active).chain(&tables.frozen);
+        memtables.flat_map(|memtable| memtable.dropped_keyspaces()).collect()
     }
 
     /// Drops all rows that a partition has received so far. Later rows are accepted as usual.

@@ -141,6 +141,49 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
     assert_eq!(dropped.0, 0, "{dropped:?}");
 }
 
+/// Regression test: with sled's minimum reserve, changes of TTLs made the file grow until neither
+/// deletes nor drops were flushed, and the space of a small file never counted as reusable.
+#[test]
+fn small_disk_recovers_after_large_values_were_rewritten() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut spec = NodeSpec::new(root.path(), "n1", &[]);
+    let arguments = ["--engine=sled", "--disk-reserve=32MiB", "--wal-segment-size=4MiB"];
+    spec.arguments = arguments.map(str::to_owned).into();
+    let disk = FaultyDisk::attach(&mut spec, false);
+    disk.inject_fault("size", &(80 * MIB).to_string());
+    let mut node = NodeProcess::new(spec);
+    node.start();
+    node.wait_ready();
+    let create = ["keyspace", "create", "jobs", "--mode=strong", "--shards=1"];
+    assert_eq!(run_coterie_cli(&node, &create).0, 0);
+    let accepted = put_until_full(&node, "jobs", 2000);
+    assert!((2..2000).contains(&accepted), "the disk was full after {accepted} values");
+
+    let stream = TcpStream::connect(node.spec.client_address).expect("the node accepts clients");
+    let mut replies = BufReader::new(&stream).lines();
+    let mut send = |command: &str| {
+        (&stream).write_all(format!("{command}\r\n").as_bytes()).expect("the connection is open");
+        replies.next().expect("a reply").expect("the connection is open")
+    };
+    assert_eq!(send("SELECT jobs"), "+OK");
+    for round in 0..400 {
+        let reply = send(&format!("EXPIRE {} {}", round % accepted, 1000 + round));
+        assert!(reply == ":1" || reply.starts_with("-OOM"), "{reply}");
+    }
+    wait_until("a key is deleted", WAIT_TIMEOUT, || {
+        let reply = send("DEL 0");
+        if reply == ":1" { Ok(()) } else { Err(reply) }
+    });
+    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "jobs", "--yes"]);
+    assert_eq!(dropped.0, 0, "{dropped:?}");
+    for key in 0..4 {
+        wait_until("writes resume", WAIT_TIMEOUT, || {
+            let reply = put_large_value(&node, "default", key);
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+}
+
 /// When a node's disk is full, the other nodes must take over the Raft groups that it leads.
 #[test]
 fn node_with_full_disk_gives_up_leadership() {

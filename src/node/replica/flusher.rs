@@ -9,7 +9,7 @@ use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::Moment;
 use coterie_storage::group_log::{self, CommitError};
 use coterie_storage::identity::IdentityError;
-use coterie_storage::store::StoreError;
+use coterie_storage::store::{FlushProgress, Store, StoreError};
 use coterie_storage::wal::WalError;
 
 use crate::context::env::run_blocking;
@@ -19,6 +19,10 @@ use crate::replica::LocalNode;
 /// The number of rows that one blocking task flushes to the storage engine. A memtable is flushed
 /// in slices of this size. Each slice takes only a few milliseconds, so other work is not starved.
 pub(super) const FLUSH_SLICE_ROWS: usize = 32;
+
+/// The size of a slice once half of the engine's minimum reserve is used. Deleting a large value
+/// makes the engine rewrite its neighbors, so a slice of ordinary size might not fit.
+const LOW_SPACE_SLICE_ROWS: usize = 4;
 
 /// The longest pause between two slices of a throttled memtable flush. The fill level of the active
 /// memtable is checked again after each pause.
@@ -48,6 +52,7 @@ impl LocalNode {
         let mut dirty_since = None;
         while !stop.is_stop_requested() {
             self.trim_log_archive().await;
+            self.free_dropped_keyspaces().await;
             if self.needs_flush().await && self.refresh_disk_space_state() {
                 self.flush_and_checkpoint(Some(stop.clone())).await;
             }
@@ -153,13 +158,15 @@ impl LocalNode {
                 let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
-                // Only a flush frees the space of a dropped keyspace, and it skips that keyspace's
-                // rows. It may therefore use most of the remaining reserve. So may a flush that
-                // shrinks the WAL, if all of its rows fit.
-                let for_drops = (reserve / 8).max(engine.min_reserve_bytes / 2);
+                // The flush of a drop skips the keyspace's rows, and frees their space in the WAL. It
+                // may therefore use most of the remaining reserve. So may a flush that shrinks the
+                // WAL, if all of its rows fit and it leaves space for a later drop.
+                let for_drops = reserve / 8;
+                let for_shrinking = for_drops.max(engine.min_reserve_bytes / 2);
+                let has_space_to_shrink = |needed| free >= for_shrinking + needed;
                 space != DiskSpace::Exhausted
                     || (free >= for_drops && self.store.has_unflushed_keyspace_drop())
-                    || self.space_to_shrink_wal().is_some_and(|needed| free >= for_drops + needed)
+                    || self.space_to_shrink_wal().is_some_and(has_space_to_shrink)
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot determine the free disk space of the data directory; assuming that \
@@ -167,6 +174,30 @@ impl LocalNode {
                 true
             }
         }
+    }
+
+    /// Removes dropped keyspaces from the engine if the disk is full, whether or not a flush fits.
+    async fn free_dropped_keyspaces(&self) {
+        if !self.health.is_disk_full()
+            || self.health.is_failed()
+            || !self.store.has_unflushed_keyspace_drop()
+        {
+            return;
+        }
+        // The engine logs the drop, and must not run out of space while it does.
+        let min_free_bytes = self.store.engine_stats().min_reserve_bytes / 32;
+        if self.files.free_bytes().is_ok_and(|free| free <= min_free_bytes) {
+            return;
+        }
+        let store = Arc::clone(&self.store);
+        let dropped = run_blocking(&*self.env, move || -> Result<(), FlushError> {
+            if store.drop_keyspaces_early()? {
+                store.checkpoint()?;
+            }
+            Ok(())
+        });
+        self.handle_background_result("cannot drop a keyspace", dropped.await);
+        self.refresh_disk_space_state();
     }
 
     /// Deletes the archived Raft entries that are too old, or whose disk space is needed.
@@ -242,8 +273,8 @@ impl LocalNode {
         loop {
             let store = Arc::clone(&self.store);
             let started = self.env.now();
-            let flushed =
-                run_blocking(&*self.env, move || store.flush_batch(FLUSH_SLICE_ROWS)).await?;
+            let free = self.files.free_bytes().unwrap_or(u64::MAX);
+            let flushed = run_blocking(&*self.env, move || flush_slice(&store, free)).await?;
             self.metrics.engine_rows_flushed.inc_by(flushed.rows as u64);
             if flushed.done {
                 break;
@@ -311,4 +342,18 @@ impl LocalNode {
         tracing::debug!(through = through.0, segments, "checkpoint");
         Ok(())
     }
+}
+
+/// Flushes one slice of the frozen memtable, given the free disk space in bytes.
+///
+/// Rows that the engine buffers do not count against the free space yet. Below the engine's minimum
+/// reserve, each slice is therefore written out at once, so that the flush can stop in time.
+fn flush_slice(store: &Store, free: u64) -> Result<FlushProgress, StoreError> {
+    let min_reserve = store.engine_stats().min_reserve_bytes;
+    let max_rows = if free < min_reserve / 2 { LOW_SPACE_SLICE_ROWS } else { FLUSH_SLICE_ROWS };
+    let progress = store.flush_batch(max_rows)?;
+    if free < min_reserve && !progress.done {
+        store.checkpoint()?;
+    }
+    Ok(progress)
 }

@@ -264,9 +264,13 @@ impl SledEngine {
 /// another thread can hold up collection. The next checkpoint continues any remaining work.
 const MAX_GC_TIME: Duration = Duration::from_millis(250);
 
-/// A safety margin for the estimate of reusable space in sled's file. This much space is always
-/// counted as in use, because some sled segments are empty but cannot be reused yet.
-const SEGMENTS_IN_USE_BYTES: u64 = 64 << 20;
+/// The space in sled's file that is never reusable: the segment that is being written, and the two
+/// before it. sled frees a segment only when its log has moved two segments past the last change.
+const LOG_TAIL_BYTES: u64 = 3 * open::SEGMENT_BYTES as u64;
+
+/// The most space that is counted for segments that are empty but cannot be reused yet, in addition
+/// to [`LOG_TAIL_BYTES`].
+const MAX_PENDING_GARBAGE_BYTES: u64 = 40 << 20;
 
 /// Runs sled's pending garbage collection, for at most `MAX_GC_TIME`. Every checkpoint calls this.
 ///
@@ -292,18 +296,19 @@ fn collect_garbage() {
 
 /// The minimum amount of disk space that a node must keep free when it uses sled.
 ///
-/// The node stops flushing memtables when free space falls to half of this reserve. The remaining
-/// half must be enough to write out the two 8 MiB segments that sled may still have buffered in
-/// memory.
+/// It covers the two 8 MiB segments that sled may have buffered in memory. With less free space, the
+/// node checkpoints sled after every batch, so that nothing stays buffered.
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
 
 /// Returns a lower bound on the space in sled's file that new rows can use before the file grows.
 ///
 /// sled compacts a segment only once it is half empty, so the estimate assumes that live rows
-/// occupy twice their size.
+/// occupy twice their size. Pending garbage comes from rewriting live rows, so a nearly empty file
+/// has little of it. A fixed margin would hide all the space that a drop frees in a small file.
 fn reusable_bytes(disk_bytes: u64, stored_bytes: u64) -> u64 {
-    let in_use = stored_bytes.saturating_mul(2) + SEGMENTS_IN_USE_BYTES;
-    disk_bytes.saturating_sub(in_use)
+    let live_bytes = stored_bytes.saturating_mul(2);
+    let margin = LOG_TAIL_BYTES + live_bytes.min(MAX_PENDING_GARBAGE_BYTES);
+    disk_bytes.saturating_sub(live_bytes).saturating_sub(margin)
 }
 
 fn row_change_sort_key(change: &RowChange) -> (KeyspacePartition, &Key) {

@@ -142,7 +142,7 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
 /// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in a 24-bit field.
 /// When a write fills a 16 MiB segment exactly, that field overflows into the adjacent count of
 /// writers. The segment is then never written, and every flush hangs.
-const SEGMENT_BYTES: usize = 8 << 20;
+pub(super) const SEGMENT_BYTES: usize = 8 << 20;
 
 /// How long to wait for the lock on sled's data file when opening the engine. The lock may still
 /// belong to a recently dropped engine, or to a previous process that is shutting down. In both

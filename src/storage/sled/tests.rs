@@ -395,7 +395,13 @@ fn keyspace_size_is_tracked_and_survives_restart() {
     harness.stop();
     assert_eq!(harness.open(), None);
     assert_eq!(stored(&harness), before);
-    assert_eq!(reusable_bytes(1 << 30, before), (1 << 30) - 2 * before - (64 << 20));
+}
+
+#[test]
+fn most_of_a_small_file_is_reusable_once_its_rows_are_gone() {
+    assert_eq!(reusable_bytes(1 << 30, 100 << 20), (1024 - 2 * 100 - 64) << 20);
+    assert_eq!(reusable_bytes(56 << 20, 12 << 20), 0);
+    assert_eq!(reusable_bytes(56 << 20, 0), 32 << 20);
 }
 
 /// Regression test: with 16 MiB segments, a node stalled after a few gigabytes of writes.

@@ -128,6 +128,21 @@ impl Store {
 }
 
 impl Store {
+    /// Drops the keyspaces from the engine whose drops are still in a memtable, without writing any
+    /// rows. Returns whether there were any. Blocks on disk I/O.
+    ///
+    /// A flush does this only after it has written the rows of all other keyspaces, which a full
+    /// disk may prevent. The drops are durable in the WAL, so the engine may apply them early.
+    pub fn drop_keyspaces_early(&self) -> Result<bool, StoreError> {
+        let mut flush_state = self.flush_state.lock();
+        let dropped = &self.unflushed_keyspace_drops() & &self.engine.keyspaces();
+        for keyspace in &dropped {
+            self.engine.drop_keyspace(*keyspace)?;
+            flush_state.reap_schedule.remove_keyspace(*keyspace);
+        }
+        Ok(!dropped.is_empty())
+    }
+
     /// Rewrites the next `max_rows` engine rows of a partition in the current storage format, for
     /// example to encrypt them.
     ///
