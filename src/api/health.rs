@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_node::context::slots::Slots;
 use coterie_node::service::Node;
 use coterie_proto::v1::admin_server::AdminServer;
 use coterie_proto::v1::kv_server::KvServer;
 use futures_util::stream;
-use tokio::sync::Semaphore;
 use tonic::codegen::BoxStream;
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status};
@@ -24,6 +24,7 @@ use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::admin::AdminService;
+use crate::auth;
 use crate::error::GrpcResult;
 use crate::kv::KvService;
 
@@ -36,12 +37,12 @@ const MAX_WATCHES: usize = 1024;
 /// The implementation of the standard gRPC health checking service.
 pub(crate) struct HealthService {
     node: Arc<Node>,
-    watches: Arc<Semaphore>,
+    watches: Slots,
 }
 
 impl HealthService {
     pub(crate) fn new(node: Arc<Node>) -> HealthService {
-        HealthService { node, watches: Arc::new(Semaphore::new(MAX_WATCHES)) }
+        HealthService { node, watches: Slots::default() }
     }
 }
 
@@ -61,9 +62,12 @@ impl Health for HealthService {
     }
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> GrpcResult<Self::WatchStream> {
-        let permit = Arc::clone(&self.watches).try_acquire_owned().map_err(|_| {
+        let caller = auth::caller_from_extensions(request.extensions());
+        let user = self.node.access().user_id(caller.as_deref());
+        let permit = self.watches.acquire(user, MAX_WATCHES).map_err(|_| {
             Status::resource_exhausted(format!(
-                "this node already serves {MAX_WATCHES} health watches; use Check, or retry later"
+                "this user's share of the node's {MAX_WATCHES} health watches is in use; use Check, \
+                 or retry later"
             ))
         })?;
         let node = Arc::clone(&self.node);

@@ -29,11 +29,12 @@ use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::{Outcome, Reply, RequestError};
 use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
-use coterie_net::budget::ByteReservation;
+use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_net::connections::ConnectionState;
 use coterie_net::cpu_time::check_polls;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::frontend::callers::log_denied_request;
+use coterie_node::frontend::callers::memory_share;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
 use coterie_proto::MAX_PIPELINED_CALLS;
@@ -131,23 +132,26 @@ impl hyper::body::Body for ResponseFrames {
 /// The stream bypasses the codec of `tonic`, which would keep a buffer as large as the largest
 /// message in each direction, and would need all results of a message as separate objects.
 pub(crate) fn serve(node: &Arc<Node>, request: Request<MessageReader>) -> Response<Body> {
+    let caller = auth::caller_from_extensions(request.extensions());
+    let memory = memory_share(node, caller.as_deref());
     let pipeline = Pipeline {
         node: Arc::clone(node),
-        caller: auth::caller_from_extensions(request.extensions()),
+        caller,
         connection: request.extensions().get().cloned(),
         message_consumed: request.extensions().get().cloned().unwrap_or_default(),
         queued: Vec::new().into_iter(),
         message_memory: None,
-        stalled_input: node.clients.pending.new_reservation(),
+        stalled_input: memory.new_reservation(),
         received_at: Moment::default(),
         unordered: false,
         executor: Executor::new(MAX_CALLS_PER_STREAM, run_call as fn(_) -> _),
         request_bytes: 0,
-        ready: ResultQueue::new(&node.clients.pending),
+        ready: ResultQueue::new(&memory),
         end: None,
         was_used: true,
         is_closing: false,
         closing_sent: false,
+        memory,
     };
     let (sender, frames) = mpsc::channel(1);
     let mut task = JoinSet::new();
@@ -161,6 +165,8 @@ pub(crate) fn serve(node: &Arc<Node>, request: Request<MessageReader>) -> Respon
 struct Pipeline<F: Future> {
     node: Arc<Node>,
     caller: Option<Arc<Caller>>,
+    /// The caller's share of the node's memory budget for client data.
+    memory: Arc<ByteBudget>,
     connection: Option<Arc<ConnectionState>>,
     /// Resets the request body's size and time limits after each message, so that the limits apply
     /// per message.
@@ -274,7 +280,7 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
             && !is_charged
             && !self.stalled_input.try_grow(STREAM_WINDOW_BYTES as usize)
         {
-            let error = memory_budget_exhausted_error(self.node.clients.pending.max_bytes);
+            let error = memory_budget_exhausted_error(self.memory.max_bytes);
             self.end = Some(Err(error_to_status(error)));
         }
     }
@@ -337,7 +343,7 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
         }
         // The message was admitted while it was being received. If its decoded size exceeds the
         // budget, later messages are rejected until its calls have started.
-        let mut memory = self.node.clients.pending.new_reservation();
+        let mut memory = self.memory.new_reservation();
         memory.force_grow(checked.decoded_bytes);
         self.message_memory = Some(Arc::new(memory));
         // The node may be about to close this connection even though it is in use. In that case,
@@ -362,7 +368,7 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
         // node's limit on in-flight requests. Bound the memory of such calls by charging each one
         // to the node's memory budget for client data while it waits.
         let waiting_share = ordered.map(|_| {
-            let mut share = self.node.clients.pending.new_reservation();
+            let mut share = self.memory.new_reservation();
             share.force_grow(CALL_OVERHEAD_BYTES);
             share
         });

@@ -15,13 +15,13 @@ use bytes::BytesMut;
 use coterie_core::kv::RequestError;
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE};
+use coterie_node::context::slots::Slots;
 use coterie_node::service::Node;
 use coterie_proto::v1;
 use futures_util::{Stream, StreamExt, stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -42,14 +42,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
 /// Serves `Admin/Relay` calls, and limits how many are open.
+#[derive(Default)]
 pub(crate) struct Relays {
-    slots: Arc<Semaphore>,
-}
-
-impl Default for Relays {
-    fn default() -> Self {
-        Relays { slots: Arc::new(Semaphore::new(MAX_RELAYS)) }
-    }
+    slots: Slots,
 }
 
 impl Relays {
@@ -65,9 +60,10 @@ impl Relays {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         let address = member_address(node, &first).map_err(error_to_status)?;
-        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
-            let limit = "the limit on relayed connections";
-            error_to_status(RequestError::Overloaded { limit, max: MAX_RELAYS })
+        let user = node.access().user_id(caller.as_deref());
+        let slot = self.slots.acquire(user, MAX_RELAYS).map_err(|error| {
+            let name = node.access().caller_name(caller.as_deref());
+            error_to_status(error.into_error("the limit on relayed connections", name))
         })?;
         let socket = connect(address).await.map_err(|error| {
             Status::unavailable(format!("cannot relay to {} at {address}: {error}", first.node))

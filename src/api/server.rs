@@ -255,7 +255,7 @@ impl RequestRouter {
             }
             let rejection = response_dropped_error(DroppedResponse {
                 bytes,
-                max_bytes: budget.max_bytes,
+                max_bytes: budget.max_message_bytes(),
                 is_read_only: is_read_only
                     || response.extensions().get::<ReadOnlyMarker>().is_some(),
             });
@@ -310,12 +310,13 @@ impl ConnectionHandler for RequestRouter {
             request.extensions_mut().insert(caller);
             denied
         });
+        let caller = auth::caller_from_extensions(request.extensions());
+        let limits = &limits.for_user(self.node.access().user_id(caller.as_deref()));
         // A public endpoint is used without credentials even where none are required, so such a
         // request says nothing about the client unless it carries a token.
         if !connection.is_authenticated()
             && (!is_public || auth::bearer_token(request.headers()).is_some())
         {
-            let caller = auth::caller_from_extensions(request.extensions());
             authenticate_connection(&self.node, caller.as_deref(), connection);
         }
         let cluster = self.node.local.identity.cluster_id();

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::load::shares::UserId;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{Request, Response, Version};
@@ -33,6 +34,16 @@ pub struct BodyLimits {
     pub max_request_time: Duration,
     /// Converts an exceeded limit into the error returned to the client.
     pub reject: fn(LimitExceeded) -> Status,
+}
+
+impl BodyLimits {
+    /// Returns the same limits, with the budget restricted to the share of `user`.
+    pub fn for_user(self: &Arc<Self>, user: UserId) -> Arc<BodyLimits> {
+        match user {
+            UserId::ANONYMOUS => Arc::clone(self),
+            _ => Arc::new(BodyLimits { budget: self.budget.for_user(user), ..**self }),
+        }
+    }
 }
 
 /// A limit that a request body exceeded.

@@ -2,10 +2,14 @@
 //!
 //! The limit covers partially received requests, responses that clients have not read yet, and peer
 //! requests whose processing has been deferred. A message is rejected if buffering it would exceed
-//! the limit.
+//! the limit. [`ByteBudget::for_user`] restricts a budget to one user's share.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use coterie_core::load::shares::UserId;
+use parking_lot::Mutex;
 
 /// The largest message that counts as small. Small messages may exceed the byte budget by up to
 /// 25%, so that a completed write can still be acknowledged while large messages are being
@@ -20,6 +24,16 @@ pub struct ByteBudget {
     pub max_bytes: usize,
     used: AtomicUsize,
     rejected: AtomicU64,
+    owner: BudgetOwner,
+}
+
+/// Whether a [`ByteBudget`] is the whole budget or one user's share of it.
+#[derive(Debug)]
+enum BudgetOwner {
+    /// The whole budget, with the shares that are in use.
+    AllUsers(Mutex<BTreeMap<UserId, Weak<ByteBudget>>>),
+    /// A share. Its reservations also count against `whole`.
+    User { user: UserId, whole: Arc<ByteBudget> },
 }
 
 /// The share of a [`ByteBudget`] that is reserved for one buffered message. Dropping the
@@ -33,7 +47,52 @@ pub struct ByteReservation {
 impl ByteBudget {
     /// Creates a shared budget of `max_bytes` bytes, with nothing reserved.
     pub fn new(max_bytes: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget { max_bytes, used: AtomicUsize::new(0), rejected: AtomicU64::new(0) })
+        ByteBudget::with_owner(max_bytes, BudgetOwner::AllUsers(Mutex::default()))
+    }
+
+    fn with_owner(max_bytes: usize, owner: BudgetOwner) -> Arc<ByteBudget> {
+        let used = AtomicUsize::new(0);
+        Arc::new(ByteBudget { max_bytes, used, rejected: AtomicU64::new(0), owner })
+    }
+
+    /// Returns the [share](coterie_core::load::shares) of `user`. It is a budget of the same size,
+    /// in which the bytes that are kept for other users count as used.
+    pub fn for_user(self: &Arc<Self>, user: UserId) -> Arc<ByteBudget> {
+        let mut shares = match &self.owner {
+            BudgetOwner::User { whole, .. } => return whole.for_user(user),
+            BudgetOwner::AllUsers(_) if user == UserId::ANONYMOUS => return Arc::clone(self),
+            BudgetOwner::AllUsers(shares) => shares.lock(),
+        };
+        if let Some(share) = shares.get(&user).and_then(Weak::upgrade) {
+            return share;
+        }
+        shares.retain(|_, share| share.strong_count() > 0);
+        let owner = BudgetOwner::User { user, whole: Arc::clone(self) };
+        let share = ByteBudget::with_owner(self.max_bytes, owner);
+        shares.insert(user, Arc::downgrade(&share));
+        share
+    }
+
+    /// Returns the user whose share this is, or [`UserId::ANONYMOUS`] for a whole budget.
+    pub fn user(&self) -> UserId {
+        match self.owner {
+            BudgetOwner::AllUsers(_) => UserId::ANONYMOUS,
+            BudgetOwner::User { user, .. } => user,
+        }
+    }
+
+    /// Returns the size of the largest message that can ever fit.
+    pub fn max_message_bytes(&self) -> usize {
+        self.user().max_share(self.max_bytes)
+    }
+
+    /// Iterates over this budget and, if it is a share, the whole budget.
+    fn with_whole(&self) -> impl Iterator<Item = &ByteBudget> {
+        let whole = match &self.owner {
+            BudgetOwner::AllUsers(_) => None,
+            BudgetOwner::User { whole, .. } => Some(&**whole),
+        };
+        std::iter::once(self).chain(whole)
     }
 
     /// Creates a budget that never rejects a message, for memory that is limited elsewhere.
@@ -44,7 +103,16 @@ impl ByteBudget {
     /// Returns the total number of bytes currently reserved. Small messages and forced reservations
     /// can raise it above `max_bytes`.
     pub fn used_bytes(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.used_bytes_with(0)
+    }
+
+    /// Returns the value of [`used_bytes`](Self::used_bytes) after `added` more bytes are reserved.
+    fn used_bytes_with(&self, added: usize) -> usize {
+        let used = |budget: &ByteBudget| budget.used.load(Ordering::Relaxed).saturating_add(added);
+        match &self.owner {
+            BudgetOwner::AllUsers(_) => used(self),
+            BudgetOwner::User { user, whole } => user.effective_usage(used(self), used(whole)),
+        }
     }
 
     /// Returns the number of messages rejected since startup because they did not fit in the
@@ -61,7 +129,7 @@ impl ByteBudget {
     /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
     /// count of rejected messages is incremented.
     pub fn admit_message(&self, bytes: usize) -> bool {
-        self.check_usage_within_limit(self.used_bytes().saturating_add(bytes), bytes)
+        self.check_usage_within_limit(self.used_bytes_with(bytes), bytes)
     }
 
     /// Returns whether a total of `used` bytes is within the budget, and counts a rejection if not.
@@ -71,7 +139,9 @@ impl ByteBudget {
         let extra = if message_bytes <= MAX_SMALL_MESSAGE_BYTES { self.max_bytes / 4 } else { 0 };
         let fits = used <= self.max_bytes.saturating_add(extra);
         if !fits {
-            self.rejected.fetch_add(1, Ordering::Relaxed);
+            for budget in self.with_whole() {
+                budget.rejected.fetch_add(1, Ordering::Relaxed);
+            }
         }
         fits
     }
@@ -91,13 +161,20 @@ impl ByteReservation {
 
     /// Reserves more bytes, even if they exceed the budget.
     pub fn force_grow(&mut self, bytes: usize) {
-        self.budget.used.fetch_add(bytes, Ordering::Relaxed);
+        for budget in self.budget.with_whole() {
+            budget.used.fetch_add(bytes, Ordering::Relaxed);
+        }
         self.bytes += bytes;
     }
 
     /// Returns all reserved bytes to the budget. The reservation remains usable and can grow again.
     pub fn release_all(&mut self) {
         self.release(self.bytes);
+    }
+
+    /// Returns the budget in which the bytes are reserved.
+    pub fn budget(&self) -> &ByteBudget {
+        &self.budget
     }
 
     /// Returns the number of reserved bytes.
@@ -107,7 +184,9 @@ impl ByteReservation {
 
     /// Returns `bytes` of the reserved bytes to the budget.
     pub fn release(&mut self, bytes: usize) {
-        self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
+        for budget in self.budget.with_whole() {
+            budget.used.fetch_sub(bytes, Ordering::Relaxed);
+        }
         self.bytes -= bytes;
     }
 }
@@ -121,6 +200,21 @@ impl Drop for ByteReservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_user_leaves_part_of_the_budget_to_others() {
+        const MIB: usize = 1 << 20;
+        let budget = ByteBudget::new(16 * MIB);
+        let mut greedy = budget.for_user(UserId(1)).new_reservation();
+        assert!(greedy.try_grow(12 * MIB));
+        assert!(!budget.for_user(UserId(1)).new_reservation().try_grow(MIB));
+        let mut other = budget.for_user(UserId(2)).new_reservation();
+        assert!(other.try_grow(3 * MIB));
+        assert_eq!(budget.used_bytes(), 15 * MIB);
+        assert_eq!(budget.rejected_count(), 1);
+        drop((greedy, other));
+        assert!(budget.for_user(UserId::ANONYMOUS).new_reservation().try_grow(16 * MIB));
+    }
 
     #[test]
     fn full_budget_rejects_large_messages_but_accepts_small_ones() {

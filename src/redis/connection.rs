@@ -156,9 +156,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         // Exists for a whole burst, so that the port does not close the connection between batches.
         let mut request = None;
         loop {
+            self.session.update_user();
             // The bytes of received commands count against the memory budget until the replies to
             // those commands are sent. The port limits the memory of unauthenticated clients.
-            let budget = &self.node.clients.pending;
+            let budget = self.session.memory_share();
             let mut share = self.is_authenticated().then(|| budget.new_reservation());
             if let Some(share) = &mut share {
                 share.force_grow(self.session.transaction_memory_bytes());
@@ -238,6 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 progress = self.session.execute(&mut commands) => progress,
                 never = self.socket.watch_for_abandonment(self.node, self.abandonment) => match never {},
             };
+            self.session.update_user();
             drop(pipelined);
             let has_more_commands = commands.len() > 0;
             self.send_replies(progress.out, has_more_commands || progress.blocked.is_some())
@@ -327,7 +329,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         }
         let request = RequestGuard::new(&self.connection);
         let out = match self.is_authenticated() {
-            true => request.track_response_chunk(Bytes::from(out), &self.node.clients.pending),
+            true => request.track_response_chunk(Bytes::from(out), self.session.memory_share()),
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);

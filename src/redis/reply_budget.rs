@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coterie_core::kv::RequestError;
+use coterie_core::load::shares::UserId;
 use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
@@ -29,6 +30,18 @@ impl ReplyBudget {
         ReplyBudget { budget: Arc::clone(budget), reservation: budget.new_reservation().into() }
     }
 
+    /// Returns the budget, which is the share of the connection's user.
+    pub(crate) fn budget(&self) -> &Arc<ByteBudget> {
+        &self.budget
+    }
+
+    /// Charges later replies to the share of `user`. Call this only between batches of commands.
+    pub(crate) fn set_user(&mut self, user: UserId) {
+        if user != self.budget.user() {
+            *self = ReplyBudget::new(&self.budget.for_user(user));
+        }
+    }
+
     /// Reserves memory for `reply` and returns it, or returns an error if it does not fit.
     ///
     /// The replies to writes may use twice the budget, because the client cannot retry them.
@@ -44,6 +57,7 @@ impl ReplyBudget {
         if is_small || (!is_read_only && fits_twice) {
             reservation.force_grow(bytes);
         } else if !reservation.try_grow(bytes) {
+            let max_bytes = self.budget.max_message_bytes();
             let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
             return error_reply(response_dropped_error(dropped));
         }
@@ -65,7 +79,7 @@ impl ReplyBudget {
             return Ok(());
         }
         let bytes = reservation.bytes() + bytes;
-        let max_bytes = self.budget.max_bytes;
+        let max_bytes = self.budget.max_message_bytes();
         Err(response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only: true }))
     }
 

@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering;
 
 use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
+use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
@@ -150,6 +152,20 @@ impl<'a> Session<'a> {
         let connection = &self.client.connection;
         authenticate_connection(&self.server.node, Some(&self.caller), connection);
         connection.is_authenticated() && !matches!(self.denial, Some(RequestError::Denied(_)))
+    }
+
+    /// Charges the connection to the user that it is logged in as. A connection whose credentials
+    /// are no longer valid stays with its previous user.
+    pub(crate) fn update_user(&mut self) {
+        let user = self.server.node.access().user_id(Some(&self.caller));
+        if user != UserId::ANONYMOUS {
+            self.replies.set_user(user);
+        }
+    }
+
+    /// Returns the user's share of the node's memory budget for client data.
+    pub(crate) fn memory_share(&self) -> &Arc<ByteBudget> {
+        self.replies.budget()
     }
 
     /// Returns the reply to a command that was discarded because it did not fit in the memory

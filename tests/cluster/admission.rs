@@ -15,6 +15,7 @@ mod pass;
 mod protobuf;
 mod records;
 mod report;
+mod shares;
 mod table;
 mod testbed;
 

@@ -14,6 +14,7 @@ use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
 use coterie_net::budget::ByteBudget;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
+use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
 use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use coterie_proto::v1;
@@ -45,6 +46,7 @@ pub(crate) async fn handle_watch_request(
     let request = uri::parse_watch_query(&parts.uri, key)?;
     let keyspace = Some(Arc::from(keyspace));
     let caller = auth::caller_from_extensions(&parts.extensions);
+    let memory = memory_share(node, caller.as_deref());
     let options = RequestOptions { keyspace, caller, ..Default::default() };
     if parts.method == Method::HEAD {
         let problem =
@@ -54,7 +56,7 @@ pub(crate) async fn handle_watch_request(
     let watch = node.watches().watch(request, options).await?;
     let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
     let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
-    let updates = stream::unfold(Some((watch, Arc::clone(&node.clients.pending))), next_watch_line);
+    let updates = stream::unfold(Some((watch, memory)), next_watch_line);
     let lines = stream::once(async { created }).chain(updates);
     Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
 }

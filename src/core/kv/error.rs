@@ -115,7 +115,7 @@ pub enum RequestError {
     /// was not started.
     #[error(
         "per-user limit reached: user {user:?} is using {held} of the {max} slots that {limit} \
-         allows, and one user may not use more slots than remain free; retry later"
+         allows, and the rest are kept for other users; retry later"
     )]
     ShareExceeded {
         /// The name of the limit.

@@ -1,7 +1,7 @@
 //! Load control: measures how busy a node and its peers are, and decides how much work to start.
 //!
-//! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], and [`hot_keys`] finds the
-//!   most requested keys.
+//! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], [`shares`] divides tables
+//!   and budgets among users, and [`hot_keys`] finds the most requested keys.
 //! * Storage: [`disk_space`] decides which writes a nearly full disk accepts.
 //! * Background work: [`admission`] decides whether it may start, [`throttle`] limits its rate, and
 //!   [`pacing`] lowers that rate while the node is busy.
@@ -17,4 +17,5 @@ pub mod latency;
 pub mod limits;
 pub mod pacing;
 pub mod rate_limit;
+pub mod shares;
 pub mod throttle;

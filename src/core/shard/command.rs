@@ -24,6 +24,7 @@ use crate::codec::{
 };
 use crate::listing::KeyRange;
 use crate::load::disk_space::DiskSpace;
+use crate::load::shares::UserId;
 use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::procedure::rows::WriteSet;
@@ -89,7 +90,7 @@ pub(crate) struct SessionId {
 impl RequestFingerprint {
     /// Hashes `user`, which is empty if there is none, and the encoded `request`.
     pub fn new(user: &str, request: &[u8]) -> RequestFingerprint {
-        let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
+        let user = UserId::from_name(user).0;
         RequestFingerprint { user, operation: short_hash(request) }
     }
 }

@@ -20,6 +20,7 @@ use tokio::task::coop::consume_budget;
 
 use crate::config::Limits;
 use crate::frontend::admission::memory_budget_exhausted_error;
+use crate::frontend::callers::memory_share;
 use crate::frontend::executor::Executor;
 use crate::service::Node;
 
@@ -131,11 +132,12 @@ pub async fn execute_batch<E: BatchEncoder>(
     node.requests()
         .authorize_batch(options, &mut items.iter().map(|item| to_request(item, options)))?;
     // The coordinator counts only the running items, but all of them are in memory until the end.
-    let mut reservation = node.clients.pending.new_reservation();
+    let memory = memory_share(node, options.caller.as_deref());
+    let mut reservation = memory.new_reservation();
     if !reservation.try_grow(items.iter().map(|item| item_bytes(item, options)).sum()) {
-        return Err(memory_budget_exhausted_error(node.clients.pending.max_bytes));
+        return Err(memory_budget_exhausted_error(memory.max_bytes));
     }
-    let budget = ResponseBudget::new(node.limits(), &node.clients.pending);
+    let budget = ResponseBudget::new(node.limits(), &memory);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
     let start = |index: usize| execute_item::<E>(node, &items[index], options, &budget);
     let outputs = run_until_deadline(&items, timeout, start).await;

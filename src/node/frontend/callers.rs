@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Sha256;
+use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 
 use crate::context::audit::AuditEvent;
@@ -25,6 +26,11 @@ pub fn identify_caller(
     let names = node.access().certificate_user_names(peer_certificate.clone());
     let certificate = node.access().wrap_peer_certificate(peer_certificate);
     Arc::new(Caller { certificate, token, names, address, ..Caller::default() })
+}
+
+/// Returns the caller's share of the memory for partially received requests and unread responses.
+pub fn memory_share(node: &Node, caller: Option<&Caller>) -> Arc<ByteBudget> {
+    node.clients.pending.for_user(node.access().user_id(caller))
 }
 
 /// Marks `connection` as authenticated if `caller` has valid credentials or the cluster needs none.

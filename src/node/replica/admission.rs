@@ -10,15 +10,15 @@
 //! * scans for other nodes
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use coterie_core::kv::RequestError;
 use coterie_core::load::admission::{NodeLoad, TrafficClass, Utilization, is_admitted_at_load};
+use coterie_core::load::shares::UserId;
 use coterie_proto::v1::Activity;
 
 use crate::config::live::Live;
 use crate::context::pacing::BackgroundPacer;
+use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::replica::committer::Committer;
 use crate::replica::value_budget::ValueBudget;
 
@@ -28,21 +28,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Decides, from the current load, whether client requests and background work may start.
 pub(crate) struct AdmissionControl {
     pub(crate) committer: Arc<Committer>,
-    /// The number of client requests in flight.
-    pub(crate) requests: AtomicUsize,
+    /// The client requests in flight.
+    pub(crate) requests: Slots,
     pub(crate) max_requests: Live<usize>,
     pub(crate) values: ValueBudget,
     /// Slows down background work that has already been admitted, by scaling its configured rates.
     pub(crate) pacing: Arc<BackgroundPacer>,
-}
-
-/// The permit of one client request in flight. It is released on drop.
-pub(crate) struct RequestPermit<'a>(&'a AtomicUsize);
-
-impl Drop for RequestPermit<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
 }
 
 impl AdmissionControl {
@@ -67,22 +58,16 @@ impl AdmissionControl {
         }
     }
 
-    /// Admits a client request, unless `max_requests_in_flight` requests are already in flight.
+    /// Admits a client request, unless `user` has used its share of `max_requests_in_flight`.
     ///
     /// The permit is held until the response is ready for the client. After that, the node may keep
     /// waiting for responses from slow replicas, but the number of such waits has a separate limit.
-    pub(crate) fn admit_request(&self) -> Result<RequestPermit<'_>, RequestError> {
-        let limit = "--max-requests-in-flight";
-        let max = self.max_requests.get();
-        let increment = |count: usize| (count < max).then(|| count + 1);
-        match self.requests.fetch_update(Relaxed, Relaxed, increment) {
-            Ok(_) => Ok(RequestPermit(&self.requests)),
-            Err(_) => Err(RequestError::Overloaded { limit, max }),
-        }
+    pub(crate) fn admit_request(&self, user: UserId) -> Result<Slot, NoSlot> {
+        self.requests.acquire(user, self.max_requests.get())
     }
 
     pub(crate) fn requests_in_flight(&self) -> usize {
-        self.requests.load(Relaxed)
+        self.requests.used()
     }
 
     /// Returns a status entry that describes the current load and how often work of each traffic

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::load::shares::UserId;
 use coterie_core::types::Record;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 
@@ -36,6 +37,25 @@ impl ValueBudget {
         bytes: usize,
     ) -> Result<Option<ByteReservation>, ValueBudgetExceeded> {
         self.reserve_within_limit(self.0.max_bytes, bytes)
+    }
+
+    /// Like [`reserve`](Self::reserve), but within the share of `user`. If `must_fit`, the whole
+    /// reservation must be within that share.
+    pub(crate) fn reserve_for_user(
+        &self,
+        user: UserId,
+        bytes: usize,
+        must_fit: bool,
+    ) -> Result<Option<ByteReservation>, ValueBudgetExceeded> {
+        if bytes <= MAX_UNCOUNTED_VALUE_BYTES {
+            return Ok(None);
+        }
+        let share = ValueBudget(self.0.for_user(user));
+        let reservation = share.reserve(bytes)?;
+        if must_fit && share.0.used_bytes() > share.0.max_bytes {
+            return Err(ValueBudgetExceeded);
+        }
+        Ok(reservation)
     }
 
     /// Charges a value to the budget until the last reference to the value is dropped.

@@ -17,6 +17,7 @@ use coterie_core::cluster::access::{
 use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::types::{Moment, NodeId, Sha256, hex, random_bytes};
 use coterie_net::tls::NODE_NAME;
@@ -70,6 +71,16 @@ impl AccessService {
             local: Arc::clone(&shared.local),
             cluster: Arc::clone(&shared.cluster),
         }
+    }
+
+    /// Returns the user whose shares of the node's resources the caller uses. It is anonymous
+    /// without authentication, for nodes, and for callers with invalid credentials.
+    pub fn user_id(&self, caller: Option<&Caller>) -> UserId {
+        let attached = self.cluster.attached();
+        let state = attached.and_then(|it| it.groups.gateway.system_state_if_auth_enabled());
+        let Some(state) = state else { return UserId::ANONYMOUS };
+        let name = state.access().authenticate(caller, self.local.env.wall_ms());
+        UserId::from_name(name.unwrap_or_default())
     }
 
     /// Checks that the caller has the required permission. Returns the user name, if the caller is

@@ -7,7 +7,7 @@
 //! 2. Keys and values must be within the size limits.
 //! 3. The caller must be authenticated, and the keyspace must exist.
 //! 4. The caller must have permissions on the keys.
-//! 5. The request must fit within the node's limits on requests and bytes in flight.
+//! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
 //! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
@@ -29,6 +29,7 @@ use coterie_core::cluster::access::{KeyPermissions, RequiredAccess};
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Reply, Request, RequestError, RequestOptions};
 use coterie_core::load::rate_limit::{RateLimitExceeded, RequestCost};
+use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
 use coterie_net::budget::ByteReservation;
@@ -40,10 +41,10 @@ use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use crate::config::Config;
 use crate::context::audit::AuditEvent;
+use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::replica::admission::RequestPermit;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::{AuditService, DataAccess};
@@ -129,15 +130,21 @@ impl RequestService {
         let keyspace = resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await?;
         self.authorize(attached, &keyspace, request)?;
         self.observe_keys(keyspace.keyspace_id(), scope);
+        let caller = options.caller.as_deref();
+        let user = self.access.user_id(caller);
         // A call that waits for another client's write must not keep that write from being admitted.
-        let permit = scope.max_wait().is_zero().then(|| self.local.admission.admit_request());
-        let permit = permit.transpose()?;
+        let may_wait = !scope.max_wait().is_zero();
+        let permit = (!may_wait).then(|| self.local.admission.admit_request(user));
+        let permit = permit.transpose().map_err(|error| {
+            error.into_error("--max-requests-in-flight", self.access.caller_name(caller))
+        })?;
         let cost = scope.cost();
-        let memory = self.reserve_memory(keyspace.mode(), cost)?;
+        let memory = self.reserve_memory(user, keyspace.mode(), cost, may_wait)?;
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
         Ok(Admitted {
             attached,
             keyspace,
+            user,
             timeout,
             deadline,
             service: self,
@@ -267,18 +274,29 @@ impl RequestService {
         });
     }
 
-    /// Reserves a request's share of the node's limit on bytes in flight.
+    /// Reserves a request's part of the user's share of the limit on bytes in flight.
+    ///
+    /// The last request that is admitted may exceed the share, so that no request is too large. That
+    /// does not apply if a user's request `may_wait`, because it would block others indefinitely.
     fn reserve_memory(
         &self,
+        user: UserId,
         mode: Mode,
         cost: RequestCost,
+        may_wait: bool,
     ) -> Result<Option<ByteReservation>, RequestError> {
         // A Raft group holds each value twice: in the log entry and in the resulting row.
         let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let values = &self.local.admission.values;
-        values.reserve(usize::try_from(bytes).unwrap_or(usize::MAX)).map_err(|_| {
-            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes }
-        })
+        let max = values.0.max_bytes;
+        let must_fit = may_wait && user != UserId::ANONYMOUS;
+        if must_fit && bytes > user.max_share(max) {
+            let limit = "one user's share of --max-pending-bytes";
+            return Err(RequestError::TooLarge { limit, max: user.max_share(max), got: bytes });
+        }
+        let reserved = values.reserve_for_user(user, bytes, must_fit);
+        reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
     }
 
     /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For a
@@ -359,6 +377,8 @@ pub(super) struct Admitted<'r> {
     /// The coordinators, and the other components that execute requests.
     pub(super) attached: &'r ClusterComponents,
     pub(super) keyspace: ResolvedKeyspace,
+    /// The user whose shares the request uses.
+    pub(super) user: UserId,
     /// The time from the admission to the deadline.
     pub(super) timeout: Duration,
     pub(super) deadline: Moment,
@@ -367,7 +387,7 @@ pub(super) struct Admitted<'r> {
     /// Pins the ring epoch. A node that is leaving the cluster waits for such guards to be dropped,
     /// because a request that uses an older ring may still be routed to it.
     _epoch: Arc<Epoch>,
-    _permit: Option<RequestPermit<'r>>,
+    _permit: Option<Slot>,
     _memory: Option<ByteReservation>,
 }
 

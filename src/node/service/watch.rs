@@ -14,7 +14,6 @@
 
 mod shard_reader;
 
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,12 +36,12 @@ use coterie_core::shard::watch::{
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use crate::config::live::Live;
+use crate::context::slots::{Slot, Slots};
 use crate::raft::client::{GroupClient, GroupRoute};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -171,21 +170,18 @@ pub struct LostWatchPosition {
 /// Tracks and limits the open watches on a node.
 pub struct WatchRegistry {
     max: Live<usize>,
-    open: Arc<Mutex<OpenWatches>>,
+    open: Slots,
     closing: watch::Sender<bool>,
 }
 
-/// The number of open watches per user. Without authentication, all clients count under `None`.
-type OpenWatches = BTreeMap<Option<String>, usize>;
-
 impl WatchRegistry {
     pub(crate) fn new(max: Live<usize>) -> WatchRegistry {
-        WatchRegistry { max, open: Arc::default(), closing: watch::Sender::new(false) }
+        WatchRegistry { max, open: Slots::default(), closing: watch::Sender::new(false) }
     }
 
     /// Returns the number of open watches.
     pub(crate) fn open_count(&self) -> usize {
-        self.open.lock().values().sum()
+        self.open.used()
     }
 
     /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
@@ -198,45 +194,6 @@ impl WatchRegistry {
     /// then reconnect to another node.
     pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
         self.closing.subscribe()
-    }
-
-    /// Admits a new watch, unless the node's watch limit is reached.
-    ///
-    /// A user's watch is also rejected if the number of watches that the user already holds is at
-    /// least the number of free slots. One user therefore cannot use up the whole limit.
-    fn acquire_permit(&self, user: Option<String>) -> Result<WatchPermit, RequestError> {
-        let limit = "--max-watches";
-        let max = self.max.get();
-        let mut open = self.open.lock();
-        let free = max.saturating_sub(open.values().sum());
-        if free == 0 {
-            return Err(RequestError::Overloaded { limit, max });
-        }
-        let held = open.get(&user).copied().unwrap_or_default();
-        if let Some(user) = &user
-            && held >= free
-        {
-            let user = user.clone();
-            return Err(RequestError::ShareExceeded { limit, max, user, held });
-        }
-        open.insert(user.clone(), held + 1);
-        Ok(WatchPermit { user, open: Arc::clone(&self.open) })
-    }
-}
-
-/// Counts one watch against the limit until it is dropped.
-struct WatchPermit {
-    user: Option<String>,
-    open: Arc<Mutex<OpenWatches>>,
-}
-
-impl Drop for WatchPermit {
-    fn drop(&mut self) {
-        let mut open = self.open.lock();
-        if let Some(held) = open.get_mut(&self.user) {
-            *held -= 1;
-        }
-        open.retain(|_, held| *held > 0);
     }
 }
 
@@ -265,7 +222,7 @@ pub struct Watch {
     closing: watch::Receiver<bool>,
     /// Notified when the system state changes, which may revoke the caller's permission.
     system_changes: watch::Receiver<Option<Arc<SystemState>>>,
-    _permit: WatchPermit,
+    _permit: Slot,
 }
 
 /// Opens watches and limits their number.
@@ -352,10 +309,10 @@ impl WatchService {
         // a permission revoked since the admission is not missed.
         let system_changes = attached.groups.gateway.subscribe_to_system_state();
         context.check_keyspace_and_permission(&self.local)?;
-        let requires_auth = attached.groups.gateway.requires_auth();
-        let user =
-            requires_auth.then(|| self.access.caller_name(options.caller.as_deref())).flatten();
-        let permit = self.registry.acquire_permit(user)?;
+        let permit = self.registry.open.acquire(admitted.user, self.registry.max.get());
+        let permit = permit.map_err(|error| {
+            error.into_error("--max-watches", self.access.caller_name(options.caller.as_deref()))
+        })?;
         let mut reader = ShardReader {
             stream: admitted.to_stream(keyspace),
             options: RequestOptions { timeout: Some(admitted.timeout), ..options.clone() },
@@ -711,37 +668,4 @@ fn poll_partition(
             }
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_user_cannot_exhaust_watch_limit() {
-        let watches = WatchRegistry::new(Live::new(8));
-        let take_all = |user: Option<&str>| {
-            let mut permits = Vec::new();
-            loop {
-                match watches.acquire_permit(user.map(str::to_owned)) {
-                    Ok(permit) => permits.push(permit),
-                    Err(error) => return (permits, error),
-                }
-            }
-        };
-        let (greedy, error) = take_all(Some("greedy"));
-        let expected = RequestError::ShareExceeded {
-            limit: "--max-watches",
-            max: 8,
-            user: "greedy".to_owned(),
-            held: 4,
-        };
-        assert_eq!((greedy.len(), error), (4, expected));
-        let (other, _) = take_all(Some("other"));
-        assert_eq!((other.len(), watches.open_count()), (2, 6));
-        drop((greedy, other));
-        let (open, error) = take_all(None);
-        assert_eq!(open.len(), 8);
-        assert_eq!(error, RequestError::Overloaded { limit: "--max-watches", max: 8 });
-    }
 }

@@ -20,7 +20,10 @@ pub(super) const MAX_KEY_BYTES: usize = 256;
 pub(super) const MAX_VALUE_BYTES: usize = 48 << 10;
 const MAX_PENDING_BYTES: usize = 2 << 20;
 
-/// The memory that remains available after [`Testbed::exhaust_memory`], at most.
+/// The part of the memory budget that one user may use.
+const USER_SHARE_BYTES: usize = MAX_PENDING_BYTES / 4 * 3;
+
+/// The writer's memory that remains available after [`Testbed::exhaust_memory`], at most.
 const SPARE_MEMORY_BYTES: usize = 24 << 10;
 
 /// The delay of messages to the coordinator after [`Testbed::delay_replica`].
@@ -208,15 +211,15 @@ impl Testbed {
         }
     }
 
-    /// Uses up the coordinator's memory budget with an open Redis transaction, until the returned
-    /// client is dropped.
+    /// Uses up the writer's share of the coordinator's memory budget with an open Redis
+    /// transaction, until the returned client is dropped.
     pub(super) fn exhaust_memory(&self) -> Client {
         /// An upper bound of the memory that a queued command needs in addition to its value.
         const OVERHEAD_BYTES: usize = 512;
         let mut client = self.connect(Node::Coordinator, User::Writer);
         client.redis("MULTI").expect("a transaction");
         // A command needs extra memory while it is received, so approach the limit in steps.
-        let mut remaining = MAX_PENDING_BYTES;
+        let mut remaining = USER_SHARE_BYTES;
         while remaining > SPARE_MEMORY_BYTES / 2 {
             let bytes = remaining / 4;
             client.redis(&format!("SET k {}", "x".repeat(bytes))).expect("enough memory");
@@ -225,7 +228,7 @@ impl Testbed {
         let mut admin = self.connect(Node::Coordinator, User::Admin);
         wait_until("the memory budget is exhausted", WAIT_TIMEOUT, || {
             let used = scrape_metrics(&mut admin, "coterie_pending_bytes ")[""] as usize;
-            if used + SPARE_MEMORY_BYTES >= MAX_PENDING_BYTES { Ok(()) } else { Err(used) }
+            if used + SPARE_MEMORY_BYTES >= USER_SHARE_BYTES { Ok(()) } else { Err(used) }
         });
         client
     }

@@ -1,0 +1,92 @@
+//! Limits the number of concurrent requests or streams, with a share for each user.
+
+use std::sync::Arc;
+
+use coterie_core::kv::RequestError;
+use coterie_core::load::shares::{Shares, UserId};
+use parking_lot::Mutex;
+
+/// The slots that are in use, by user.
+#[derive(Debug, Default)]
+pub struct Slots(Arc<Mutex<Shares>>);
+
+/// One slot. It is released on drop.
+#[derive(Debug)]
+pub struct Slot {
+    shares: Arc<Mutex<Shares>>,
+    user: UserId,
+}
+
+/// The error returned when no slot is available to a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NoSlot {
+    max: usize,
+    /// The number of slots that the user holds, if other users could still get one.
+    held: Option<usize>,
+}
+
+impl Slots {
+    /// Takes one of `max` slots for `user`.
+    ///
+    /// # Errors
+    /// Fails if all slots are in use, or if the user already holds its share.
+    pub fn acquire(&self, user: UserId, max: usize) -> Result<Slot, NoSlot> {
+        let mut shares = self.0.lock();
+        if !shares.allows(user, 1, max) {
+            return Err(NoSlot { max, held: (shares.total() < max).then(|| shares.held_by(user)) });
+        }
+        shares.add(user, 1);
+        Ok(Slot { shares: Arc::clone(&self.0), user })
+    }
+
+    /// Returns the number of slots in use.
+    pub fn used(&self) -> usize {
+        self.0.lock().total()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.shares.lock().remove(self.user, 1);
+    }
+}
+
+impl NoSlot {
+    /// Returns the error for the client. `limit` is the name of the limit.
+    pub fn into_error(self, limit: &'static str, user_name: Option<String>) -> RequestError {
+        let max = self.max;
+        match self.held.zip(user_name) {
+            Some((held, user)) => RequestError::ShareExceeded { limit, max, user, held },
+            None => RequestError::Overloaded { limit, max },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_cannot_take_all_slots() {
+        let slots = Slots::default();
+        let take_all = |name: &str| {
+            let mut taken = Vec::new();
+            loop {
+                match slots.acquire(UserId::from_name(name), 8) {
+                    Ok(slot) => taken.push(slot),
+                    Err(error) => return (taken, error.into_error("limit", Some(name.to_owned()))),
+                }
+            }
+        };
+        let (greedy, error) = take_all("greedy");
+        let user = "greedy".to_owned();
+        assert_eq!(error, RequestError::ShareExceeded { limit: "limit", max: 8, user, held: 6 });
+        let (other, _) = take_all("other");
+        assert_eq!(other.len(), 1);
+        assert_eq!(slots.used(), 7);
+        drop((greedy, other));
+        let (anonymous, error) = take_all("");
+        assert_eq!(anonymous.len(), 8);
+        assert_eq!(error, RequestError::Overloaded { limit: "limit", max: 8 });
+    }
+}
