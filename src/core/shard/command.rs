@@ -128,7 +128,7 @@ pub enum Operation {
     },
     /// Performs one step of a transaction across shards.
     CrossShard(Box<CrossShardCommand>),
-    /// Expires a bounded number of sessions, least recently used first.
+    /// Expires a bounded number of sessions: idle ones first, and then those of the largest user.
     ExpireSessions {
         /// Sessions whose last command has a timestamp before this time are expired.
         idle_since: Timestamp,

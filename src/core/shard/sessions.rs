@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use crate::codec::{Codec, DecodeError, Format, Reader};
+use crate::load::shares::{Shares, UserId};
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::cached_replies::{CachedReplies, CachedReply};
 use crate::shard::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
@@ -50,6 +51,7 @@ pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
 
 /// Hard limits on the size of a Raft group's table of client sessions.
 ///
+/// Above them, the least recently used sessions of the user with the largest share are evicted.
 /// Normally the leader expires sessions before these limits are reached. See
 /// [`session_expiry`](crate::shard::session_expiry).
 ///
@@ -57,10 +59,9 @@ pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
 /// use the defaults, which may only change together with the command format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// The maximum number of sessions per group. The least recently used ones are evicted.
+    /// The maximum number of sessions per group.
     pub(crate) max_sessions: usize,
-    /// The maximum total size of a group's cached replies. When it is exceeded, the least recently
-    /// used sessions are evicted.
+    /// The maximum total size of a group's cached replies.
     pub(crate) max_replies_bytes: usize,
     /// The size above which a reply is truncated before it is cached.
     pub(crate) max_reply_bytes: usize,
@@ -122,6 +123,14 @@ impl Session {
             .map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
 
+    fn user(&self) -> UserId {
+        UserId(self.id.user)
+    }
+
+    fn estimated_bytes(&self) -> usize {
+        SESSION_OVERHEAD_BYTES + self.replies.reply_bytes()
+    }
+
     fn digest(&self) -> StateDigest {
         StateDigest::of_session(self.id.client.0, self.id.user, self.last_used)
     }
@@ -170,8 +179,10 @@ pub(super) enum SessionDecision {
 pub(super) struct SessionTable {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Session>,
-    /// Session IDs in least recently used order.
-    by_last_use: BTreeSet<(Revision, SessionId)>,
+    /// The sessions of each user, in least recently used order.
+    by_last_use: BTreeSet<(UserId, Revision, ClientId)>,
+    /// The estimated memory use of each user's sessions, in bytes.
+    shares: Shares,
     /// The total size of all cached replies.
     replies_bytes: usize,
     /// The sum of the sessions' digests.
@@ -191,12 +202,30 @@ impl SessionTable {
 
     /// Returns the size and age of the table, or `None` if there are no sessions.
     pub(super) fn usage(&self) -> Option<SessionUsage> {
-        let (oldest_use, _) = *self.by_last_use.first()?;
+        let oldest_use = self.lru_session()?.last_used;
         Some(SessionUsage { count: self.sessions.len(), bytes: self.estimated_bytes(), oldest_use })
     }
 
     fn estimated_bytes(&self) -> u64 {
-        (self.sessions.len() * SESSION_OVERHEAD_BYTES + self.replies_bytes) as u64
+        self.shares.total() as u64
+    }
+
+    fn lru_session(&self) -> Option<&Session> {
+        let sessions = self.shares.users().filter_map(|user| self.lru_session_of(user));
+        sessions.min_by_key(|session| (session.last_used, session.id))
+    }
+
+    fn lru_session_of(&self, user: UserId) -> Option<&Session> {
+        let first = self.by_last_use.range((user, Revision(0), ClientId(0))..).next();
+        let (_, _, client) = first.filter(|(owner, ..)| *owner == user)?;
+        self.sessions.get(&SessionId { client: *client, user: user.0 })
+    }
+
+    /// Returns the session to evict if the table is too large: the least recently used one of the
+    /// user that has the most. If the entry at `revision` uses it, any user's session is returned.
+    fn session_to_evict(&self, revision: Revision) -> Option<&Session> {
+        let session = self.lru_session_of(self.shares.largest_user()?);
+        session.filter(|session| session.last_used < revision).or_else(|| self.lru_session())
     }
 
     /// Decides whether a command should be executed. Does not modify the table.
@@ -275,8 +304,10 @@ impl SessionTable {
         session.replies.insert(tag.sequence, &CachedReply { request, reply });
         changed.push(session.to_row());
         self.insert(session);
-        while self.is_over_limits() {
-            changed.extend(self.evict_lru_session(revision, watermarks));
+        while self.is_over_limits()
+            && let Some(evicted) = self.session_to_evict(revision).map(|session| session.id)
+        {
+            changed.extend(self.evict(evicted, revision, watermarks));
         }
         debug_assert_eq!(
             self.by_last_use.len(),
@@ -285,8 +316,8 @@ impl SessionTable {
         );
     }
 
-    /// Expires the sessions that were last used before `idle_since`, and then the least recently
-    /// used ones while the table's estimated size exceeds `max_bytes`. Returns their tombstones.
+    /// Expires the sessions that were last used before `idle_since`, and then those of the largest
+    /// user while the table's estimated size exceeds `max_bytes`. Returns their tombstones.
     ///
     /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
     /// entry that is being applied. If that entry used a session, the session is not expired.
@@ -298,12 +329,11 @@ impl SessionTable {
         watermarks: &mut SessionWatermarks,
     ) -> Vec<Row> {
         let expire_next = || {
-            let SessionUsage { bytes, oldest_use, .. } = self.usage()?;
-            let is_due = oldest_use < Revision(idle_since.0) || bytes > max_bytes;
-            if !is_due || oldest_use >= revision {
-                return None;
-            }
-            self.evict_lru_session(revision, watermarks)
+            let is_too_large = self.estimated_bytes() > max_bytes;
+            let idle = self.lru_session().filter(|lru| lru.last_used < Revision(idle_since.0));
+            let due = idle.or_else(|| self.session_to_evict(revision).filter(|_| is_too_large));
+            let id = due.filter(|session| session.last_used < revision)?.id;
+            self.evict(id, revision, watermarks)
         };
         std::iter::from_fn(expire_next).take(MAX_EXPIRED_PER_ENTRY).collect()
     }
@@ -316,19 +346,20 @@ impl SessionTable {
         over && self.sessions.len() > 1
     }
 
-    fn evict_lru_session(
+    fn evict(
         &mut self,
+        id: SessionId,
         revision: Revision,
         watermarks: &mut SessionWatermarks,
     ) -> Option<Row> {
-        let (_, id) = *self.by_last_use.first()?;
         let session = self.remove(id)?;
         watermarks.record_forgotten_session(id.user, session.started_ms);
         Some(build_session_row(id, Record::new(revision.into(), None)))
     }
 
     fn insert(&mut self, session: Session) {
-        self.by_last_use.insert((session.last_used, session.id));
+        self.by_last_use.insert((session.user(), session.last_used, session.id.client));
+        self.shares.add(session.user(), session.estimated_bytes());
         self.replies_bytes += session.replies.reply_bytes();
         self.digest += session.digest();
         self.sessions.insert(session.id, session);
@@ -336,8 +367,9 @@ impl SessionTable {
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
-        let was_listed = self.by_last_use.remove(&(session.last_used, id));
+        let was_listed = self.by_last_use.remove(&(session.user(), session.last_used, id.client));
         debug_assert!(was_listed, "invariant: a session is listed under its last use");
+        self.shares.remove(session.user(), session.estimated_bytes());
         self.replies_bytes -= session.replies.reply_bytes();
         self.digest -= session.digest();
         debug_assert!(

@@ -228,6 +228,22 @@ fn least_recently_used_session_is_evicted() {
 }
 
 #[test]
+fn flood_of_sessions_evicts_only_those_of_its_own_user() {
+    let mut table = empty_table(SessionLimits { max_sessions: 8, ..SessionLimits::default() });
+    let victim = tag_with_fingerprint("victim", "k", tag_for_first_command(1));
+    table.record_reply(victim, &written_reply(1), Revision(1));
+    for client in 2..100 {
+        let tag = tag_with_fingerprint("greedy", "k", tag_for_first_command(client));
+        table.record_reply(tag, &written_reply(client), Revision(client));
+    }
+    let max_bytes = table.estimated_bytes() / 2;
+    let watermarks = &mut SessionWatermarks::default();
+    assert!(!table.expire_sessions(Timestamp(0), max_bytes, Revision(100), watermarks).is_empty());
+    assert_eq!(table.check_command(victim), Ok(SessionDecision::Duplicate(written_reply(1))));
+    assert_eq!(table.usage().unwrap().oldest_use, Revision(1));
+}
+
+#[test]
 fn total_size_of_cached_replies_is_limited() {
     let bytes = CachedReply { request: None, reply: written_reply(1) }.encoded_len();
     let limits = SessionLimits { max_replies_bytes: 3 * bytes, ..SessionLimits::default() };
