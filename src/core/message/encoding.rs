@@ -209,7 +209,7 @@ codec_structs! {
     ReplicaReport { replica, condition, samples }
     DigestSample { index, digest }
 
-    Call { procedure, input, permissions, session, is_retry, max_wait, time_left }
+    Call { procedure, input, permissions, user, session, is_retry, max_wait, time_left }
     DeniedAccess { key, is_write }
 }
 

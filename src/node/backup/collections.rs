@@ -25,6 +25,7 @@ use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::Outcome;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
 use coterie_core::shard::collection::staging::{StagingOutcome, StagingStep};
@@ -320,6 +321,7 @@ async fn send_step(
             procedure: ProcedureId::STAGE_COLLECTIONS,
             input: input.clone(),
             permissions: KeyPermissions::All,
+            user: UserId::ANONYMOUS,
             has_session: true,
             max_wait: Duration::ZERO,
             timeout: STEP_TIMEOUT,

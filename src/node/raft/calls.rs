@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupResponse, RequestId};
 use coterie_core::plant;
 use coterie_core::raft::Raft;
@@ -151,6 +152,7 @@ impl LeaderCalls {
             procedure: ProcedureId::RECLAIM_GARBAGE,
             input: Bytes::new(),
             permissions: KeyPermissions::All,
+            user: UserId::ANONYMOUS,
             session: None,
             is_retry: false,
             max_wait: Duration::ZERO,

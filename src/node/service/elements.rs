@@ -138,6 +138,7 @@ async fn execute(
         procedure: ProcedureId::ELEMENTS,
         input,
         permissions: admitted.key_permissions()?,
+        user: admitted.user,
         has_session: writes,
         max_wait: Duration::ZERO,
         timeout: admitted.timeout,

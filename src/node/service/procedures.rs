@@ -134,6 +134,7 @@ async fn execute(
         procedure: call.procedure,
         input: call.input.clone(),
         permissions: admitted.key_permissions()?,
+        user: admitted.user,
         has_session: call.mode != CallMode::ReadOnly,
         max_wait: call.max_wait.min(MAX_CALL_WAIT),
         timeout: admitted.timeout,

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::kv::RequestError;
 use coterie_core::listing::KeyRange;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::shard::command::SessionTag;
+use coterie_core::shard::command::{RequestFingerprint, SessionTag};
 use coterie_core::shard::cross_shard::ReservedKeys;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
@@ -28,7 +29,7 @@ use crate::raft::client::GroupClient;
 use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
-/// The maximum number of idle sessions that a node keeps for one shard.
+/// The maximum number of idle sessions that a node keeps for one user of one shard.
 const MAX_IDLE_SESSIONS: usize = 4096;
 
 /// A session is not used once it has had no log entry for this long. The shard might expire it
@@ -51,6 +52,8 @@ pub(crate) struct ShardCall {
     pub(crate) procedure: ProcedureId,
     pub(crate) input: Bytes,
     pub(crate) permissions: KeyPermissions,
+    /// The user whose shares of the shard's sessions and queues the call uses.
+    pub(crate) user: UserId,
     /// Whether retries are deduplicated. It must be true unless the call is idempotent.
     pub(crate) has_session: bool,
     /// How long the leader may park the call.
@@ -78,25 +81,26 @@ struct Session {
 /// The sessions that no call is using.
 #[derive(Default)]
 struct SessionPool {
-    /// The sessions of each shard, most recently used last.
-    idle: BTreeMap<GroupId, VecDeque<Session>>,
+    /// The sessions of each shard and user, most recently used last.
+    idle: BTreeMap<(GroupId, UserId), VecDeque<Session>>,
     next_cleanup: Moment,
 }
 
 impl SessionPool {
-    fn take(&mut self, group: GroupId, now: Moment) -> Option<Session> {
+    fn take(&mut self, group: GroupId, user: UserId, now: Moment) -> Option<Session> {
         let is_usable = |session: &Session| now < session.refreshed + MAX_SESSION_IDLE_TIME;
         if now >= self.next_cleanup {
             self.next_cleanup = now + MAX_SESSION_IDLE_TIME;
             self.idle.values_mut().for_each(|sessions| sessions.retain(is_usable));
             self.idle.retain(|_, sessions| !sessions.is_empty());
         }
-        let sessions = self.idle.get_mut(&group)?;
+        let sessions = self.idle.get_mut(&(group, user))?;
         std::iter::from_fn(|| sessions.pop_back()).find(is_usable)
     }
 
     fn put_back(&mut self, group: GroupId, session: Session) {
-        let sessions = self.idle.entry(group).or_default();
+        let user = UserId(session.tag.request.map_or(0, |request| request.user));
+        let sessions = self.idle.entry((group, user)).or_default();
         if sessions.len() >= MAX_IDLE_SESSIONS {
             sessions.pop_front();
         }
@@ -152,23 +156,25 @@ impl ProcedureClient {
     }
 
     fn lease_session(&self, call: &ShardCall, now: Moment) -> SessionLease<'_> {
-        let reused = self.sessions.lock().take(call.group, now).map(|mut session| {
+        let reused = self.sessions.lock().take(call.group, call.user, now).map(|mut session| {
             session.tag.acknowledged = session.tag.sequence;
             session.tag.sequence += 1;
             session
         });
-        let session = reused.unwrap_or_else(|| self.new_session(None, now));
+        let session = reused.unwrap_or_else(|| self.new_session(call.user, None, now));
         SessionLease { owner: self, group: call.group, session }
     }
 
     /// Creates a session with the start time that the shard has suggested, or else the current time.
-    fn new_session(&self, usable_start_ms: Option<u64>, now: Moment) -> Session {
+    fn new_session(&self, user: UserId, usable_start_ms: Option<u64>, now: Moment) -> Session {
+        // Only this node uses the session, so its calls need no hashes of their own.
+        let fingerprint = RequestFingerprint { user: user.0, operation: 0 };
         let tag = SessionTag {
             client: ClientId(self.client.env.random()),
             started_ms: usable_start_ms.unwrap_or_else(|| self.clock.expiry_check_ms()),
             sequence: 1,
             acknowledged: 0,
-            request: None,
+            request: (user != UserId::ANONYMOUS).then_some(fingerprint),
         };
         Session { tag, refreshed: now }
     }
@@ -208,7 +214,11 @@ impl CallInFlight<'_> {
             }
             CallResponse::SessionRejected(error) => {
                 if let Some(lease) = &mut self.lease {
-                    lease.session = self.owner.new_session(error.usable_start_ms(), self.started);
+                    lease.session = self.owner.new_session(
+                        self.call.user,
+                        error.usable_start_ms(),
+                        self.started,
+                    );
                 }
                 // A new session could not recognize an earlier attempt that has taken effect.
                 self.renewals += 1;
@@ -252,6 +262,7 @@ impl RetriedRequest for CallInFlight<'_> {
                 procedure: call.procedure,
                 input: call.input.clone(),
                 permissions: call.permissions.clone(),
+                user: call.user,
                 session,
                 is_retry: is_retry.swap(true, Ordering::Relaxed),
                 max_wait: wait_until.since(now),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::access::KeyPermissions;
+use crate::load::shares::UserId;
 use crate::shard::SessionError;
 use crate::shard::command::SessionTag;
 use crate::shard::procedure::ProcedureId;
@@ -33,6 +34,8 @@ pub struct Call {
     pub input: Bytes,
     /// The keys that the caller may access. A read-only call may write none.
     pub permissions: KeyPermissions,
+    /// The user whose share of the leader's queues the call uses.
+    pub user: UserId,
     /// The tag by which retries are recognized. A session has one call in flight at a time.
     pub session: Option<SessionTag>,
     /// Whether an earlier attempt of the call may still reach a leader. The reply is then cached in

@@ -10,6 +10,8 @@
 //! are valid only directly after the entry that the turn saw. If anything else was appended in the
 //! meantime, the turn is discarded and its calls are queued again.
 //!
+//! Each user has a share of the queued and the parked calls, and users take turns in the queue.
+//!
 //! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
 //! proposal. All times are in ticks.
 
@@ -21,6 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::ForwardRejection;
@@ -57,6 +60,29 @@ impl Usage {
     }
 }
 
+/// The number and the size of each user's calls in a queue.
+#[derive(Debug, Default)]
+struct CallShares {
+    count: Shares,
+    bytes: Shares,
+}
+
+impl CallShares {
+    fn allows(&self, user: UserId, bytes: usize, limit: Usage) -> bool {
+        self.count.allows(user, 1, limit.count) && self.bytes.allows(user, bytes, limit.bytes)
+    }
+
+    fn add(&mut self, user: UserId, bytes: usize) {
+        self.count.add(user, 1);
+        self.bytes.add(user, bytes);
+    }
+
+    fn remove(&mut self, user: UserId, bytes: usize) {
+        self.count.remove(user, 1);
+        self.bytes.remove(user, bytes);
+    }
+}
+
 /// A call that a leader has received and not responded to.
 #[derive(Debug)]
 pub struct PendingCall<R> {
@@ -80,6 +106,10 @@ struct ScheduledCall<R> {
 impl<R> ScheduledCall<R> {
     fn client(&self) -> Option<ClientId> {
         self.pending.call.session.map(|tag| tag.client)
+    }
+
+    fn user(&self) -> UserId {
+        self.pending.call.user
     }
 
     fn input_bytes(&self) -> usize {
@@ -123,12 +153,12 @@ pub struct ExecutedCall<R> {
 #[derive(Debug)]
 pub struct CallScheduler<R, P> {
     queue: VecDeque<ScheduledCall<R>>,
-    queued_bytes: usize,
+    queued_shares: CallShares,
     running: Option<RunningTurn<R>>,
     parked: WaitList<ScheduledCall<R>>,
     /// The ticket of each session's parked call.
     parked_sessions: BTreeMap<ClientId, u64>,
-    parked_bytes: usize,
+    parked_shares: CallShares,
     held: Vec<P>,
     held_bytes: usize,
     /// The results that the driver has not taken yet.
@@ -141,11 +171,11 @@ impl<R, P> Default for CallScheduler<R, P> {
     fn default() -> Self {
         CallScheduler {
             queue: VecDeque::new(),
-            queued_bytes: 0,
+            queued_shares: CallShares::default(),
             running: None,
             parked: WaitList::default(),
             parked_sessions: BTreeMap::new(),
-            parked_bytes: 0,
+            parked_shares: CallShares::default(),
             held: Vec::new(),
             held_bytes: 0,
             results: Vec::new(),
@@ -156,14 +186,14 @@ impl<R, P> Default for CallScheduler<R, P> {
 }
 
 impl<R, P> CallScheduler<R, P> {
-    /// Queues a call for the next turn, or rejects it if the queue is full.
+    /// Queues a call for the next turn, or rejects it if its user's share of the queue is full.
     pub fn submit(&mut self, pending: PendingCall<R>) {
-        if (Usage { count: self.queue.len(), bytes: self.queued_bytes }).has_reached(MAX_QUEUED) {
+        if !self.queued_shares.allows(pending.call.user, pending.call.input.len(), MAX_QUEUED) {
             return self.reject(pending, ForwardRejection::Overloaded);
         }
         let scheduled = ScheduledCall { ticket: self.next_ticket, pending };
         self.next_ticket += 1;
-        self.queued_bytes += scheduled.input_bytes();
+        self.queued_shares.add(scheduled.user(), scheduled.input_bytes());
         self.queue.push_back(scheduled);
     }
 
@@ -176,7 +206,7 @@ impl<R, P> CallScheduler<R, P> {
         for _ in 0..self.queue.len() {
             let Some(scheduled) = self.queue.pop_front() else { break };
             if is_abandoned(&scheduled.pending) {
-                self.queued_bytes -= scheduled.input_bytes();
+                self.queued_shares.remove(scheduled.user(), scheduled.input_bytes());
                 self.reject(scheduled.pending, ForwardRejection::Expired);
             } else {
                 self.queue.push_back(scheduled);
@@ -239,7 +269,7 @@ impl<R, P> CallScheduler<R, P> {
             && deadline <= now
             && let Some(Waiter { item, .. }) = self.unpark(ticket)
         {
-            self.queued_bytes += item.input_bytes();
+            self.queued_shares.add(item.user(), item.input_bytes());
             self.queue.push_back(item);
         }
         while self.queue.front().is_some_and(|first| first.pending.expires_at <= now)
@@ -275,6 +305,7 @@ impl<R, P> CallScheduler<R, P> {
         preempt: impl Fn(&PendingCall<R>) -> Option<ImmediateResult>,
     ) -> Vec<TurnCall> {
         debug_assert!(self.running.is_none(), "invariant: one turn runs at a time");
+        self.interleave_users();
         let mut woken = self.parked.select_waiters_to_wake(MAX_WOKEN_CALLS).into_iter();
         let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
         let mut running = Vec::with_capacity(capacity);
@@ -382,42 +413,62 @@ impl<R, P> CallScheduler<R, P> {
         !self.queue.is_empty() || self.parked.has_ready_keys()
     }
 
+    /// Reorders the queue so that it has one call of each user in each round. A turn ends after a
+    /// slow call, so a call could otherwise expire behind the backlog of another user.
+    fn interleave_users(&mut self) {
+        if self.queued_shares.count.users().len() <= 1 {
+            return;
+        }
+        let mut seen = Shares::default();
+        let mut calls = Vec::with_capacity(self.queue.len());
+        for scheduled in self.queue.drain(..) {
+            seen.add(scheduled.user(), 1);
+            calls.push((seen.held_by(scheduled.user()), scheduled));
+        }
+        calls.sort_by_key(|(round, _)| *round);
+        self.queue.extend(calls.into_iter().map(|(_, scheduled)| scheduled));
+    }
+
     fn pop_queued(&mut self) -> Option<ScheduledCall<R>> {
-        self.queue.pop_front().inspect(|scheduled| self.queued_bytes -= scheduled.input_bytes())
+        self.queue.pop_front().inspect(|scheduled| {
+            self.queued_shares.remove(scheduled.user(), scheduled.input_bytes())
+        })
     }
 
     /// Puts calls back at the front of the queue, in order.
     fn requeue(&mut self, calls: Vec<ScheduledCall<R>>) {
         for scheduled in calls.into_iter().rev() {
-            self.queued_bytes += scheduled.input_bytes();
+            self.queued_shares.add(scheduled.user(), scheduled.input_bytes());
             self.queue.push_front(scheduled);
         }
     }
 
     fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<Key>) {
-        if (Usage { count: self.parked.len(), bytes: self.parked_bytes }).has_reached(MAX_PARKED) {
-            return self.reject(scheduled.pending, ForwardRejection::Overloaded);
+        let waiter = Waiter { deadline: scheduled.pending.wait_until, item: scheduled, keys };
+        let user = waiter.item.user();
+        let bytes = parked_bytes(&waiter);
+        if !self.parked_shares.allows(user, bytes, MAX_PARKED) {
+            return self.reject(waiter.item.pending, ForwardRejection::Overloaded);
         }
-        let ticket = scheduled.ticket;
-        if let Some(client) = scheduled.client() {
+        let ticket = waiter.item.ticket;
+        if let Some(client) = waiter.item.client() {
             // Only a session's latest attempt has a caller that still waits for it.
             match self.parked_sessions.get(&client) {
                 Some(&other) if other > ticket => {
-                    return self.reject(scheduled.pending, ForwardRejection::Expired);
+                    return self.reject(waiter.item.pending, ForwardRejection::Expired);
                 }
                 Some(&other) => self.reject_parked(other),
                 None => {}
             }
             self.parked_sessions.insert(client, ticket);
         }
-        let waiter = Waiter { deadline: scheduled.pending.wait_until, item: scheduled, keys };
-        self.parked_bytes += parked_bytes(&waiter);
+        self.parked_shares.add(user, bytes);
         self.parked.insert(ticket, waiter);
     }
 
     fn unpark(&mut self, ticket: u64) -> Option<Waiter<ScheduledCall<R>>> {
         let waiter = self.parked.remove(ticket)?;
-        self.parked_bytes -= parked_bytes(&waiter);
+        self.parked_shares.remove(waiter.item.user(), parked_bytes(&waiter));
         if let Some(client) = waiter.item.client() {
             self.parked_sessions.remove(&client);
         }

@@ -1,6 +1,7 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
 use coterie_core::cluster::access::KeyPermissions;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{
     Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
@@ -222,6 +223,7 @@ fn call_strategy() -> impl Strategy<Value = Call> {
             procedure: coterie_core::shard::procedure::ProcedureId(procedure),
             input,
             permissions,
+            user: UserId(u64::from(wait_us) * u64::from(left_us)),
             session,
             is_retry,
             max_wait: Duration::from_micros(u64::from(wait_us)),

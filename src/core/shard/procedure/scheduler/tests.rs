@@ -90,6 +90,7 @@ fn call(client: u64, input: &'static str) -> Call {
         procedure: ProcedureId::REDIS,
         input: input.into(),
         permissions: KeyPermissions::All,
+        user: UserId::ANONYMOUS,
         session: Some(tag),
         is_retry: false,
         max_wait: Duration::ZERO,
@@ -363,4 +364,33 @@ fn queue_is_bounded_and_drops_calls_that_have_timed_out() {
     leader.scheduler.tick(TIMEOUT_TICKS);
     assert_eq!(leader.scheduler.take_results().len(), MAX_QUEUED.count);
     assert!(!leader.scheduler.is_holding_proposals());
+}
+
+fn pending_call(user: u64, id: u64, input: Bytes) -> PendingCall<u64> {
+    let call = Arc::new(Call { user: UserId(user), input, ..call(id, "") });
+    PendingCall { call, requester: id, wait_until: WAIT_TICKS, expires_at: TIMEOUT_TICKS }
+}
+
+#[test]
+fn backlog_of_one_user_neither_fills_the_queue_nor_goes_first() {
+    let mut scheduler = CallScheduler::<u64, ()>::default();
+    let count = MAX_QUEUED.count as u64;
+    (0..count).for_each(|id| scheduler.submit(pending_call(1, id, Bytes::new())));
+    assert_eq!(scheduler.take_results().len(), MAX_QUEUED.count / 4);
+    scheduler.submit(pending_call(2, count, Bytes::new()));
+    let calls = scheduler.start_turn(LogPosition::default(), 0, |_| None);
+    assert_eq!(calls[1].call.user, UserId(2));
+}
+
+#[test]
+fn parked_calls_of_one_user_leave_space_for_others() {
+    let mut scheduler = CallScheduler::<u64, ()>::default();
+    let input = Bytes::from(vec![0; MAX_PARKED.bytes / 8]);
+    let mut park = |user, id| {
+        let pending = pending_call(user, id, input.clone());
+        scheduler.park(ScheduledCall { ticket: id, pending }, vec![Key::from("k")]);
+        scheduler.take_results().is_empty()
+    };
+    assert_eq!((0..10).filter(|id| park(1, *id)).count(), 5);
+    assert!(park(2, 10));
 }
