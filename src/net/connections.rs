@@ -5,6 +5,8 @@
 //!   has sent nothing but a TLS handshake, because it may belong to a Redis client.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
+//! * A user with more than its share of the limit loses its connections first. Its busy connections
+//!   are closed only to admit another user.
 //! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
 //!   only operator requests and health checks: for any other request, the handler first checks
 //!   [`ConnectionState::is_within_connection_limit`].
@@ -39,6 +41,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use coterie_core::load::shares::{Shares, UserId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -123,6 +126,8 @@ pub struct ConnectionState {
     /// Whether the client has sent nothing, or nothing but a complete TLS handshake.
     is_silent: AtomicBool,
     is_authenticated: AtomicBool,
+    /// The [`UserId`] whose share of the connection limit this connection uses.
+    user: AtomicU64,
     /// The memory that this connection uses of the budget for unauthenticated clients.
     unauthenticated_bytes: AtomicUsize,
     /// The part of `unauthenticated_bytes` that estimates what the protocol library has buffered.
@@ -217,6 +222,7 @@ impl PortConnections {
             started_at: AtomicU64::new(u64::MAX),
             is_silent: AtomicBool::new(true),
             is_authenticated: AtomicBool::new(false),
+            user: AtomicU64::new(UserId::ANONYMOUS.0),
             unauthenticated_bytes: AtomicUsize::new(0),
             buffered_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
@@ -239,11 +245,12 @@ impl PortConnections {
         if count == 0 {
             return;
         }
+        let greedy_user = self.user_above_share(open);
         // The age of an unauthenticated connection ignores its activity, which an attacker
         // controls.
         let rank = |state: &Arc<ConnectionState>| match state.is_authenticated() {
             false => Some((None, state.number)),
-            true if state.is_idle() => {
+            true if state.is_idle() && greedy_user.is_none_or(|user| user == state.user()) => {
                 Some((Some(state.last_active.load(Ordering::Relaxed)), state.number))
             }
             true => None,
@@ -254,6 +261,36 @@ impl PortConnections {
         }
         let oldest = candidates.iter().take(count);
         oldest.filter_map(|(_, number)| open.remove(number)).for_each(|state| state.close());
+    }
+
+    /// Returns the user with the most connections, if that user holds more than its share.
+    fn user_above_share(&self, open: &ConnectionMap) -> Option<UserId> {
+        let mut shares = Shares::default();
+        let admitted = open.values().filter(|state| state.admitted.load(Ordering::Relaxed));
+        admitted.for_each(|state| shares.add(state.user(), 1));
+        let max_held = |user: UserId| user.max_share(self.limit()).max(1);
+        let largest = shares.largest_user().filter(|user| *user != UserId::ANONYMOUS);
+        largest.filter(|user| shares.held_by(*user) > max_held(*user))
+    }
+
+    /// Returns whether there is capacity for a spare connection of `user`. If necessary, closes the
+    /// newest connection of another user that holds more than its share.
+    fn make_space_for(&self, user: UserId) -> bool {
+        let mut open = self.open.lock();
+        if open.len() <= self.limit() {
+            return true;
+        }
+        if user == UserId::ANONYMOUS {
+            return false;
+        }
+        let Some(greedy_user) = self.user_above_share(&open).filter(|other| *other != user) else {
+            return false;
+        };
+        let is_victim = |state: &&Arc<ConnectionState>| {
+            state.user() == greedy_user && state.admitted.load(Ordering::Relaxed)
+        };
+        let newest = open.values().rfind(is_victim).map(|state| state.number);
+        newest.and_then(|number| open.remove(&number)).inspect(|state| state.close()).is_some()
     }
 
     /// Aborts connections until unauthenticated clients are within their memory budget.
@@ -346,7 +383,7 @@ impl ConnectionState {
     /// within the limit once enough other connections have closed.
     pub fn is_within_connection_limit(&self) -> bool {
         if !self.admitted.load(Ordering::Relaxed) {
-            let has_capacity = self.connections.open.lock().len() <= self.connections.limit();
+            let has_capacity = self.connections.make_space_for(self.user());
             self.admitted.store(has_capacity, Ordering::Relaxed);
         }
         self.admitted.load(Ordering::Relaxed)
@@ -357,6 +394,15 @@ impl ConnectionState {
     pub fn mark_authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
         self.release_buffers();
+    }
+
+    /// Counts the connection toward the share of `user`.
+    pub fn set_user(&self, user: UserId) {
+        self.user.store(user.0, Ordering::Relaxed);
+    }
+
+    fn user(&self) -> UserId {
+        UserId(self.user.load(Ordering::Relaxed))
     }
 
     /// Returns whether [`Self::mark_authenticated`] has been called. This only selects resource

@@ -142,6 +142,8 @@ impl<'a> Session<'a> {
             tracker: PipelineTracker::default(),
             must_close: false,
         };
+        // A client certificate may already identify the user, whose share decides on admission.
+        connection.set_user(server.node.access().user_id(Some(&session.caller)));
         session.denial = session.check_may_send_commands().err();
         session
     }
@@ -678,6 +680,7 @@ impl<'a> Session<'a> {
         match found {
             Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error_reply(error)),
             Ok(found) if found.as_deref().is_none_or(matches_user) => {
+                self.client.connection.set_user(node.access().user_id(Some(&caller)));
                 self.caller = caller;
                 self.denial = self.check_may_send_commands().err();
                 Ok(())

@@ -48,6 +48,7 @@ pub fn authenticate_connection(node: &Node, caller: Option<&Caller>, connection:
         !access.requires_auth() || access.authorize(caller, RequiredAccess::Authenticated).is_ok()
     };
     if is_authenticated {
+        connection.set_user(access.user_id(caller));
         connection.mark_authenticated();
     }
 }

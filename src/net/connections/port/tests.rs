@@ -2,6 +2,7 @@ use std::pin::Pin;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use coterie_core::load::shares::UserId;
 use coterie_core::types::tampering::any_tampered_copy;
 use hyper::body::Body;
 use proptest::prelude::*;
@@ -266,6 +267,27 @@ async fn busy_unauthenticated_connection_is_evicted_before_idle_authenticated_on
         assert_eq!(client.read_response().await, "1 bytes, admitted true");
     }
     unauthenticated.wait_until_closed().await;
+}
+
+#[test]
+fn busy_connections_of_one_user_do_not_lock_out_others() {
+    use crate::connections::RequestGuard;
+
+    let port = PortConnections::new(8, ByteBudget::unlimited());
+    let connect = |user| {
+        let guard = port.register();
+        guard.0.set_user(UserId(user));
+        guard.0.mark_authenticated();
+        guard
+    };
+    let idle = connect(2);
+    let greedy: Vec<_> = (0..7).map(|_| connect(1)).collect();
+    let _requests: Vec<_> = greedy.iter().map(|guard| RequestGuard::new(&guard.0)).collect();
+    assert!(!connect(1).0.is_within_connection_limit());
+    assert!(!idle.0.is_closing());
+    assert!(connect(2).0.is_within_connection_limit());
+    assert!(greedy[6].0.is_closing());
+    assert_eq!(port.closed_connection_count(), 1);
 }
 
 #[test]
