@@ -9,11 +9,12 @@
 //! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coterie_core::kv::RequestError;
+use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::message::{BroadcastOperation, BroadcastResult, Namespace, TopicMessage};
 use coterie_core::types::Key;
 use coterie_net::budget::{ByteBudget, ByteReservation};
@@ -117,6 +118,39 @@ struct MailboxState {
 /// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
 type SubscribersByName = BTreeMap<Key, BTreeMap<u64, Arc<Mailbox>>>;
 
+/// The distinct patterns of a node. Each counts toward the shares of its first subscriber's user.
+#[derive(Default)]
+struct PatternShares {
+    owners: BTreeMap<(Scope, Key), UserId>,
+    count: Shares,
+    search_bytes: Shares,
+}
+
+impl PatternShares {
+    fn add(&mut self, user: UserId, scope: Scope, name: &Key) -> Result<(), RequestError> {
+        if !self.count.allows(user, 1, MAX_PATTERNS) {
+            let limit = "the number of subscribed patterns";
+            return Err(RequestError::Overloaded { limit, max: MAX_PATTERNS });
+        }
+        let bytes = search_bytes(scope, name);
+        if !self.search_bytes.allows(user, bytes, MAX_PATTERN_SEARCH_BYTES) {
+            let limit = "the total bytes that follow a `*` in subscribed patterns";
+            return Err(RequestError::Overloaded { limit, max: MAX_PATTERN_SEARCH_BYTES });
+        }
+        self.count.add(user, 1);
+        self.search_bytes.add(user, bytes);
+        self.owners.insert((scope, name.clone()), user);
+        Ok(())
+    }
+
+    fn remove(&mut self, scope: Scope, name: &Key) {
+        if let Some(user) = self.owners.remove(&(scope, name.clone())) {
+            self.count.remove(user, 1);
+            self.search_bytes.remove(user, search_bytes(scope, name));
+        }
+    }
+}
+
 /// The subscriptions and listeners of one node.
 pub(crate) struct SubscriptionRegistry {
     scopes: RwLock<BTreeMap<Scope, SubscribersByName>>,
@@ -124,8 +158,8 @@ pub(crate) struct SubscriptionRegistry {
     next_subscriber_id: AtomicU64,
     mailbox_budget: Arc<ByteBudget>,
     subscription_budget: Arc<ByteBudget>,
-    /// The total search size of the patterns. It changes only while `scopes` is locked for writing.
-    pattern_search_bytes: AtomicUsize,
+    /// Changes only while `scopes` is locked for writing.
+    patterns: Mutex<PatternShares>,
     metrics: Arc<Metrics>,
 }
 
@@ -138,16 +172,16 @@ impl SubscriptionRegistry {
             next_subscriber_id: AtomicU64::new(0),
             mailbox_budget: ByteBudget::new(max_bytes),
             subscription_budget: ByteBudget::new(max_bytes),
-            pattern_search_bytes: AtomicUsize::new(0),
+            patterns: Mutex::default(),
             metrics,
         }
     }
 
     /// Creates a subscriber without subscriptions, whose patterns `matcher` interprets.
-    pub(crate) fn subscriber(self: &Arc<Self>, matcher: Matcher) -> Subscriber {
+    pub(crate) fn subscriber(self: &Arc<Self>, user: UserId, matcher: Matcher) -> Subscriber {
         let state = MailboxState {
             deliveries: VecDeque::new(),
-            reservation: self.mailbox_budget.new_reservation(),
+            reservation: self.mailbox_budget.for_user(user).new_reservation(),
             is_evicted: false,
         };
         Subscriber {
@@ -158,7 +192,7 @@ impl SubscriptionRegistry {
                 matcher,
             }),
             names: BTreeMap::new(),
-            reservation: self.subscription_budget.new_reservation(),
+            reservation: self.subscription_budget.for_user(user).new_reservation(),
             registry: Arc::clone(self),
         }
     }
@@ -206,7 +240,7 @@ impl SubscriptionRegistry {
 
     /// Estimates the worst-case number of comparisons needed to match a message against `patterns`.
     fn max_matching_steps(&self, patterns: Scope, message: &TopicMessage) -> usize {
-        let search_bytes = self.pattern_search_bytes.load(Ordering::Relaxed);
+        let search_bytes = self.patterns.lock().search_bytes.total();
         (message.topic.0.len() + 1) * (self.name_count(patterns) + search_bytes)
     }
 
@@ -267,7 +301,8 @@ impl SubscriptionRegistry {
         if state.is_evicted {
             return false;
         }
-        let is_exhausted = self.mailbox_budget.used_bytes() > self.mailbox_budget.max_bytes;
+        let budget = state.reservation.budget();
+        let is_exhausted = budget.used_bytes() > budget.max_bytes;
         let max_bytes = if is_exhausted { MAX_SMALL_MAILBOX_BYTES } else { MAX_MAILBOX_BYTES };
         let bytes = delivery.size_bytes();
         let fits = state.deliveries.is_empty() || state.reservation.bytes() + bytes <= max_bytes;
@@ -311,25 +346,15 @@ impl Subscriber {
         }
         let mut scopes = self.registry.scopes.write();
         let subscribers = scopes.entry(scope).or_default();
-        if scope.kind == SubscriptionKind::Pattern
-            && subscribers.len() >= MAX_PATTERNS
-            && !subscribers.contains_key(name)
-        {
-            let limit = "the number of subscribed patterns";
-            return Err(RequestError::Overloaded { limit, max: MAX_PATTERNS });
-        }
-        let added_bytes =
-            if subscribers.contains_key(name) { 0 } else { search_bytes(scope, name) };
-        let total_bytes = &self.registry.pattern_search_bytes;
-        if total_bytes.load(Ordering::Relaxed) + added_bytes > MAX_PATTERN_SEARCH_BYTES {
-            let limit = "the total bytes that follow a `*` in subscribed patterns";
-            return Err(RequestError::Overloaded { limit, max: MAX_PATTERN_SEARCH_BYTES });
-        }
         if !self.reservation.try_grow(subscription_bytes(name)) {
             let max = self.registry.subscription_budget.max_bytes;
             return Err(RequestError::Overloaded { limit: "the memory for subscriptions", max });
         }
-        total_bytes.fetch_add(added_bytes, Ordering::Relaxed);
+        if scope.kind == SubscriptionKind::Pattern && !subscribers.contains_key(name) {
+            let user = self.reservation.budget().user();
+            let added = self.registry.patterns.lock().add(user, scope, name);
+            added.inspect_err(|_| self.reservation.release(subscription_bytes(name)))?;
+        }
         subscribers.entry(name.clone()).or_default().insert(self.id, Arc::clone(&self.mailbox));
         names.insert(name.clone());
         self.registry.metrics.broadcast_subscriptions.inc();
@@ -349,8 +374,7 @@ impl Subscriber {
             mailboxes.remove(&self.id);
             if mailboxes.is_empty() {
                 subscribers.remove(name);
-                let bytes = search_bytes(scope, name);
-                self.registry.pattern_search_bytes.fetch_sub(bytes, Ordering::Relaxed);
+                self.registry.patterns.lock().remove(scope, name);
             }
         }
     }
@@ -456,7 +480,8 @@ mod tests {
 
     /// Creates a subscriber whose patterns are prefixes.
     fn subscribe(registry: &Arc<SubscriptionRegistry>, scope: Scope, name: &str) -> Subscriber {
-        let mut subscriber = registry.subscriber(|prefix, topic| topic.starts_with(prefix));
+        let mut subscriber =
+            registry.subscriber(UserId::ANONYMOUS, |prefix, topic| topic.starts_with(prefix));
         subscriber.subscribe(scope, &key(name)).unwrap();
         subscriber
     }
@@ -468,6 +493,18 @@ mod tests {
     fn publish(registry: &SubscriptionRegistry, topic: &str, payload: impl Into<Bytes>) -> u64 {
         let message = TopicMessage { topic: key(topic), payload: payload.into() };
         execute(registry, &BroadcastOperation::Publish(vec![message])).counts[0]
+    }
+
+    #[test]
+    fn one_user_cannot_use_up_the_subscriptions_or_patterns() {
+        for (scope, max_bytes) in [(TOPICS, 1 << 20), (PATTERNS, usize::MAX)] {
+            let registry = new_registry(max_bytes);
+            let mut greedy = registry.subscriber(UserId(1), |_, _| false);
+            let mut names = (0..).map(|number: u32| key(&number.to_string()));
+            assert!(names.any(|name| greedy.subscribe(scope, &name).is_err()));
+            let mut other = registry.subscriber(UserId(2), |_, _| false);
+            names.take(500).for_each(|name| other.subscribe(scope, &name).unwrap());
+        }
     }
 
     #[test]

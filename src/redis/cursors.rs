@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::types::{Key, Sha256};
 use parking_lot::Mutex;
 
-/// Maximum number of cached cursors. The oldest are evicted first.
+/// Maximum number of cached cursors. The oldest of the user with the most is evicted first.
 const MAX_CURSORS: usize = 4096;
 
 /// Returns the cursor that continues after `key`. It is not 0, which starts and ends a scan, and it
@@ -29,21 +30,33 @@ pub(crate) struct CursorCache(Mutex<CachedCursors>);
 #[derive(Debug, Default)]
 struct CachedCursors {
     keys: BTreeMap<u64, Key>,
-    oldest_first: VecDeque<u64>,
+    /// The cursors of each user in `shares`.
+    oldest_first: BTreeMap<UserId, VecDeque<u64>>,
+    shares: Shares,
+}
+
+impl CachedCursors {
+    fn evict_one(&mut self) {
+        let Some(user) = self.shares.largest_user() else { return };
+        if let Some(oldest) = self.oldest_first.get_mut(&user).and_then(VecDeque::pop_front) {
+            self.keys.remove(&oldest);
+            self.shares.remove(user, 1);
+        }
+        self.oldest_first.retain(|_, cursors| !cursors.is_empty());
+    }
 }
 
 impl CursorCache {
     /// Returns the cursor that continues after `key`, and caches it.
-    pub(crate) fn issue(&self, key: &Key) -> u64 {
+    pub(crate) fn issue(&self, user: UserId, key: &Key) -> u64 {
         let cursor = cursor_after(key);
         let mut cached = self.0.lock();
         if cached.keys.insert(cursor, key.clone()).is_none() {
-            cached.oldest_first.push_back(cursor);
+            cached.oldest_first.entry(user).or_default().push_back(cursor);
+            cached.shares.add(user, 1);
         }
-        if cached.keys.len() > MAX_CURSORS
-            && let Some(oldest) = cached.oldest_first.pop_front()
-        {
-            cached.keys.remove(&oldest);
+        if cached.keys.len() > MAX_CURSORS {
+            cached.evict_one();
         }
         cursor
     }
@@ -59,10 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_cursor_is_evicted() {
+    fn oldest_cursor_of_the_largest_user_is_evicted() {
         let cache = CursorCache::default();
+        let other = cache.issue(UserId(2), &Key::from("other"));
         let key = |number: usize| Key::from(number.to_string());
-        let cursors: Vec<u64> = (0..=MAX_CURSORS).map(|number| cache.issue(&key(number))).collect();
+        let issue = |number| cache.issue(UserId(1), &key(number));
+        let cursors: Vec<u64> = (0..MAX_CURSORS).map(issue).collect();
+        assert_eq!(cache.get(other), Some(Key::from("other")));
         assert!(cursors.iter().all(|cursor| (1..1 << 53).contains(cursor)));
         assert_eq!(cache.get(cursors[0]), None);
         assert_eq!(cache.get(cursors[1]), Some(key(1)));

@@ -324,7 +324,10 @@ impl Subscriber {
             names.iter().try_for_each(|pattern| check_pattern(pattern))?;
         }
         let active = self.active.get_or_insert_with(|| Subscriptions {
-            subscriber: pubsub.node.broadcasts().subscriber(glob_match),
+            subscriber: pubsub
+                .node
+                .broadcasts()
+                .subscriber(pubsub.node.access().user_id(Some(caller)), glob_match),
             caller: Arc::clone(caller),
             checked_state: None,
         });

@@ -136,7 +136,8 @@ pub(crate) async fn scan(
     while let Some(mut page) = pages.next().await? {
         page.rows.retain(|row| Some(&row.key) != after.as_ref());
         let Some(last) = page.rows.last() else { continue };
-        let next = if page.cursor.is_some() { cursors.issue(&last.key) } else { 0 };
+        let user = database.client.replies.budget().user();
+        let next = if page.cursor.is_some() { cursors.issue(user, &last.key) } else { 0 };
         let has_type = |row: &ListedRow| {
             wanted_type.is_none_or(|name| name.eq_ignore_ascii_case(type_name(row).as_bytes()))
         };

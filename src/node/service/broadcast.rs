@@ -21,6 +21,7 @@ use std::time::Duration;
 use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{
     Broadcast, BroadcastOperation, BroadcastResult, Message, Namespace, ReplicaRejection,
     TopicMessage,
@@ -105,9 +106,9 @@ impl BroadcastService {
     }
 
     /// Creates a subscriber without subscriptions. `matcher` interprets its patterns, and must be
-    /// the same for all subscribers of a namespace.
-    pub fn subscriber(&self, matcher: Matcher) -> Subscriber {
-        self.registry.subscriber(matcher)
+    /// the same for all subscribers of a namespace. The subscriber uses the shares of `user`.
+    pub fn subscriber(&self, user: UserId, matcher: Matcher) -> Subscriber {
+        self.registry.subscriber(user, matcher)
     }
 
     /// Passes all messages of `namespace` to `listener`, until the listener is dropped.
