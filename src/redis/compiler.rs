@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use coterie_core::kv::RequestError;
 use coterie_core::shard::procedure::working_memory::{MemorySource, WorkingMemory};
-use coterie_net::budget::ByteReservation;
+use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Config;
 use coterie_node::context::env::run_blocking;
 use coterie_node::service::Node;
@@ -44,19 +44,23 @@ impl Compiler {
         Compiler { node, short_attempts, long_attempts: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Checks that a script compiles within the limits of scripts.
-    pub(crate) async fn check(&self, source: &Argument) -> Result<(), RespValue> {
+    /// Checks that a script compiles within the limits of scripts, and within `budget`.
+    pub(crate) async fn check(
+        &self,
+        source: &Argument,
+        budget: &Arc<ByteBudget>,
+    ) -> Result<(), RespValue> {
         let limits = script_limits(&self.node.config);
         let short =
             ScriptLimits { max_time_ms: limits.max_time_ms.min(SHORT_ATTEMPT_MS), ..limits };
-        let mut result = self.attempt(&self.short_attempts, source, short).await;
+        let mut result = self.attempt(&self.short_attempts, source, short, budget).await;
         if short != limits && matches!(result, Err(CommandError::ScriptTimeout { .. })) {
-            result = self.attempt(&self.long_attempts, source, limits).await;
+            result = self.attempt(&self.long_attempts, source, limits, budget).await;
         }
         result.map_err(|error| match error {
             CommandError::Transaction(_) => error_reply(RequestError::Overloaded {
                 limit: "the memory for client requests",
-                max: self.node.clients.pending.max_bytes,
+                max: budget.max_bytes,
             }),
             error => error.into(),
         })
@@ -67,12 +71,13 @@ impl Compiler {
         queue: &Arc<Semaphore>,
         source: &Argument,
         limits: ScriptLimits,
+        budget: &Arc<ByteBudget>,
     ) -> Result<(), CommandError> {
         // Acquiring cannot fail, because the semaphore is never closed.
         let permit = Arc::clone(queue).acquire_owned().await;
         let source = source.clone();
         let env = Arc::clone(&self.node.local.env);
-        let heap = CompilerHeap(Mutex::new(self.node.clients.pending.new_reservation()));
+        let heap = CompilerHeap(Mutex::new(budget.new_reservation()));
         run_blocking(&*self.node.local.env, move || {
             // The job holds the permit, because it continues if the client disconnects.
             let _permit = permit;

@@ -235,9 +235,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             // Count pipelined commands as two open requests instead of one. When a connection has
             // several open requests, its task lets other tasks run before it continues.
             let pipelined = (commands.len() > 1).then(|| RequestGuard::new(&self.connection));
+            let read_ahead = self.session.memory_share().new_reservation();
             let progress = tokio::select! { biased;
                 progress = self.session.execute(&mut commands) => progress,
-                never = self.socket.watch_for_abandonment(self.node, self.abandonment) => match never {},
+                never = self.socket.watch_for_abandonment(self.node, read_ahead, self.abandonment) => {
+                    match never {}
+                }
             };
             self.session.update_user();
             drop(pipelined);
@@ -381,9 +384,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     async fn watch_for_abandonment(
         &mut self,
         node: &Node,
+        reservation: ByteReservation,
         abandonment: &Abandonment,
     ) -> Infallible {
-        let reservation = node.clients.pending.new_reservation();
         let silence = self.wait_for_disconnect(&*node.local.env, Some(reservation)).await;
         abandonment.on_end_of_input(silence);
         std::future::pending().await

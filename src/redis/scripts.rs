@@ -10,10 +10,11 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
+use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Key;
 use coterie_node::broadcast::Listener;
-use coterie_node::frontend::callers::log_denied_request;
+use coterie_node::frontend::callers::{log_denied_request, memory_share};
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::batch::CommandArguments;
@@ -35,7 +36,8 @@ const MAX_CACHE_BYTES: usize = 32 << 20;
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_LENGTH: usize = 40;
 
-/// The broadcast topics. The payload of the first two is the source of a script.
+/// The broadcast topics. The first two are followed by a [`UserId`], and their payload is the
+/// source of a script.
 const LOAD_TOPIC: &[u8] = b"load";
 const EVAL_TOPIC: &[u8] = b"eval";
 const FLUSH_TOPIC: &[u8] = b"flush";
@@ -134,7 +136,7 @@ impl ScriptCache {
         }
         let is_mode = |mode: &Argument| matches!(to_upper(mode).as_str(), "ASYNC" | "SYNC");
         let reply = match (to_upper(subcommand).as_str(), rest) {
-            ("LOAD", [source]) => self.load(source).await,
+            ("LOAD", [source]) => self.load(caller, source).await,
             ("LOAD", _) => Err(CommandError::WrongArity("script|load").into()),
             ("EXISTS", []) => Err(CommandError::WrongArity("script|exists").into()),
             ("EXISTS", digests) => {
@@ -159,7 +161,7 @@ impl ScriptCache {
         self.scripts.0.lock().get(&digest)
     }
 
-    /// Returns whether `caller` may add scripts to the cache, which can evict those of other users.
+    /// Returns whether `caller` may add scripts to the cache.
     fn may_add_scripts(&self, caller: &Caller) -> bool {
         let now_ms = self.node.local.env.wall_ms();
         let state = self.node.cluster().system_state();
@@ -174,17 +176,27 @@ impl ScriptCache {
         if source.len() > MAX_HASHED_BYTES_WITHOUT_YIELD {
             tokio::task::yield_now().await;
         }
-        if is_new && self.may_add_scripts(caller) && self.compiler.check(source).await.is_ok() {
+        if is_new && self.may_add_scripts(caller) && self.check(caller, source).await.is_ok() {
             // If the node is not serving, the `EVAL` itself reports that.
-            let _not_serving = self.broadcast(EVAL_TOPIC, source).await;
+            let _not_serving = self.broadcast(&self.topic_for(EVAL_TOPIC, caller), source).await;
         }
     }
 
-    async fn load(&self, source: &Argument) -> Result<RespValue, RespValue> {
-        self.compiler.check(source).await?;
+    async fn load(&self, caller: &Caller, source: &Argument) -> Result<RespValue, RespValue> {
+        self.check(caller, source).await?;
         // Broadcast a script even if it is cached here, because another node may have restarted.
-        self.broadcast(LOAD_TOPIC, source).await?;
+        self.broadcast(&self.topic_for(LOAD_TOPIC, caller), source).await?;
         Ok(RespValue::bulk(sha1_hex(source)))
+    }
+
+    async fn check(&self, caller: &Caller, source: &Argument) -> Result<(), RespValue> {
+        self.compiler.check(source, &memory_share(&self.node, Some(caller))).await
+    }
+
+    /// Appends the caller's user to a topic, so that all nodes charge the script to that user.
+    fn topic_for(&self, topic: &[u8], caller: &Caller) -> Vec<u8> {
+        let user = self.node.access().user_id(Some(caller));
+        [topic, user.0.to_be_bytes().as_slice()].concat()
     }
 
     /// Kills the scripts on all nodes, because the leader of a shard can be on any of them.
@@ -230,14 +242,19 @@ impl Listener for SharedScripts {
 
 impl SharedScripts {
     fn apply(&self, message: &TopicMessage) {
-        let origin = match message.topic.as_bytes() {
+        let topic = message.topic.as_bytes();
+        let (topic, user) = match topic.split_last_chunk() {
+            Some((topic, user)) => (topic, UserId(u64::from_be_bytes(*user))),
+            None => (topic, UserId::ANONYMOUS),
+        };
+        let origin = match topic {
             LOAD_TOPIC => Origin::Loaded,
             EVAL_TOPIC => Origin::Evaluated,
             FLUSH_TOPIC => return *self.0.lock() = Scripts::default(),
             _ => return,
         };
         if let Ok(digest) = sha1_hex(&message.payload).as_bytes().try_into() {
-            self.0.lock().insert(digest, Argument::new(&message.payload), origin);
+            self.0.lock().insert(user, digest, Argument::new(&message.payload), origin);
         }
     }
 }
@@ -256,6 +273,8 @@ enum Origin {
 /// A script's position in the order of eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// The user that added the script.
+    user: UserId,
     origin: Origin,
     last_use: u64,
 }
@@ -265,12 +284,22 @@ struct Script {
     rank: Rank,
 }
 
-/// A bounded set of scripts, which evicts the least recently used script of the lowest origin.
+impl Script {
+    /// Returns the script's part of the cache. A small script uses up more of the limit on the
+    /// number of scripts than of the limit on their size.
+    fn share_bytes(&self) -> usize {
+        self.source.len().max(MAX_CACHE_BYTES / MAX_SCRIPTS)
+    }
+}
+
+/// A bounded set of scripts. It evicts from the user with the largest share, starting with the least
+/// recently used script of the lowest origin.
 #[derive(Default)]
 struct Scripts {
     by_digest: BTreeMap<Digest, Script>,
     by_rank: BTreeMap<Rank, Digest>,
     bytes: usize,
+    shares: Shares,
     /// The number of insertions and lookups so far.
     uses: u64,
 }
@@ -285,32 +314,44 @@ impl Scripts {
         let script = self.by_digest.get_mut(digest)?;
         self.by_rank.remove(&script.rank);
         self.uses += 1;
-        script.rank = Rank { origin: origin.max(script.rank.origin), last_use: self.uses };
+        script.rank =
+            Rank { origin: origin.max(script.rank.origin), last_use: self.uses, ..script.rank };
         self.by_rank.insert(script.rank, *digest);
         Some(script.source.clone())
     }
 
     /// Adds a script. A cached script is never replaced, not even by one with a colliding digest.
-    fn insert(&mut self, digest: Digest, source: Argument, origin: Origin) {
+    fn insert(&mut self, user: UserId, digest: Digest, source: Argument, origin: Origin) {
         if self.record_use(&digest, origin).is_some() {
             return;
         }
         while (self.by_digest.len() >= MAX_SCRIPTS || self.bytes + source.len() > MAX_CACHE_BYTES)
-            && let Some((_, evicted)) = self.by_rank.pop_first()
+            && let Some(evicted) = self.remove_next_to_evict()
         {
-            self.bytes -= self.by_digest.remove(&evicted).map_or(0, |script| script.source.len());
+            self.bytes -= evicted.source.len();
+            self.shares.remove(evicted.rank.user, evicted.share_bytes());
         }
         self.uses += 1;
-        self.bytes += source.len();
-        let rank = Rank { origin, last_use: self.uses };
-        self.by_rank.insert(rank, digest);
-        self.by_digest.insert(digest, Script { source, rank });
+        let script = Script { source, rank: Rank { user, origin, last_use: self.uses } };
+        self.bytes += script.source.len();
+        self.shares.add(user, script.share_bytes());
+        self.by_rank.insert(script.rank, digest);
+        self.by_digest.insert(digest, script);
+    }
+
+    fn remove_next_to_evict(&mut self) -> Option<Script> {
+        let user = self.shares.largest_user()?;
+        let lowest = Rank { user, origin: Origin::Evaluated, last_use: 0 };
+        let rank = *self.by_rank.range(lowest..).next()?.0;
+        self.by_digest.remove(&self.by_rank.remove(&rank)?)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const USER: UserId = UserId(1);
 
     fn digest(number: usize) -> Digest {
         format!("{number:040x}").as_bytes().try_into().unwrap()
@@ -319,10 +360,10 @@ mod tests {
     #[test]
     fn evaluated_scripts_do_not_evict_loaded_or_recently_used_ones() {
         let mut scripts = Scripts::default();
-        scripts.insert(digest(0), Argument::new(b"loaded"), Origin::Loaded);
-        scripts.insert(digest(1), Argument::new(b"in use"), Origin::Evaluated);
+        scripts.insert(USER, digest(0), Argument::new(b"loaded"), Origin::Loaded);
+        scripts.insert(USER, digest(1), Argument::new(b"in use"), Origin::Evaluated);
         for number in 2..2 * MAX_SCRIPTS {
-            scripts.insert(digest(number), Argument::new(b"generated"), Origin::Evaluated);
+            scripts.insert(USER, digest(number), Argument::new(b"generated"), Origin::Evaluated);
             assert!(scripts.get(&digest(1)).is_some());
         }
         assert_eq!(scripts.by_digest.len(), MAX_SCRIPTS);
@@ -331,11 +372,21 @@ mod tests {
     }
 
     #[test]
+    fn one_user_does_not_evict_the_scripts_of_another() {
+        let mut scripts = Scripts::default();
+        scripts.insert(UserId(2), digest(0), Argument::new(b"other"), Origin::Evaluated);
+        for number in 1..2 * MAX_SCRIPTS {
+            scripts.insert(USER, digest(number), Argument::new(b"flood"), Origin::Loaded);
+        }
+        assert_eq!(scripts.get(&digest(0)), Some(Argument::new(b"other")));
+    }
+
+    #[test]
     fn cache_stays_within_its_size_limit() {
         let mut scripts = Scripts::default();
         let source = Argument::new(&vec![b' '; MAX_SCRIPT_BYTES]);
         for number in 0..100 {
-            scripts.insert(digest(number), source.clone(), Origin::Loaded);
+            scripts.insert(USER, digest(number), source.clone(), Origin::Loaded);
         }
         assert_eq!(scripts.bytes, MAX_CACHE_BYTES);
         assert_eq!(scripts.by_rank.len(), MAX_CACHE_BYTES / MAX_SCRIPT_BYTES);
@@ -345,11 +396,12 @@ mod tests {
     #[test]
     fn broadcasts_add_and_remove_scripts() {
         let shared = SharedScripts::default();
-        let send = |topic| {
+        let send = |topic: &[u8]| {
             shared.apply(&TopicMessage { topic: Key::new(topic), payload: "return 1".into() })
         };
         let digest = *b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-        send(LOAD_TOPIC);
+        send(&[LOAD_TOPIC, USER.0.to_be_bytes().as_slice()].concat());
+        assert_eq!(shared.0.lock().shares.largest_user(), Some(USER));
         assert_eq!(shared.0.lock().get(&digest), Some(Argument::new(b"return 1")));
         send(FLUSH_TOPIC);
         assert_eq!(shared.0.lock().get(&digest), None);

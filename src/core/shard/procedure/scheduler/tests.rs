@@ -336,7 +336,9 @@ fn cancelled_and_superseded_calls_are_not_parked() {
     assert_eq!(leader.run_until_idle(), [(5, 0), (4, 1)]);
     let expired = [3, 1, 2].map(|id| (id, Err(ForwardRejection::Expired)));
     assert_eq!(leader.scheduler.take_results(), expired);
-    assert_eq!((leader.scheduler.parked_bytes, leader.scheduler.queued_bytes), (0, 0));
+    for shares in [&leader.scheduler.parked_shares, &leader.scheduler.queued_shares] {
+        assert_eq!((shares.count.total(), shares.bytes.total()), (0, 0));
+    }
 }
 
 #[test]
