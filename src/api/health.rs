@@ -66,8 +66,8 @@ impl Health for HealthService {
         let user = self.node.access().user_id(caller.as_deref());
         let permit = self.watches.acquire(user, MAX_WATCHES).map_err(|_| {
             Status::resource_exhausted(format!(
-                "this user's share of the node's {MAX_WATCHES} health watches is in use; use Check, \
-                 or retry later"
+                "this user's share of the node's {MAX_WATCHES} health watches is in use; use \
+                 Check, or retry later"
             ))
         })?;
         let node = Arc::clone(&self.node);

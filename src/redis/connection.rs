@@ -238,9 +238,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             let read_ahead = self.session.memory_share().new_reservation();
             let progress = tokio::select! { biased;
                 progress = self.session.execute(&mut commands) => progress,
-                never = self.socket.watch_for_abandonment(self.node, read_ahead, self.abandonment) => {
-                    match never {}
-                }
+                never = self.socket.watch_for_abandonment(self.node, read_ahead, self.abandonment)
+                    => match never {},
             };
             self.session.update_user();
             drop(pipelined);

@@ -292,8 +292,8 @@ impl Script {
     }
 }
 
-/// A bounded set of scripts. It evicts from the user with the largest share, starting with the least
-/// recently used script of the lowest origin.
+/// A bounded set of scripts. It evicts from the user with the largest share, starting with the
+/// least recently used script of the lowest origin.
 #[derive(Default)]
 struct Scripts {
     by_digest: BTreeMap<Digest, Script>,

@@ -30,8 +30,8 @@ impl DiskSpace {
     /// `free` is the free disk space, `reusable` is the unused space inside the engine's files, and
     /// `unflushed` is the size of the memtables. Unflushed rows may take twice their size on disk.
     ///
-    /// Reusable space lowers the thresholds, because the engine's files then barely grow. They never
-    /// drop to zero, because the engine cannot reuse all the space that it reports.
+    /// Reusable space lowers the thresholds, because the engine's files then barely grow. They
+    /// never drop to zero, because the engine cannot reuse all the space that it reports.
     pub fn classify(free: u64, reusable: u64, unflushed: u64, reserve: u64) -> DiskSpace {
         let has_some = reusable > 2 * unflushed;
         let has_much = reusable >= reserve.saturating_add(2 * unflushed);

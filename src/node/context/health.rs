@@ -252,8 +252,8 @@ pub(crate) const DISK_STALLED: &str = "disk is stalled: WAL commits hang or are 
 const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
      keyspaces";
 /// The warning for a full disk whose reserved space has also been used up.
-const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; drop a keyspace or free \
-     space on the disk outside the data directory";
+const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; \
+     drop a keyspace or free space on the disk outside the data directory";
 
 #[cfg(test)]
 mod tests {

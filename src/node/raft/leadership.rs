@@ -245,7 +245,8 @@ impl LeaderBalancer {
     ///
     /// The first attempt picks the most preferred candidate. Later attempts pick one at random,
     /// because the preferred candidate may itself be unable to lead, for example if its rows are
-    /// inconsistent. A node whose disk is full is a candidate only if no up-to-date voter has space.
+    /// inconsistent. A node whose disk is full is a candidate only if no up-to-date voter has
+    /// space.
     pub(super) fn transfer_leadership_to_any_voter(
         &mut self,
         host: &mut GroupHost,

@@ -158,9 +158,9 @@ impl LocalNode {
                 let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
-                // The flush of a drop skips the keyspace's rows, and frees their space in the WAL. It
-                // may therefore use most of the remaining reserve. So may a flush that shrinks the
-                // WAL, if all of its rows fit and it leaves space for a later drop.
+                // The flush of a drop skips the keyspace's rows, and frees their space in the WAL.
+                // It may therefore use most of the remaining reserve. So may a flush that shrinks
+                // the WAL, if all of its rows fit and it leaves space for a later drop.
                 let for_drops = reserve / 8;
                 let for_shrinking = for_drops.max(engine.min_reserve_bytes / 2);
                 let has_space_to_shrink = |needed| free >= for_shrinking + needed;

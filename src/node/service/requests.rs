@@ -276,8 +276,9 @@ impl RequestService {
 
     /// Reserves a request's part of the user's share of the limit on bytes in flight.
     ///
-    /// The last request that is admitted may exceed the share, so that no request is too large. That
-    /// does not apply if a user's request `may_wait`, because it would block others indefinitely.
+    /// The last request that is admitted may exceed the share, so that no request is too large.
+    /// That does not apply if a user's request `may_wait`, because it would block others
+    /// indefinitely.
     fn reserve_memory(
         &self,
         user: UserId,

@@ -296,8 +296,8 @@ fn collect_garbage() {
 
 /// The minimum amount of disk space that a node must keep free when it uses sled.
 ///
-/// It covers the two 8 MiB segments that sled may have buffered in memory. With less free space, the
-/// node checkpoints sled after every batch, so that nothing stays buffered.
+/// It covers the two 8 MiB segments that sled may have buffered in memory. With less free space,
+/// the node checkpoints sled after every batch, so that nothing stays buffered.
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
 
 /// Returns a lower bound on the space in sled's file that new rows can use before the file grows.
