@@ -57,6 +57,10 @@ const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// request then fails with an unknown outcome, and a brief stall should not cause that.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// A call to a procedure fails once this many leaders have been lost while they had it. It may have
+/// crashed them, and would then crash every further leader too.
+const MAX_LOST_LEADERS: usize = 2;
+
 /// Builds a request, once for each attempt.
 ///
 /// The caller keeps no reference to an encoded command, so a local leader can fill in the time
@@ -373,6 +377,10 @@ pub(super) struct LeaderSearch<'a> {
     idempotent: bool,
     /// Whether the message is a stale read, which any replica can serve.
     is_stale_read: bool,
+    /// Whether the message is a call to a procedure, which only the leader executes.
+    is_call: bool,
+    /// The leaders that became unreachable while they had the call.
+    lost_leaders: BTreeSet<NodeId>,
     /// The leader that the gateway knew of when the current attempt started.
     known_leader: Option<NodeId>,
     /// The presumed leader, if any.
@@ -406,6 +414,8 @@ impl<'a> LeaderSearch<'a> {
         let known_leader = client.gateway.known_leader_of(group);
         LeaderSearch {
             request,
+            is_call: matches!(first, GroupRequest::Call(_)),
+            lost_leaders: BTreeSet::new(),
             unsent: Some(first),
             idempotent,
             is_stale_read,
@@ -487,6 +497,9 @@ impl RetriedRequest for LeaderSearch<'_> {
                 }
                 Err(rejection) => self.last_rejection = rejection,
             }
+            if self.is_call && self.last_rejection == ForwardRejection::Unknown {
+                self.lost_leaders.extend(self.leader_hint.filter(|id| !client.is_reachable(*id)));
+            }
         }
         let may_have_taken_effect = self.last_rejection.may_have_taken_effect();
         if may_have_taken_effect {
@@ -494,6 +507,7 @@ impl RetriedRequest for LeaderSearch<'_> {
         }
         if matches!(self.last_rejection, ForwardRejection::Overloaded | ForwardRejection::DiskFull)
             || may_have_taken_effect && !self.idempotent
+            || self.lost_leaders.len() >= MAX_LOST_LEADERS
             || client.gateway.is_group_dropped(group)
         {
             return Err(self.last_error(retries));
