@@ -11,11 +11,12 @@
 //!
 //! The datagrams between these two sockets may be large, but never leave the loopback interface.
 //!
-//! Limitation: other local processes can reach the codec's port. Their messages are ignored, but
-//! only after being decoded. At worst, such a message can exhaust memory or crash the gossip
-//! server. After a crash, the server is restarted.
+//! Both sockets are connected to each other, so the kernel drops datagrams from other processes.
+//! The codec would otherwise decode them before their sender could be checked.
 
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as Codec};
 use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use futures_util::FutureExt;
+use socket2::{SockRef, Type};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -36,6 +38,9 @@ use crate::gossip::sealer::GossipSealer;
 /// gossip messages (see the module documentation). Chitchat's socket silently drops a message that
 /// it cannot decode, so without a timeout the wait might never end.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The search for the codec's file descriptor ends here. Descriptors are assigned lowest first.
+const MAX_DESCRIPTOR: RawFd = 1 << 20;
 
 /// Opens the socket of a chitchat server.
 pub(super) struct GossipTransport {
@@ -74,6 +79,7 @@ impl Transport for GossipTransport {
         let codec = Codec::open((loopback, 0).into()).await?;
         let relay = UdpSocket::bind((loopback, 0)).await?;
         relay.connect(codec.local_addr()?).await?;
+        connect_codec(&codec, relay.local_addr()?)?;
         Ok(Box::new(GossipSocket {
             sealer: Arc::clone(&self.sealer),
             pacer: Arc::clone(&self.pacer),
@@ -87,6 +93,29 @@ impl Transport for GossipTransport {
             pending_sender: None,
         }))
     }
+}
+
+/// Makes `codec` accept datagrams only from `relay`.
+///
+/// Chitchat does not expose the socket, so its file descriptor is found by its local address.
+#[allow(unsafe_code, reason = "chitchat's socket type does not implement `AsFd`")]
+fn connect_codec(codec: &Codec, relay: SocketAddr) -> anyhow::Result<()> {
+    let address = codec.local_addr()?;
+    for number in 0..MAX_DESCRIPTOR {
+        // SAFETY: A descriptor is only queried until it has proved to be that of `codec`, which is
+        // borrowed and so stays open. Querying a closed descriptor fails without any effect.
+        let descriptor = unsafe { BorrowedFd::borrow_raw(number) };
+        let socket = SockRef::from(&descriptor);
+        if socket.local_addr().is_ok_and(|local| local.as_socket() == Some(address))
+            && socket.r#type().is_ok_and(|kind| kind == Type::DGRAM)
+        {
+            socket.connect(&relay.into())?;
+            // Discard the datagrams that arrived before the socket was connected.
+            while socket.recv(&mut [MaybeUninit::uninit()]).is_ok() {}
+            return Ok(());
+        }
+    }
+    anyhow::bail!("cannot find the gossip socket that is bound to {address}")
 }
 
 #[async_trait]
@@ -128,7 +157,6 @@ impl Socket for GossipSocket {
             };
             match timeout(RELAY_TIMEOUT, self.codec.recv()).await {
                 Ok(Err(error)) => return Err(error),
-                Ok(Ok(read)) if read.from_addr != self.relay_address => {}
                 Ok(Ok(read)) => {
                     self.pending_sender = None;
                     return Ok(RecvOutcome { from_addr, ..read });
@@ -156,5 +184,25 @@ impl GossipSocket {
             self.relay.send(&message).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn codec_decodes_only_datagrams_from_the_relay() {
+        const BAD_CLUSTER: [u8; 4] = [0x53, 0xb0, 0, 3];
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let mut codec = Codec::open(loopback).await.unwrap();
+        let address = codec.local_addr().unwrap();
+        let relay = UdpSocket::bind(loopback).await.unwrap();
+        let attacker = std::net::UdpSocket::bind(loopback).unwrap();
+        attacker.send_to(&BAD_CLUSTER, address).unwrap();
+        connect_codec(&codec, relay.local_addr().unwrap()).unwrap();
+        attacker.send_to(&BAD_CLUSTER, address).unwrap();
+        relay.send_to(&BAD_CLUSTER, address).await.unwrap();
+        assert_eq!(codec.recv().await.unwrap().from_addr, relay.local_addr().unwrap());
     }
 }
