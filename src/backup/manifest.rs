@@ -38,6 +38,10 @@ const OLDEST_BACKUP_FORMAT: u32 = 2;
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
 
+/// Maximum number of array elements in a JSON file. The largest manifest has about 300,000. Short
+/// elements take ten times their size once they are decoded.
+const MAX_DOCUMENT_ELEMENTS: usize = 500_000;
+
 /// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
 /// can add.
 pub(crate) const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
@@ -274,6 +278,28 @@ pub(crate) fn decode_document<T: DeserializeOwned>(
     file.map(|file| file.document).map_err(|_| BackupFileError::Corrupt)
 }
 
+/// Counts the elements of all arrays in `json` without decoding them. An empty array counts as one.
+fn count_array_elements(json: &[u8]) -> usize {
+    // One bit for each open container, which is set for an array. The decoder rejects a document
+    // that is nested more deeply than this.
+    let mut containers = 0_u128;
+    let mut count = 0;
+    let mut is_in_string = false;
+    let mut bytes = json.iter();
+    while let Some(&byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            _ if is_in_string => {}
+            b'[' | b'{' => containers = (containers << 1) | u128::from(byte == b'['),
+            b']' | b'}' => containers >>= 1,
+            _ => {}
+        }
+        count += usize::from(!is_in_string && matches!(byte, b'[' | b',') && containers & 1 == 1);
+    }
+    count
+}
+
 /// Decrypts a document and checks its format version. Returns the JSON of a [`DocumentFile`].
 ///
 /// The JSON is never decoded into a [`Value`], which could take 100 times the size of the file.
@@ -288,6 +314,9 @@ pub(crate) fn decrypt_document(
     }
 
     let json = keys.decrypt(name, file)?;
+    if count_array_elements(&json) > MAX_DOCUMENT_ELEMENTS {
+        return Err(BackupFileError::Corrupt);
+    }
     match serde_json::from_slice(&json) {
         Ok(Header { format: OLDEST_BACKUP_FORMAT..=BACKUP_FORMAT }) => Ok(json),
         Ok(Header { format: found }) => {
@@ -345,6 +374,9 @@ mod tests {
         };
         let corrupt = "b/x is corrupt and cannot be decoded; use another backup";
         assert_eq!(read("{"), corrupt);
+        let elements = r#""","#.repeat(MAX_DOCUMENT_ELEMENTS);
+        assert_eq!(read(&format!(r#"{{"format":1,"asked":[{elements}""]}}"#)), corrupt);
+        assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
         for other in [1, 4] {

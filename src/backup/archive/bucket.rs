@@ -18,11 +18,13 @@ use futures_util::TryStreamExt;
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
+use object_store::{
+    BackoffConfig, ClientConfigKey, ClientOptions, GetOptions, ObjectStoreExt, RetryConfig,
+};
 use tokio::runtime::{self, Runtime};
 
 use self::aws::AwsSettings;
-use self::transport::{CONNECT_TIMEOUT, Connector};
+use self::transport::{CONNECT_TIMEOUT, Connector, ObjectDownload};
 use crate::archive::{
     ArchiveError, DestinationError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
@@ -182,7 +184,9 @@ impl ObjectStore for BucketStore {
     fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
         validate_object_name(&self.destination, name)?;
         let bytes = self.run("read", name, async {
-            let response = self.client.get(&self.full_path(name)?).await?;
+            let mut options = GetOptions::default();
+            options.extensions.insert(ObjectDownload);
+            let response = self.client.get_opts(&self.full_path(name)?, options).await?;
             if response.meta.size > max_bytes {
                 return Ok(None);
             }

@@ -174,6 +174,31 @@ fn only_transient_errors_are_retried() {
 }
 
 #[test]
+fn only_objects_may_be_large() {
+    let padding = " ".repeat(9 << 20);
+    let listing = format!("<ListBucketResult>{padding}</ListBucketResult>");
+    let error = format!("<Error><Code>AccessDenied</Code><Message>{padding}</Message></Error>");
+    let behaviors = [
+        ServerBehavior::Respond("200 OK", &listing),
+        ServerBehavior::Respond("403 Forbidden", &error),
+        ServerBehavior::Respond("200 OK", &padding),
+    ];
+    // Each request gets its own server, because the client abandons the first two responses.
+    let serve = |behavior: ServerBehavior<'_>,
+                 call: fn(&BucketStore) -> Result<usize, ArchiveError>| {
+        let variables = fake_environment(&CREDENTIAL_VARIABLES);
+        with_fake_server(&[behavior], "backups", variables, call).0
+    };
+    let get = |store: &BucketStore| store.get("a", u64::MAX).map(|bytes| bytes.len());
+    let listed = serve(behaviors[0], |store| store.list("").map(|objects| objects.len()));
+    let message = listed.expect_err("the listing is too large").to_string();
+    assert!(message.contains("bytes in one reply"), "{message}");
+    let message = serve(behaviors[1], get).expect_err("access is denied").to_string();
+    assert!(message.contains("AccessDenied") && message.len() < 20_000, "{}", message.len());
+    assert_eq!(serve(behaviors[2], get).ok(), Some(padding.len()));
+}
+
+#[test]
 fn upload_carries_a_checksum_and_delete_ignores_a_missing_object() {
     let behaviors = [
         ServerBehavior::Close,

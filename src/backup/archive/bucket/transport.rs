@@ -2,13 +2,15 @@
 //!
 //! The library's default client needs a process-wide rustls provider, follows redirects, and has
 //! one read timeout that also limits the duration of an upload. This one takes its TLS
-//! configuration as a value and scales the timeout with the size of the upload.
+//! configuration as a value and scales the timeout with the size of the upload. It also limits the
+//! size of responses, because the library reads listings, errors and credentials into memory whole.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use coterie_net::tls;
+use futures_util::TryStreamExt;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
@@ -26,6 +28,22 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// An upload is allowed one additional idle timeout for each multiple of this size.
 const UPLOAD_BYTES_PER_IDLE_TIMEOUT: usize = 2 << 20;
+
+/// Maximum size of a successful response that is not an object. The largest is one page of a
+/// listing, which has up to 5,000 entries.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// The body of an error response is truncated to this size.
+const MAX_ERROR_BYTES: usize = 16 << 10;
+
+/// A request extension that marks the download of an object. The caller limits its size.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ObjectDownload;
+
+/// The error for a response that exceeds [`MAX_RESPONSE_BYTES`].
+#[derive(Debug, thiserror::Error)]
+#[error("the server sent more than {MAX_RESPONSE_BYTES} bytes in one reply")]
+struct ResponseTooLarge;
 
 /// Creates the HTTP clients for a storage service and for its credential endpoints.
 #[derive(Clone, Debug)]
@@ -98,11 +116,36 @@ impl HttpService for Transport {
         let client = if upload_bytes == 0 { &self.downloads } else { &self.uploads };
         let periods = u32::try_from(1 + upload_bytes / UPLOAD_BYTES_PER_IDLE_TIMEOUT);
         let timeout = self.idle_timeout.saturating_mul(periods.unwrap_or(u32::MAX));
-        // Every request of a backup is idempotent. Report all network errors as the kind that
-        // `object_store` always retries.
-        match tokio::time::timeout(timeout, client.call(request)).await {
-            Ok(result) => result.map_err(|error| HttpError::new(HttpErrorKind::Request, error)),
-            Err(elapsed) => Err(HttpError::new(HttpErrorKind::Request, elapsed)),
+        let is_download = request.extensions().get::<ObjectDownload>().is_some();
+        let response = tokio::time::timeout(timeout, client.call(request)).await;
+        let response = response.map_err(network_error)?.map_err(network_error)?;
+        if is_download && response.status().is_success() {
+            return Ok(response);
+        }
+        read_limited_body(response).await
+    }
+}
+
+/// Reports a network error as the kind that `object_store` always retries, because every request
+/// of a backup is idempotent.
+fn network_error(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
+    HttpError::new(HttpErrorKind::Request, error)
+}
+
+/// Reads the body of a response into memory, within the limit for its status.
+async fn read_limited_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (head, body) = response.into_parts();
+    let mut chunks = body.bytes_stream();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunks.try_next().await.map_err(network_error)? {
+        bytes.extend_from_slice(&chunk);
+        if !head.status.is_success() && bytes.len() > MAX_ERROR_BYTES {
+            bytes.truncate(MAX_ERROR_BYTES);
+            break;
+        }
+        if bytes.len() > MAX_RESPONSE_BYTES {
+            return Err(HttpError::new(HttpErrorKind::Decode, ResponseTooLarge));
         }
     }
+    Ok(HttpResponse::from_parts(head, bytes.into()))
 }
