@@ -32,6 +32,10 @@ mod tests;
 /// not occupy memory for as long as the connection is open.
 const MAX_REUSED_FRAME_BYTES: usize = 64 << 10;
 
+/// The memory that the decoded list items of a frame may occupy, in addition to the frame's size.
+/// Pages of rows, which have the most items, need less than half of this.
+const MAX_ITEM_BYTES: usize = 32 << 20;
+
 /// Encodes the frames of one stream. If each frame is dropped before the next one is encoded, they
 /// all use the same buffer.
 #[derive(Debug, Default)]
@@ -64,7 +68,8 @@ pub fn decode(frame: &Frame) -> Result<Vec<Message>, FrameDecodeError> {
     if !frame.compressed.is_empty() {
         return decode(&compression::decompress(frame)?);
     }
-    let mut reader = Reader::with_large_values(&frame.messages, &frame.large_values);
+    let mut reader = Reader::with_large_values(&frame.messages, &frame.large_values)
+        .with_max_item_bytes(MAX_ITEM_BYTES + frame.messages.len());
     let messages = Codec::read(&mut reader, "Frame.messages")?;
     reader.finish()?;
     Ok(messages)

@@ -23,12 +23,20 @@ pub struct Reader<'a> {
     /// The large values that have not been read, if the writer kept them apart.
     large_values: Option<&'a [Bytes]>,
     depth: usize,
+    /// The memory that the items of the remaining lists, sets and maps may occupy.
+    free_item_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader that copies the values that it decodes.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader { remaining: bytes, shared: None, large_values: None, depth: 0 }
+        Reader {
+            remaining: bytes,
+            shared: None,
+            large_values: None,
+            depth: 0,
+            free_item_bytes: usize::MAX,
+        }
     }
 
     /// Creates a reader that decodes each [`Bytes`] as a slice of `buffer`. Such a slice keeps the
@@ -41,6 +49,13 @@ impl<'a> Reader<'a> {
     /// [`Writer::with_large_values`](crate::codec::Writer::with_large_values).
     pub fn with_large_values(buffer: &'a Bytes, large_values: &'a [Bytes]) -> Reader<'a> {
         Reader { large_values: Some(large_values), ..Reader::sharing(buffer) }
+    }
+
+    /// Limits the memory of all decoded list items. An item can take a hundred times its encoded
+    /// size.
+    #[must_use]
+    pub fn with_max_item_bytes(self, max_bytes: usize) -> Reader<'a> {
+        Reader { free_item_bytes: max_bytes, ..self }
     }
 
     /// Ends decoding.
@@ -148,7 +163,7 @@ impl<'a> Reader<'a> {
         field: &'static str,
         mut read_item: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
-        let length = self.read_length(field)?;
+        let length = self.read_item_count::<T>(field)?;
         let mut items = Vec::with_capacity(self.safe_capacity(length));
         self.descend(field)?;
         for _ in 0..length {
@@ -156,6 +171,17 @@ impl<'a> Reader<'a> {
         }
         self.ascend();
         Ok(items)
+    }
+
+    /// Reads the length of a list, set or map, and charges its items to the memory limit.
+    pub(super) fn read_item_count<T>(&mut self, field: &'static str) -> Result<usize, DecodeError> {
+        let length = self.read_length(field)?;
+        // A length beyond the end of the input is reported when the items are read.
+        let bytes = length.min(self.remaining.len()).saturating_mul(size_of::<T>());
+        let problem = "has more items than fit in the memory limit";
+        let free_bytes = self.free_item_bytes.checked_sub(bytes);
+        self.free_item_bytes = free_bytes.ok_or(DecodeError::Invalid { field, problem })?;
+        Ok(length)
     }
 
     /// Returns how many items to allocate for a list that claims to have `length` items.

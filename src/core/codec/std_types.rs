@@ -210,7 +210,7 @@ impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
     }
 
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
-        let length = reader.read_length(field)?;
+        let length = reader.read_item_count::<A::Item>(field)?;
         let mut items = Self::with_capacity(reader.safe_capacity(length));
         reader.descend(field)?;
         for _ in 0..length {
@@ -232,7 +232,7 @@ impl<T: Codec + Ord> Codec for BTreeSet<T> {
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
         let mut set = BTreeSet::new();
         reader.descend(field)?;
-        for _ in 0..reader.read_length(field)? {
+        for _ in 0..reader.read_item_count::<T>(field)? {
             let item = T::read(reader, field)?;
             check_ascending(set.last(), &item, field)?;
             set.insert(item);
@@ -254,7 +254,7 @@ impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
         let mut map = BTreeMap::new();
         reader.descend(field)?;
-        for _ in 0..reader.read_length(field)? {
+        for _ in 0..reader.read_item_count::<(K, V)>(field)? {
             let key = K::read(reader, field)?;
             check_ascending(map.keys().next_back(), &key, field)?;
             map.insert(key, V::read(reader, field)?);

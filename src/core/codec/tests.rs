@@ -151,3 +151,15 @@ fn format_rejects_other_versions_and_trailing_bytes() {
     );
     assert_eq!(decode(&[1, 7, 0, 0]), Err(DecodeError::TrailingBytes { bytes: 2 }));
 }
+
+#[test]
+fn memory_limit_covers_the_items_of_all_lists() {
+    let lists = vec![vec![0_u64; 100]; 3];
+    let bytes = encode_to_vec(&|writer| lists.write(writer));
+    let decode = |max_bytes| {
+        Vec::<Vec<u64>>::read(&mut Reader::new(&bytes).with_max_item_bytes(max_bytes), "lists")
+    };
+    let needed_bytes = 3 * (size_of::<Vec<u64>>() + 100 * size_of::<u64>());
+    assert_eq!(decode(needed_bytes).as_ref(), Ok(&lists));
+    assert!(matches!(decode(needed_bytes - 1), Err(DecodeError::Invalid { .. })));
+}
