@@ -17,7 +17,7 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use crate::budget::{ByteBudget, ByteReservation};
-use crate::connections::{ConnectionState, RequestGuard, UnauthenticatedCharge};
+use crate::connections::{ConnectionState, RequestCharge, RequestGuard, UnauthenticatedCharge};
 
 /// Estimated memory of a request that a handler is serving: its task, its headers, and the encoding
 /// and decoding buffers of gRPC.
@@ -330,6 +330,14 @@ impl ResponseFuture {
     pub fn rejection(reply: ServiceFuture, connection: &Arc<ConnectionState>) -> ResponseFuture {
         let account = ResponseAccount::Unauthenticated { _request: None };
         ResponseFuture::with_account(reply, connection, account)
+    }
+
+    /// Keeps `charge` until the response has been written.
+    pub(crate) fn with_charge(mut self, charge: RequestCharge) -> ResponseFuture {
+        if let Some(request) = &mut self.request {
+            request.charge = Some(Arc::new(charge));
+        }
+        self
     }
 
     fn with_account(

@@ -12,6 +12,8 @@
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
+//! * If the open HTTP requests of all connections use too much memory, the connection that uses the
+//!   most is closed.
 //!
 //! # Unauthenticated clients
 //!
@@ -79,6 +81,10 @@ const AUTHENTICATED_FAIR_SHARE_BYTES: usize = 16 * FAIR_SHARE_BYTES;
 /// Maximum number of evicted unauthenticated connections that may finish their requests. Others
 /// are closed at once, so that they cannot occupy all spare connections.
 const MAX_GRACEFUL_EVICTIONS: usize = 16;
+/// The limit on the memory of a port's open HTTP requests, as a multiple of its budget for bodies.
+const REQUEST_MEMORY_FACTOR: usize = 3;
+/// The lower bound of that limit. It fits about 4,000 requests.
+const MIN_REQUEST_MEMORY_BYTES: usize = 48 << 20;
 
 /// Tracks the open connections of one listening port, and enforces its connection limit and
 /// timeouts.
@@ -99,6 +105,8 @@ pub struct PortConnections {
     /// The sum of [`ConnectionState::unauthenticated_bytes`] over all connections, including
     /// evicted ones that have not released their memory yet.
     unauthenticated_bytes: AtomicUsize,
+    /// The sum of [`ConnectionState::request_bytes`] over all connections.
+    request_bytes: AtomicUsize,
     /// One permit for each evicted unauthenticated connection that is finishing its requests.
     graceful_evictions: Semaphore,
     /// Seconds since the port was opened.
@@ -133,6 +141,10 @@ pub struct ConnectionState {
     /// The part of `unauthenticated_bytes` that estimates what the protocol library has buffered.
     /// See [`ConnectionState::charge_buffers`].
     buffered_bytes: AtomicUsize,
+    /// The memory of the connection's open HTTP requests, excluding their bodies.
+    request_bytes: AtomicUsize,
+    /// The number of bytes that the connection's task has read since it last yielded.
+    unyielded_bytes: AtomicUsize,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
     /// Whether the client uses the Redis protocol. Its connection pools and subscribers stay idle for
@@ -170,6 +182,7 @@ impl PortConnections {
             accepted: AtomicU64::new(0),
             closed: AtomicU64::new(0),
             unauthenticated_bytes: AtomicUsize::new(0),
+            request_bytes: AtomicUsize::new(0),
             graceful_evictions: Semaphore::new(MAX_GRACEFUL_EVICTIONS),
             seconds: AtomicU64::new(0),
             draining: AtomicBool::new(false),
@@ -225,6 +238,8 @@ impl PortConnections {
             user: AtomicU64::new(UserId::ANONYMOUS.0),
             unauthenticated_bytes: AtomicUsize::new(0),
             buffered_bytes: AtomicUsize::new(0),
+            request_bytes: AtomicUsize::new(0),
+            unyielded_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
@@ -323,6 +338,26 @@ impl PortConnections {
             victims.push(state.number);
         }
         victims.iter().filter_map(|number| open.remove(number)).for_each(|state| state.abort());
+    }
+
+    fn max_request_bytes(&self) -> usize {
+        self.pending.max_bytes.saturating_mul(REQUEST_MEMORY_FACTOR).max(MIN_REQUEST_MEMORY_BYTES)
+    }
+
+    /// Aborts the connection whose open requests use the most memory, if the limit is exceeded.
+    ///
+    /// Rejecting requests would not help, because a client can leave the rejections unread too.
+    fn reclaim_request_memory(&self) {
+        let mut open = self.open.lock();
+        let usage = |state: &Arc<ConnectionState>| state.request_bytes.load(Ordering::Relaxed);
+        // Do not use the port's total, because evicted connections will soon release their part.
+        if open.values().map(usage).sum::<usize>() <= self.max_request_bytes() {
+            return;
+        }
+        let largest = open.values().max_by_key(|state| usage(state)).map(|state| state.number);
+        if let Some(state) = largest.and_then(|number| open.remove(&number)) {
+            state.abort();
+        }
     }
 
     /// Advances the port's count of elapsed seconds by one, and closes the connections that have
@@ -539,9 +574,41 @@ impl Drop for UnauthenticatedCharge {
     }
 }
 
+/// The memory of one HTTP request, excluding its bodies. It is charged to the port until the response
+/// has been written.
+#[derive(Debug)]
+pub(crate) struct RequestCharge {
+    connection: Arc<ConnectionState>,
+    bytes: usize,
+}
+
+impl RequestCharge {
+    /// Charges `bytes`. This may abort a connection, possibly this one.
+    fn new(connection: &Arc<ConnectionState>, bytes: usize) -> RequestCharge {
+        let port = &connection.connections;
+        connection.request_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if port.request_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > port.max_request_bytes()
+        {
+            port.reclaim_request_memory();
+        }
+        RequestCharge { connection: Arc::clone(connection), bytes }
+    }
+}
+
+impl Drop for RequestCharge {
+    fn drop(&mut self) {
+        self.connection.request_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.connection.connections.request_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// A guard for an in-flight request. The connection is not idle while it exists.
 #[derive(Debug)]
-pub struct RequestGuard(Arc<ConnectionState>);
+pub struct RequestGuard {
+    connection: Arc<ConnectionState>,
+    /// Shared with the chunks of the response, which may outlive the guard.
+    pub(crate) charge: Option<Arc<RequestCharge>>,
+}
 
 impl RequestGuard {
     /// Records the start of a request on `connection`. The request counts as in flight until the
@@ -550,7 +617,7 @@ impl RequestGuard {
         connection.had_request.store(true, Ordering::Relaxed);
         connection.requests.fetch_add(1, Ordering::Relaxed);
         connection.record_activity();
-        RequestGuard(Arc::clone(connection))
+        RequestGuard { connection: Arc::clone(connection), charge: None }
     }
 
     /// Wraps a chunk of a response body to track it. The chunk is charged to `budget` and counts as
@@ -563,22 +630,29 @@ impl RequestGuard {
 
     /// Like [`Self::track_response_chunk`], but charges the budget for unauthenticated clients.
     pub fn track_unauthenticated_response_chunk(&self, chunk: Bytes) -> Bytes {
-        let charge = UnauthenticatedCharge::new(&self.0, chunk.len());
+        let charge = UnauthenticatedCharge::new(&self.connection, chunk.len());
         self.track_chunk(chunk, charge)
     }
 
     fn track_chunk(&self, chunk: Bytes, charge: impl Send + 'static) -> Bytes {
-        let connection = Arc::clone(&self.0);
+        let connection = Arc::clone(&self.connection);
         let period = unread_counter_index(connection.connections.seconds.load(Ordering::Relaxed));
         connection.unread[period].fetch_add(1, Ordering::Relaxed);
-        Bytes::from_owner(UnreadResponseChunk { chunk, connection, period, _charge: charge })
+        let _request = self.charge.clone();
+        Bytes::from_owner(UnreadResponseChunk {
+            chunk,
+            connection,
+            period,
+            _charge: charge,
+            _request,
+        })
     }
 }
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.record_activity();
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
+        self.connection.record_activity();
+        self.connection.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -591,6 +665,7 @@ struct UnreadResponseChunk<C> {
     period: usize,
     /// Releases the chunk's share of a memory budget on drop.
     _charge: C,
+    _request: Option<Arc<RequestCharge>>,
 }
 
 impl<C> AsRef<[u8]> for UnreadResponseChunk<C> {

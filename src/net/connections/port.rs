@@ -28,7 +28,9 @@ use tonic::body::Body;
 use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
 use crate::connections::protocol::{ClientProtocol, RESP_FIRST_BYTE};
 use crate::connections::stream::MeteredStream;
-use crate::connections::{ConnectionGuard, ConnectionState, FAIR_SHARE_BYTES, PortConnections};
+use crate::connections::{
+    ConnectionGuard, ConnectionState, FAIR_SHARE_BYTES, PortConnections, RequestCharge,
+};
 use crate::cpu_time::{CheckedExecutor, check_polls};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
@@ -45,6 +47,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Estimated memory of an HTTP/2 stream whose response is waiting to be written.
 const STREAM_OVERHEAD_BYTES: usize = 2 << 10;
+
+/// Estimated memory of an open request, excluding its head and its bodies: the stream, the task and
+/// the buffers of the handler.
+const OPEN_REQUEST_BYTES: usize = 10 << 10;
+
+/// Estimated memory of a decoded header field, excluding its name and value. HPACK can encode a
+/// whole field in one byte.
+const HEADER_FIELD_BYTES: usize = 128;
 
 /// The smallest maximum frame size that HTTP/2 allows (RFC 9113, section 4.2).
 const MIN_HTTP2_FRAME_BYTES: u32 = 16 << 10;
@@ -144,10 +154,16 @@ pub async fn serve(
                 let mut protocol = protocol.clone();
                 handler.configure_connection(&mut protocol);
                 let guard = connections.register();
+                let state = Arc::clone(&guard.0);
                 let service = ConnectionService { handler: Arc::clone(&handler), guard, rejection: None };
                 let listener_tls = listener_tls.clone();
                 let connection = serve_connection(stream, protocol, service, listener_tls, stopped.clone());
-                tasks.spawn(check_polls(connection));
+                let mut connection = Box::pin(check_polls(connection));
+                tasks.spawn(poll_fn(move |context| {
+                    // `MeteredStream` limits the input that is read in one poll of the task.
+                    state.unyielded_bytes.store(0, Ordering::Relaxed);
+                    connection.as_mut().poll(context)
+                }));
             }
         }
     }
@@ -371,19 +387,30 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let connection = &self.guard.0;
-        connection.charge_buffers(STREAM_OVERHEAD_BYTES);
+        let head_bytes = decoded_head_bytes(&request);
+        connection.charge_buffers(STREAM_OVERHEAD_BYTES + head_bytes);
+        let charge = RequestCharge::new(connection, OPEN_REQUEST_BYTES + head_bytes);
         let (rejection, http_status) = if connection.is_aborted() {
             // The connection is about to be dropped, so do not start work that allocates memory.
-            let message = "too many unauthenticated requests; the connection is being closed";
+            let message = "too many open requests; the connection is being closed";
             (Status::unavailable(message), StatusCode::SERVICE_UNAVAILABLE)
         } else if let Some(message) = self.rejection {
             (Status::failed_precondition(message), StatusCode::UPGRADE_REQUIRED)
         } else {
-            return self.handler.handle(request, connection);
+            return self.handler.handle(request, connection).with_charge(charge);
         };
         let rejection = error_response(request.headers(), rejection, http_status);
         ResponseFuture::rejection(Box::pin(std::future::ready(Ok(rejection))), connection)
+            .with_charge(charge)
     }
+}
+
+/// Estimates the memory of the URI and the headers of a request.
+fn decoded_head_bytes(request: &Request<Incoming>) -> usize {
+    let uri_bytes = request.uri().path_and_query().map_or(0, |path| path.as_str().len());
+    let fields = request.headers().iter();
+    let fields = fields.map(|(name, value)| HEADER_FIELD_BYTES + name.as_str().len() + value.len());
+    uri_bytes + fields.sum::<usize>()
 }
 
 /// Builds an error response in the request's protocol, gRPC or plain HTTP.

@@ -2,11 +2,15 @@
 //!
 //! HTTP/2 buffers request bodies and streams before any handler sees them. Counting the bytes at
 //! the socket covers that memory for every protocol and route.
+//!
+//! The HTTP/2 server decodes all available input before it dispatches any request, and decoded
+//! headers can take a hundred times their size. The socket therefore makes its task yield after a
+//! limited amount of input, so that each request is dispatched and charged before more are decoded.
 
 use std::io::{self, IoSlice};
-use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -19,13 +23,14 @@ use crate::tls::MaybeTlsStream;
 /// Maximum size of one read from an unauthenticated client. A typical first request fits.
 const MAX_UNAUTHENTICATED_READ_BYTES: usize = 4 << 10;
 
-/// The byte stream of an accepted connection. Once the connection is authenticated, reads and
-/// writes are passed through unchanged.
+/// The task of an authenticated connection yields once it has read this much.
+const MAX_UNYIELDED_BYTES: usize = 128 << 10;
+
+/// The byte stream of an accepted connection. Once the connection is authenticated, its input is no
+/// longer charged.
 pub struct MeteredStream {
     stream: MaybeTlsStream,
     connection: Arc<ConnectionState>,
-    /// Whether the next read must yield first.
-    must_yield: bool,
     /// The input that was read to detect the protocol. The next reads return it again.
     peeked: Bytes,
 }
@@ -33,7 +38,7 @@ pub struct MeteredStream {
 impl MeteredStream {
     pub(super) fn new(stream: MaybeTlsStream, connection: &Arc<ConnectionState>) -> MeteredStream {
         let connection = Arc::clone(connection);
-        MeteredStream { stream, connection, must_yield: false, peeked: Bytes::new() }
+        MeteredStream { stream, connection, peeked: Bytes::new() }
     }
 
     /// Reads until the client's protocol is known, without consuming the input. If the input ends
@@ -67,22 +72,27 @@ impl AsyncRead for MeteredStream {
             }
             return Poll::Ready(Ok(()));
         }
-        if self.connection.is_authenticated() {
-            return Pin::new(&mut self.stream).poll_read(context, buffer);
-        }
-        // The HTTP/2 server reads all available input before it dispatches any request. Yield
-        // between reads, so that a client is authenticated by the headers of its first request
-        // before the body of that request is charged.
-        if mem::take(&mut self.must_yield) {
+        // An unauthenticated connection yields after every read, so that it is authenticated by the
+        // headers of its first request before the body of that request is charged.
+        let is_authenticated = self.connection.is_authenticated();
+        let max_bytes = if is_authenticated { MAX_UNYIELDED_BYTES } else { 0 };
+        if self.connection.unyielded_bytes.load(Ordering::Relaxed) > max_bytes {
             context.waker().wake_by_ref();
             return Poll::Pending;
+        }
+        if is_authenticated {
+            let filled = buffer.filled().len();
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+            let bytes = buffer.filled().len() - filled;
+            self.connection.unyielded_bytes.fetch_add(bytes, Ordering::Relaxed);
+            return Poll::Ready(Ok(()));
         }
         let capacity = buffer.remaining().min(MAX_UNAUTHENTICATED_READ_BYTES);
         let mut limited = ReadBuf::new(buffer.initialize_unfilled_to(capacity));
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut limited))?;
         let bytes = limited.filled().len();
         buffer.advance(bytes);
-        self.must_yield = true;
+        self.connection.unyielded_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.connection.charge_buffers(bytes);
         Poll::Ready(Ok(()))
     }
