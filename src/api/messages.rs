@@ -17,10 +17,13 @@ use axum::body::{Body, HttpBody};
 use bytes::{Buf, Bytes};
 use coterie_core::kv::RequestError;
 use coterie_net::bodies::LimitedBody;
+use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Limits;
+use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_proto::v1;
 use futures_util::stream::try_unfold;
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost::{DecodeError, Message, decode_length_delimiter};
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -47,6 +50,8 @@ const NUMBER_ELEMENT_BYTES: usize = 8;
 /// Maximum memory of all elements of one message, unless `--max-batch-keys` requires more. This is
 /// 29,127 messages or 131,072 strings.
 const MAX_ELEMENT_BYTES: usize = 8 << 20;
+/// Elements up to this size are covered by the estimate for an open request.
+const MAX_UNRESERVED_ELEMENT_BYTES: usize = 4 << 10;
 
 /// The fields of a message type that are repeated or contain a repeated field, by field number.
 #[derive(Debug, Default)]
@@ -304,11 +309,42 @@ impl MessageReader {
         available.len() == missing
     }
 
-    /// Returns a body that yields each message once it has been checked.
-    pub(crate) fn into_body(self) -> Body {
-        Body::from_stream(try_unfold(self, |mut reader| async move {
-            Ok::<_, Status>(reader.next().await?.map(|message| (message.framed, reader)))
+    /// Returns a body that yields each message once it has been checked, and once its elements have
+    /// been reserved in `memory`.
+    pub(crate) fn into_body(self, memory: Arc<ElementMemory>) -> Body {
+        Body::from_stream(try_unfold(self, move |mut reader| {
+            let memory = Arc::clone(&memory);
+            async move {
+                let Some(message) = reader.next().await? else { return Ok::<_, Status>(None) };
+                memory.reserve_for(&message)?;
+                Ok(Some((message.framed, reader)))
+            }
         }))
+    }
+}
+
+/// The memory of the decoded elements of a request. It must be kept until the handler has finished,
+/// whereas the body is dropped once the message has been decoded.
+pub(crate) struct ElementMemory {
+    reservation: Mutex<ByteReservation>,
+    max_budget_bytes: usize,
+}
+
+impl ElementMemory {
+    pub(crate) fn new(budget: &Arc<ByteBudget>) -> Arc<ElementMemory> {
+        let reservation = Mutex::new(budget.new_reservation());
+        Arc::new(ElementMemory { reservation, max_budget_bytes: budget.max_bytes })
+    }
+
+    /// Reserves the elements of `message` in place of those of the previous message.
+    fn reserve_for(&self, message: &CheckedMessage) -> Result<(), Status> {
+        let mut reservation = self.reservation.lock();
+        reservation.release_all();
+        let bytes = message.decoded_bytes.saturating_sub(message.framed.len());
+        if bytes > MAX_UNRESERVED_ELEMENT_BYTES && !reservation.try_grow(bytes) {
+            return Err(error_to_status(memory_budget_exhausted_error(self.max_budget_bytes)));
+        }
+        Ok(())
     }
 }
 

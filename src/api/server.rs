@@ -69,7 +69,9 @@ use crate::health::{self, HealthService};
 use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
 use crate::kv::KvService;
-use crate::messages::{MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES};
+use crate::messages::{
+    ElementMemory, MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES,
+};
 use crate::{audit, auth, batch, http, pipeline, relay};
 
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
@@ -221,19 +223,29 @@ impl RequestRouter {
         Some(error.into_response().map(Body::new))
     }
 
-    /// Applies `limits` to the body of a request. If the request is a gRPC message with repeated
-    /// fields, also limits its decoded size.
-    fn limit_body(&self, request: Request<Incoming>, limits: &Arc<BodyLimits>) -> Request<Body> {
+    /// Passes a request to its service, with `limits` applied to its body. If the request is a gRPC
+    /// message with repeated fields, also limits and reserves its decoded size.
+    fn call_service(&self, request: Request<Incoming>, limits: &Arc<BodyLimits>) -> ServiceFuture {
         let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
-        let Some(message_limits) = self.message_limits.get(head.uri.path()) else {
-            let body = match is_service_path(KvServer::<KvService>::NAME, head.uri.path()) {
+        let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());
+        let message_limits = self.message_limits.get(head.uri.path());
+        let call = |body: Body| match is_kv {
+            true => self.kv.clone().call(Request::from_parts(head, body)),
+            false => self.route_to_http_router(Request::from_parts(head, body), &limits.budget),
+        };
+        let Some(message_limits) = message_limits else {
+            return call(match is_kv {
                 true => Body::new(PrefixCheckedBody::new(body, self.node.limits())),
                 false => Body::new(body),
-            };
-            return Request::from_parts(head, body);
+            });
         };
+        let memory = ElementMemory::new(&limits.budget);
         let reader = MessageReader::new(body, message_limits);
-        Request::from_parts(head, Body::new(reader.into_body()))
+        let reply = call(Body::new(reader.into_body(Arc::clone(&memory))));
+        Box::pin(async move {
+            let _memory = memory;
+            reply.await
+        })
     }
 
     /// Sends a request through the axum router, and replaces the response with an error if it does
@@ -341,11 +353,7 @@ impl ConnectionHandler for RequestRouter {
             let calls = LimitedBody::wrap(request, limits, None).map(read);
             Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
-            let request = self.limit_body(request, limits);
-            match is_kv {
-                true => self.kv.clone().call(request),
-                false => self.route_to_http_router(request, &limits.budget),
-            }
+            self.call_service(request, limits)
         };
         if reports_cluster && let Some(cluster) = cluster {
             reply = with_cluster_id(reply, cluster);

@@ -52,6 +52,9 @@ use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
 
+/// Estimated memory of one operation of a transaction and its result, excluding keys and values.
+const OPERATION_MEMORY_BYTES: u64 = 384;
+
 /// Admits and records the requests of all data services.
 pub struct RequestService {
     config: Arc<Config>,
@@ -139,7 +142,7 @@ impl RequestService {
             error.into_error("--max-requests-in-flight", self.access.caller_name(caller))
         })?;
         let cost = scope.cost();
-        let memory = self.reserve_memory(user, keyspace.mode(), cost, may_wait)?;
+        let memory = self.reserve_memory(user, keyspace.mode(), scope, cost, may_wait)?;
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
         Ok(Admitted {
             attached,
@@ -283,11 +286,15 @@ impl RequestService {
         &self,
         user: UserId,
         mode: Mode,
+        scope: Scope<'_>,
         cost: RequestCost,
         may_wait: bool,
     ) -> Result<Option<ByteReservation>, RequestError> {
         // A Raft group holds each value twice: in the log entry and in the resulting row.
         let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
+        // The operations of a call stay encoded, whereas those of a transaction are decoded.
+        let operations = if matches!(scope, Scope::KeyValue(_)) { cost.operations } else { 0 };
+        let bytes = bytes + operations * OPERATION_MEMORY_BYTES;
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let values = &self.local.admission.values;
         let max = values.0.max_bytes;
