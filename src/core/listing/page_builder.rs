@@ -121,6 +121,11 @@ impl<T> PageBuilder<T> {
         self.discard_excess_candidates();
     }
 
+    /// Returns the size of the rows that the builder holds.
+    pub fn size_bytes(&self) -> usize {
+        self.candidate_bytes
+    }
+
     /// Returns whether every source has been read at least once, so that the page can be finished.
     pub fn can_finish(&self) -> bool {
         !self.sources.iter().any(|source| matches!(source, SourceState::Unread))

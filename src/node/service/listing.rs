@@ -21,8 +21,10 @@ use coterie_core::types::{
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::CrdtContent;
-use futures_util::future::join_all;
-use tokio::sync::SemaphorePermit;
+use coterie_net::budget::ByteReservation;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::context::tasks::NodeTasks;
 use crate::replica::LocalNode;
@@ -34,6 +36,10 @@ use crate::telemetry::OperationKind;
 
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
+
+/// The memory for the reads of all listings, as a multiple of `--max-pending-bytes`. It is larger
+/// because each read reserves its worst case.
+const READ_MEMORY_FACTOR: usize = 2;
 
 /// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,11 +153,21 @@ pub struct ListingService {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
     requests: Arc<RequestService>,
+    /// The memory for pages that are being read. One permit is one KiB.
+    read_memory: Semaphore,
+    max_read_kib: u32,
+    max_value_bytes: usize,
 }
 
 impl ListingService {
     pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
+        let limits = &shared.config.limits;
+        let max_bytes = limits.effective_max_pending_bytes().saturating_mul(READ_MEMORY_FACTOR);
+        let max_read_kib = u32::try_from(max_bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         ListingService {
+            read_memory: Semaphore::new(max_read_kib as usize),
+            max_read_kib,
+            max_value_bytes: limits.max_value_bytes,
             local: Arc::clone(&shared.local),
             tasks: Arc::clone(&shared.tasks),
             requests: Arc::clone(requests),
@@ -235,32 +251,69 @@ impl ListingService {
         };
         let mut builder = PageBuilder::new(range, sources.len(), ListedRow::size_bytes);
         let mut pending: VecDeque<usize> = (0..sources.len()).collect();
+        let mut page_memory = None;
         loop {
-            let mut reads = Vec::new();
+            let mut reads = FuturesUnordered::new();
             while reads.len() < MAX_CONCURRENT_SHARDS
                 && let Some(source) = pending.pop_front()
             {
                 let Some(read) = builder.next_read(source) else { continue };
                 let partitions = sources[source];
-                reads.push(
-                    async move { (source, self.read_source(context, partitions, read).await) },
-                );
+                reads.push(async move {
+                    let page = match self.reserve_read_memory(context, &read).await {
+                        Ok(_permit) => self.read_source(context, partitions, read).await,
+                        Err(error) => Err(error),
+                    };
+                    (source, page)
+                });
             }
             if reads.is_empty() || (context.is_late() && builder.can_finish()) {
                 return Ok(builder.finish());
             }
             let mut failure = None;
-            for (source, page) in join_all(reads).await {
+            // Merge each page as it arrives, which discards the rows that exceed the result.
+            while let Some((source, page)) = reads.next().await {
                 match page {
                     Ok(page) => builder.add_page(source, page),
                     Err(error) => failure = failure.or(Some(error)),
                 }
                 pending.push_back(source);
+                drop(page_memory.take());
+                page_memory = self.reserve_page_memory(builder.size_bytes())?;
             }
             if let Some(error) = failure {
                 return if builder.can_finish() { Ok(builder.finish()) } else { Err(error) };
             }
         }
+    }
+
+    /// Waits until there is memory for the largest page that `read` can return. A read needs no
+    /// further memory to complete, so listings cannot deadlock.
+    async fn reserve_read_memory(
+        &self,
+        context: &RangeContext<'_>,
+        read: &ListRange,
+    ) -> Result<SemaphorePermit<'_>, RequestError> {
+        // The last row of a page may exceed its size limit.
+        let last_row_bytes = if read.keys_only { 0 } else { self.max_value_bytes };
+        let kib = (read.max_bytes as usize + last_row_bytes).div_ceil(1024);
+        let kib = u32::try_from(kib).unwrap_or(u32::MAX).min(self.max_read_kib);
+        if let Ok(permit) = self.read_memory.try_acquire_many(kib) {
+            return Ok(permit);
+        }
+        tokio::select! { biased;
+            Ok(permit) = self.read_memory.acquire_many(kib) => Ok(permit),
+            () = self.local.env.sleep_until(context.admitted.deadline) => Err(self.overloaded()),
+        }
+    }
+
+    fn reserve_page_memory(&self, bytes: usize) -> Result<Option<ByteReservation>, RequestError> {
+        self.local.admission.values.reserve(bytes).map_err(|_| self.overloaded())
+    }
+
+    fn overloaded(&self) -> RequestError {
+        let max = self.local.admission.values.0.max_bytes;
+        RequestError::Overloaded { limit: "--max-pending-bytes", max }
     }
 
     /// Reads one page from a set of partitions of a quorum keyspace, or from one shard. The page
