@@ -177,6 +177,11 @@ impl ByteReservation {
         &self.budget
     }
 
+    /// Returns whether the reservations of the budget exceed its size.
+    pub fn is_budget_exhausted(&self) -> bool {
+        self.budget.used_bytes() > self.budget.max_bytes
+    }
+
     /// Returns the number of reserved bytes.
     pub fn bytes(&self) -> usize {
         self.bytes

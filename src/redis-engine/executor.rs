@@ -10,7 +10,7 @@ use coterie_core::types::Key;
 
 use crate::arguments::to_key;
 use crate::batch::{Batch, BatchReply, CommandArguments, Unit, WatchedKey};
-use crate::command::{CommandError, CommandResult, Context, Effect};
+use crate::command::{Argument, CommandError, CommandResult, Context, Effect};
 use crate::reply::RespValue;
 use crate::table;
 
@@ -36,16 +36,25 @@ pub struct RedisProcedure;
 
 impl Procedure for RedisProcedure {
     fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
-        let reply = match Batch::decode(input.clone()) {
-            Some(batch) => execute_batch(&batch, transaction),
-            None => {
-                let error = RespValue::error("ERR the leader cannot decode the request");
-                BatchReply { replies: vec![error], ..BatchReply::default() }
-            }
+        let reply = match decode_batch(input, transaction) {
+            Ok(batch) => execute_batch(&batch, transaction),
+            Err(error) => BatchReply { replies: vec![error.into()], ..BatchReply::default() },
         };
         let wait_for = reply.blocked.as_ref().map(|blocked| blocked.keys.clone());
         ProcedureOutput { reply: reply.encode(), wait_for: wait_for.unwrap_or_default() }
     }
+}
+
+/// Decodes a batch, and reserves the memory of its arguments.
+fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Batch, CommandError> {
+    transaction.reserve_memory(input.len())?;
+    let batch = Batch::decode(input.clone());
+    let batch =
+        batch.ok_or_else(|| CommandError::invalid("the leader cannot decode the request"))?;
+    let commands = batch.units.iter().flat_map(Unit::commands);
+    let argument_count: usize = commands.map(|arguments| arguments.len()).sum();
+    transaction.reserve_memory(argument_count * size_of::<Argument>())?;
+    Ok(batch)
 }
 
 /// Executes the first unit of a batch, and as many of the others as the limits allow.

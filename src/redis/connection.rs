@@ -455,9 +455,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         let read_commands = async {
             let mut reserved = 0;
             loop {
-                let commands = self.parse_commands(max_bytes)?;
+                // A read of short arguments takes twenty times its size once it is parsed. While the
+                // budget is exhausted, commands are therefore parsed and admitted one at a time.
+                let is_exhausted = share.as_ref().is_some_and(|share| share.is_budget_exhausted());
+                let max_commands = if is_exhausted { 1 } else { MAX_BATCH_COMMANDS };
+                let commands = self.parse_commands(max_bytes, max_commands)?;
                 let is_complete = !commands.is_empty();
                 let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
+                if is_exhausted && parsed > MAX_SMALL_BYTES {
+                    let name = Some(&commands[0][0]).filter(|name| name.len() <= MAX_SMALL_BYTES);
+                    return Ok(Input::Discarded(name.cloned().unwrap_or_default()));
+                }
                 let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
                 if let Some(share) = &mut share {
                     let added = bytes.saturating_sub(reserved);
@@ -504,9 +512,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     }
 
     /// Parses the complete commands in the read buffer.
-    fn parse_commands(&mut self, max_bytes: usize) -> Result<Vec<CommandArguments>, CloseReason> {
+    fn parse_commands(
+        &mut self,
+        max_bytes: usize,
+        max_commands: usize,
+    ) -> Result<Vec<CommandArguments>, CloseReason> {
         let mut commands = Vec::new();
-        while commands.len() < MAX_BATCH_COMMANDS {
+        while commands.len() < max_commands {
             match self.parser.parse(&mut self.buffer, max_bytes) {
                 Ok(Some(command)) => commands.push(command),
                 Ok(None) => break,

@@ -19,6 +19,9 @@ pub(crate) const MAX_SMALL_BYTES: usize = 16 << 10;
 /// A reply up to this size is never replaced, because the error would be no smaller.
 const MAX_TINY_BYTES: usize = 128;
 
+/// An error up to this size is never replaced. Only a script can return a longer one.
+const MAX_ERROR_BYTES: usize = 1 << 10;
+
 /// A connection's reservation for the replies that it has received but not encoded and sent.
 pub(crate) struct ReplyBudget {
     budget: Arc<ByteBudget>,
@@ -47,7 +50,7 @@ impl ReplyBudget {
     /// The replies to writes may use twice the budget, because the client cannot retry them.
     pub(crate) fn admit(&self, reply: RespValue, is_read_only: bool) -> RespValue {
         let bytes = reply.size_bytes();
-        if bytes <= MAX_TINY_BYTES || reply.error_text().is_some() {
+        if bytes <= if reply.error_text().is_some() { MAX_ERROR_BYTES } else { MAX_TINY_BYTES } {
             return reply;
         }
         let max_bytes = self.budget.max_bytes;
@@ -61,6 +64,9 @@ impl ReplyBudget {
             let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
             return error_reply(response_dropped_error(dropped));
         }
+        // Small elements occupy several times their encoded size. This part does not decide whether
+        // the reply fits, so that a reply of the size of the budget is possible. It delays others.
+        reservation.force_grow(reply.memory_bytes().saturating_sub(bytes));
         reply
     }
 

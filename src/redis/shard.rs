@@ -163,9 +163,11 @@ async fn call(
 ) -> Result<BatchReply, RequestError> {
     let client = database.client;
     let bytes = units[0].size_bytes();
-    if bytes > MAX_UNIT_BYTES {
+    // Only the expansion of scripts can make a unit much larger than the budget for commands.
+    let max = MAX_UNIT_BYTES.min(client.node.clients.pending.max_bytes.saturating_mul(2));
+    if bytes > max {
         let limit = "the size limit of a transaction and its scripts";
-        return Err(RequestError::TooLarge { limit, max: MAX_UNIT_BYTES, got: bytes });
+        return Err(RequestError::TooLarge { limit, max, got: bytes });
     }
     let call = build_call(database, shard, units, max_wait);
     let parts = |output: &Bytes| audited_parts(units, output);
