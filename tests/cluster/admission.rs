@@ -12,7 +12,7 @@
 mod client;
 mod coverage;
 mod pass;
-mod protobuf;
+pub(crate) mod protobuf;
 mod records;
 mod report;
 mod shares;

@@ -9,6 +9,7 @@ use coterie_proto::{MAX_PIPELINED_CALLS, OUTCOME_TRAILER, v1};
 use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http::uri::PathAndQuery;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -193,6 +194,85 @@ fn health_watches_without_token_stay_within_memory_limit() {
     let secure = SecureNode::start(&[]);
     secure.stall_tls_connections(60, "/grpc.health.v1.Health/Watch");
     secure.assert_serves_operators();
+}
+
+/// Encodes the start of an HTTP/2 connection with 900 writes that never send their bodies. Each has
+/// 350 header fields that take one byte each.
+fn encode_requests_with_compressed_headers() -> Vec<u8> {
+    const NEWEST_DYNAMIC_FIELD: u8 = 0x80 | 62;
+    let mut block = Vec::new();
+    let target = [(":method", "PUT"), (":scheme", "http"), (":authority", "localhost")];
+    for (name, value) in target.into_iter().chain([(":path", "/kv/k")]) {
+        block.push(0);
+        for text in [name, value] {
+            block.push(text.len() as u8);
+            block.extend(text.as_bytes());
+        }
+    }
+    // The first field is a literal that enters the dynamic table (RFC 7541, section 6.2.1).
+    block.extend([0x40, 1, b'a', 1, b'b']);
+    block.extend([NEWEST_DYNAMIC_FIELD; 349]);
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    let zero_initial_window = [0, 4, 0, 0, 0, 0];
+    bytes.extend(encode_frame(SETTINGS, 0, 0, &zero_initial_window));
+    for stream in (0..900).map(|index| 2 * index + 1) {
+        bytes.extend(encode_frame(HEADERS, END_HEADERS, stream, &block));
+    }
+    bytes.extend(encode_frame(PING, 0, 0, &[0; 8]));
+    bytes
+}
+
+/// Sends the same requests on all sockets at once. Returns the sockets once the node has read all
+/// requests or has closed the connections.
+async fn flood_with_compressed_headers<S: AsyncRead + AsyncWrite + Unpin>(
+    sockets: Vec<S>,
+) -> Vec<S> {
+    let requests = &encode_requests_with_compressed_headers();
+    let floods = sockets.into_iter().map(|mut socket| async move {
+        let flood = async {
+            socket.write_all(requests).await?;
+            socket.flush().await?;
+            let mut head = [0; 9];
+            while (head[3], head[4]) != (PING, ACK) {
+                socket.read_exact(&mut head).await?;
+                let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+                socket.read_exact(&mut vec![0; length as usize]).await?;
+            }
+            Ok::<(), io::Error>(())
+        };
+        let _may_be_closed =
+            timeout(2 * WAIT_TIMEOUT, flood).await.expect("the node reads requests");
+        socket
+    });
+    join_all(floods).await
+}
+
+#[test]
+fn compressed_headers_without_token_stay_within_memory_limit() {
+    let secure = SecureNode::start(&[]);
+    let address = secure.node().spec.client_address;
+    let _sockets = secure.runtime.block_on(async {
+        let sockets = join_all((0..120).map(|_| connect_tls(address, &secure.ca, None))).await;
+        flood_with_compressed_headers(sockets).await
+    });
+    secure.assert_serves_operators();
+}
+
+#[test]
+fn open_requests_of_authenticated_clients_stay_within_memory_limit() {
+    let cluster = Cluster::start_with(1, &SMALL_NODE);
+    let node = &cluster.nodes[0];
+    let runtime = Runtime::new().expect("a runtime");
+    let _sockets = runtime.block_on(async {
+        let mut sockets = Vec::new();
+        for _ in 0..16 {
+            let socket = TcpStream::connect(node.spec.client_address).await.expect("a connection");
+            sockets.extend(flood_with_compressed_headers(vec![socket]).await);
+        }
+        sockets
+    });
+    assert_within_memory_limit(node);
+    node.get("/readyz").expect_status(200);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 mod access;
 mod admission;
+mod amplification;
 mod attacks;
 mod audit;
 mod backup_destinations;

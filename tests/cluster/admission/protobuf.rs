@@ -14,7 +14,7 @@ static FILES: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
 });
 
 /// Returns the name of every method, such as `Kv/Get`, with the type of its request.
-pub(super) fn methods() -> impl Iterator<Item = (String, &'static DescriptorProto)> {
+pub(crate) fn methods() -> impl Iterator<Item = (String, &'static DescriptorProto)> {
     FILES.iter().flat_map(|file| &file.service).flat_map(|service| {
         service.method.iter().map(|method| {
             (format!("{}/{}", service.name(), method.name()), message_type(method.input_type()))
@@ -38,7 +38,7 @@ pub(super) fn pipeline_field(method: &str) -> Option<&'static str> {
 
 /// Encodes the request of `method`. The JSON may contain objects, arrays, strings, Booleans and
 /// unsigned integers.
-pub(super) fn encode_request(method: &str, json: &Value) -> Vec<u8> {
+pub(crate) fn encode_request(method: &str, json: &Value) -> Vec<u8> {
     encode_message(request_type(method), json)
 }
 
