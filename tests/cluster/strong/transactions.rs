@@ -46,7 +46,7 @@ fn steady_transactions_do_not_starve_other_writes() {
     let statuses = with_competing_transactions(nodes, 12, read_all, || {
         KEYS.map(|key| {
             let path = format!("{}?timeout={CONTENDED_TIMEOUT}", key_path(key));
-            nodes[0].http_request("PUT", &path, &[], b"1").status
+            nodes[0].put(&path, "1").status
         })
     });
     assert_eq!(statuses, [200; KEYS.len()], "puts beside read-only transactions");
