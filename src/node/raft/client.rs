@@ -379,7 +379,7 @@ pub(super) struct LeaderSearch<'a> {
     is_stale_read: bool,
     /// Whether the message is a call to a procedure, which only the leader executes.
     is_call: bool,
-    /// The leaders that became unreachable while they had the call.
+    /// The leaders that became unreachable or silent while they had the call.
     lost_leaders: BTreeSet<NodeId>,
     /// The leader that the gateway knew of when the current attempt started.
     known_leader: Option<NodeId>,
@@ -498,7 +498,7 @@ impl RetriedRequest for LeaderSearch<'_> {
                 Err(rejection) => self.last_rejection = rejection,
             }
             if self.is_call && self.last_rejection == ForwardRejection::Unknown {
-                self.lost_leaders.extend(self.leader_hint.filter(|id| !client.is_reachable(*id)));
+                self.lost_leaders.extend(self.leader_hint.filter(|id| !client.is_responsive(*id)));
             }
         }
         let may_have_taken_effect = self.last_rejection.may_have_taken_effect();
