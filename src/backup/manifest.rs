@@ -28,8 +28,9 @@ use crate::encryption::{BackupFileError, BackupKeys};
 use crate::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
-/// elements, which an older binary would mistake for keys.
-pub(crate) const BACKUP_FORMAT: u32 = 3;
+/// elements, which an older binary would mistake for keys. Version 4 changed the index of
+/// sorted sets.
+pub(crate) const BACKUP_FORMAT: u32 = 4;
 
 /// The oldest format version that this binary reads. Version 1 was used only before the first
 /// release.
@@ -379,9 +380,9 @@ mod tests {
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 4] {
+        for other in [1, 5] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 3");
+                format!("b/x has format version {other}, but this binary supports only version 4");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

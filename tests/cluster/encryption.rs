@@ -6,11 +6,16 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use coterie_core::shard::collection::header::CollectionType;
+use coterie_core::types::MergeStrategy;
+use coterie_redis_engine::table::FAMILIES;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
+use crate::backups::run_expecting_success;
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::redis::{RespConnection, RespReply};
 
 const VALUE: &str = "a-value-that-nobody-else-may-read";
 
@@ -20,7 +25,7 @@ const ENCRYPTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes an encryption key file and returns the `--encryption-key-file` flag for that file. The
 /// key is `digit` repeated 64 times.
-fn write_key_file(cluster: &Cluster, digit: char) -> String {
+pub(crate) fn write_key_file(cluster: &Cluster, digit: char) -> String {
     let path = cluster.root.path().join(format!("key-{digit}"));
     fs::write(&path, digit.to_string().repeat(64)).expect("written");
     fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("a file of ours");
@@ -157,6 +162,115 @@ fn encrypted_node_stores_no_plaintext_values() {
         node.terminate();
     });
     assert_no_plaintext(&cluster);
+}
+
+/// Occurs in every value, field and member that [`write_every_data_type`] writes.
+const SECRET: &str = "Zq7xK2w";
+
+/// Returns a Redis command that stores `$`, the secret, in every part of a collection's elements.
+fn command_for_collection(collection_type: CollectionType) -> String {
+    match collection_type {
+        CollectionType::Hash => "HSET hash $ $".to_owned(),
+        CollectionType::List => "RPUSH list $".to_owned(),
+        CollectionType::Set => "SADD set $".to_owned(),
+        CollectionType::SortedSet => {
+            // The last seven bytes of this score are the secret.
+            let bytes = format!("A{SECRET}").into_bytes().try_into().expect("eight bytes");
+            format!("ZADD zset {} $ 1 $", f64::from_be_bytes(bytes))
+        }
+    }
+}
+
+/// Returns Redis commands that store `$` for a family of the command table.
+/// A new family fails the test until it is added here.
+fn commands_for_family(title: &str) -> Vec<String> {
+    let commands: &[&str] = match title {
+        "Strings" => &["SET string $", "APPEND string $", "GETSET string $"],
+        "Keys" => &["SET source $", "COPY source copy", "RENAME copy renamed"],
+        "Expiry" => &["SET expiring $", "EXPIRE expiring 1000"],
+        "Hashes" => &["HSETNX fields $ $"],
+        "Lists" => &["LPUSH items $", "LMOVE items moved LEFT RIGHT"],
+        "Sets" => &["SADD members $", "SUNIONSTORE union members"],
+        "Sorted sets" => &["ZINCRBY scores 1 $", "ZUNIONSTORE totals 1 scores", "ZPOPMIN scores"],
+        "Sorting" => &["RPUSH unsorted $", "SORT unsorted ALPHA STORE sorted"],
+        "Scripting" => &["EVAL return(redis.call('set',KEYS[1],'$')) 1 scripted"],
+        "Server" | "Transactions" | "Pub/sub" | "Connection" => &[],
+        _ => panic!("the test for plaintext does not cover the command family {title:?}"),
+    };
+    commands.iter().map(|command| (*command).to_owned()).collect()
+}
+
+/// Returns a CLI command that stores `$` in a quorum keyspace.
+fn command_for_merge_strategy(merge: MergeStrategy) -> &'static str {
+    match merge {
+        MergeStrategy::Lww | MergeStrategy::Siblings => "put key $",
+        MergeStrategy::Counter => "increment key 1",
+        MergeStrategy::Set => "update-set key -a $",
+    }
+}
+
+/// Stores [`SECRET`] in every data type, once in short and once in long values.
+fn write_every_data_type(node: &NodeProcess) {
+    let run = |command: String| run_expecting_success(node, &command);
+    run("keyspace create redis --mode strong --shards 1".to_owned());
+    run("keyspace create sharded --mode strong --shards 2".to_owned());
+    for merge in MergeStrategy::ALL {
+        run(format!("keyspace create {0} --merge {0}", merge.name()));
+    }
+    for keyspace in ["redis", "sharded"] {
+        node.put(&format!("/v1/{keyspace}/readable-key?timeout=20s"), SECRET).expect_status(200);
+    }
+    let mut redis_commands = CollectionType::ALL.map(command_for_collection).to_vec();
+    redis_commands.extend(FAMILIES.iter().flat_map(|family| commands_for_family(family.title)));
+    let mut redis = RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SELECT redis"), "+OK");
+    for secret in [SECRET.to_owned(), SECRET.repeat(100)] {
+        for command in &redis_commands {
+            // Distinct members exercise the rows that only larger collections have.
+            for number in 0..if command.starts_with("ZADD") { 20 } else { 1 } {
+                let mut parts = command.split('$');
+                let mut line = parts.next().unwrap_or_default().to_owned();
+                for (index, part) in parts.enumerate() {
+                    line.push_str(&format!("{number}{index}{secret}{part}"));
+                }
+                let reply = redis.call(&line);
+                let is_error = matches!(&reply, RespReply::Line(text) if text.starts_with('-'));
+                assert!(!is_error, "{command}: {reply:?}");
+            }
+        }
+        for merge in MergeStrategy::ALL {
+            let command = command_for_merge_strategy(merge).replace('$', &secret);
+            run(format!("{command} -k {}", merge.name()));
+        }
+        // A transaction across shards stores its operations in records of its own.
+        let puts: String = (0..8).map(|key| format!(" put key{key} {secret}")).collect();
+        run(format!("transact -k sharded{puts} insert tags {secret} read key0"));
+    }
+}
+
+#[test]
+fn no_data_type_is_stored_in_plaintext() {
+    let mut cluster = Cluster::prepare(2, &["--partitions=8", "--replication-factor=2"]);
+    // The nodes have different engines and different keys.
+    for (index, (engine, digit)) in [("sled", '7'), ("lsm", '8')].into_iter().enumerate() {
+        let key_flag = write_key_file(&cluster, digit);
+        let node = &mut cluster.nodes[index];
+        node.spec.arguments.extend([key_flag, format!("--engine={engine}")]);
+        node.start();
+    }
+    cluster.wait_until_formed();
+    write_every_data_type(&cluster.nodes[0]);
+    let assert_no_secret = |node: &NodeProcess| {
+        assert_eq!(files_containing(&node.spec.data_dir, SECRET), [""; 0]);
+    };
+    cluster.nodes.iter().for_each(assert_no_secret);
+    for node in &mut cluster.nodes {
+        // A clean shutdown flushes the rows to the engine.
+        node.terminate();
+        let engine = node.spec.data_dir.join("engine");
+        assert_ne!(files_containing(&engine, "readable-key"), [""; 0], "key names are readable");
+        assert_no_secret(node);
+    }
 }
 
 #[test]

@@ -4,12 +4,19 @@
 //! `old_backups/backups.tar.gz` was created by `old_backups/create.sh`, which lists every write. It
 //! contains a backup key and two destinations, `plain` and `encrypted`. Each has a backup named
 //! `full` and a later one named `incremental`. Do not recreate the archive with a newer binary.
+//!
+//! `old_backups/sorted_sets.tar.gz` was created in the same way by `create_sorted_sets.sh` and
+//! commit 869fbbe6, whose sorted sets stored their members in row keys.
 
 use std::path::Path;
 use std::process::Command;
 
 use coterie_test_support::harness::{Cluster, NodeProcess, run_coterie_cli};
 use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::encryption::{files_containing, write_key_file};
+use crate::redis::{RespConnection, RespReply};
 
 /// When the key `expiring` expires in the quorum and the strong keyspace of each destination, in
 /// Unix milliseconds. These times are in December 2036.
@@ -82,12 +89,17 @@ fn assert_contents(node: &NodeProcess, is_incremental: bool, expiries_ms: [u64; 
     assert!(siblings.iter().all(|sibling| out.contains(sibling)), "{out}");
 }
 
-fn assert_old_backups_restore(destination: &str, is_encrypted: bool, expiries_ms: [u64; 2]) {
+fn extract_archive(name: &str) -> TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let archive =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/old_backups/backups.tar.gz");
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/old_backups").join(name);
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status();
     assert!(tar.expect("tar runs").success());
+    dir
+}
+
+fn assert_old_backups_restore(destination: &str, is_encrypted: bool, expiries_ms: [u64; 2]) {
+    let dir = extract_archive("backups.tar.gz");
     let path = dir.path().join(destination).display().to_string();
     let key_flag = format!("--backup-key-file={}", dir.path().join("key").display());
     let mut flags = vec!["--partitions=8"];
@@ -130,4 +142,46 @@ fn old_plain_backups_are_restored() {
 #[test]
 fn old_encrypted_backups_are_restored() {
     assert_old_backups_restore("encrypted", true, ENCRYPTED_EXPIRIES_MS);
+}
+
+/// Returns the members of the sorted set `jobs` in the incremental backup, with their scores.
+fn expected_jobs() -> Vec<(u32, String)> {
+    let padding = |number: u32| "x".repeat(number as usize % 3 * 150);
+    let job = |number: u32| match number {
+        0..50 => None,
+        50..100 => Some((1000 - number, format!("old-member{}{number}", padding(number)))),
+        _ => Some((number % 7, format!("old-member{}{number}", padding(number)))),
+    };
+    let mut jobs: Vec<_> = (0..650).filter_map(job).collect();
+    jobs.sort();
+    jobs
+}
+
+#[test]
+fn old_sorted_sets_are_restored_without_plaintext_members() {
+    let dir = extract_archive("sorted_sets.tar.gz");
+    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
+    let key_flag = write_key_file(&cluster, '7');
+    let node = &mut cluster.nodes[0];
+    node.spec.arguments.push(key_flag);
+    node.start();
+    node.wait_ready();
+    let path = dir.path().join("backups").display().to_string();
+    run(node, &format!("restore {path} -k queues --into wide --shards 2"));
+
+    let mut redis = RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SELECT wide"), "+OK");
+    let jobs = expected_jobs();
+    let items = jobs.iter().flat_map(|(score, member)| [member.clone(), score.to_string()]);
+    let expected = RespReply::Aggregate('*', items.map(RespReply::Bulk).collect());
+    assert_eq!(redis.call("ZRANGE jobs 0 -1 WITHSCORES"), expected);
+    for rank in [599, 300, 0] {
+        let member = &jobs[rank].1;
+        assert_eq!(redis.call(format!("ZRANK jobs {member}")), format!(":{rank}").as_str());
+        assert_eq!(redis.call(format!("ZREM jobs {member}")), ":1");
+    }
+    assert_eq!(redis.call("ZRANK renamed old-member"), ":0");
+    assert_eq!(redis.call("HGET hash field"), "value");
+    node.terminate();
+    assert_eq!(files_containing(&node.spec.data_dir, "old-member"), [""; 0]);
 }

@@ -13,7 +13,7 @@ use coterie_core::listing::Direction::{self, Forward, Reverse};
 use coterie_core::shard::collection::header::{CollectionError, CollectionHeader};
 use coterie_core::shard::collection::reader::ReadBudget;
 use coterie_core::shard::collection::set::Set;
-use coterie_core::shard::collection::sorted_set::{MemberRange, ScoredMember, SortedSet};
+use coterie_core::shard::collection::sorted_set::{ScoredMember, SortedSet};
 use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
@@ -322,8 +322,11 @@ enum Interval<'a> {
         lower: Bound<&'a [u8]>,
         upper: Bound<&'a [u8]>,
     },
-    /// A range that does not depend on the content of the set.
-    Fixed(MemberRange),
+    Scores {
+        lower: Bound<f64>,
+        upper: Bound<f64>,
+    },
+    Empty,
 }
 
 impl<'a> Interval<'a> {
@@ -333,28 +336,28 @@ impl<'a> Interval<'a> {
                 Interval::Ranks { start: parse_integer(min)?, stop: parse_integer(max)? }
             }
             RangeBy::Score => {
-                Interval::Fixed(MemberRange::by_score(score_bound(min)?, score_bound(max)?))
+                Interval::Scores { lower: score_bound(min)?, upper: score_bound(max)? }
             }
             RangeBy::Member => {
                 let members =
                     Interval::Members { lower: member_bound(min)?, upper: member_bound(max)? };
                 let is_empty = min == b"+" || max == b"-";
-                if is_empty { Interval::Fixed(MemberRange::empty()) } else { members }
+                if is_empty { Interval::Empty } else { members }
             }
         })
     }
 
+    /// Returns the ranks of the members in the interval.
     fn resolve(
         self,
         transaction: &ShardTransaction<'_>,
         set: &SortedSet,
-    ) -> Result<MemberRange, CollectionError> {
+    ) -> Result<Range<u64>, CollectionError> {
         match self {
-            Interval::Ranks { start, stop } => {
-                set.range_of_ranks(transaction, resolve_range(start, stop, set.len()))
-            }
-            Interval::Members { lower, upper } => set.range_of_members(transaction, lower, upper),
-            Interval::Fixed(range) => Ok(range),
+            Interval::Ranks { start, stop } => Ok(resolve_range(start, stop, set.len())),
+            Interval::Members { lower, upper } => set.ranks_by_member(transaction, lower, upper),
+            Interval::Scores { lower, upper } => set.ranks_by_score(transaction, lower, upper),
+            Interval::Empty => Ok(0..0),
         }
     }
 }
@@ -380,8 +383,8 @@ fn member_bound(text: &[u8]) -> Result<Bound<&[u8]>, CommandError> {
 fn zcount(context: &Context<'_, '_>, arguments: &[Argument], by: RangeBy) -> CommandResult {
     let interval = Interval::parse(by, &arguments[2], &arguments[3])?;
     let Some(set) = load(context, &arguments[1])? else { return Ok(RespValue::Integer(0)) };
-    let range = interval.resolve(context.transaction, &set)?;
-    Ok(RespValue::count(set.count(context.transaction, &range)?))
+    let ranks = interval.resolve(context.transaction, &set)?;
+    Ok(RespValue::count(ranks.end - ranks.start))
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`
@@ -389,8 +392,8 @@ fn zremrange(context: &mut Context<'_, '_>, arguments: &[Argument], by: RangeBy)
     let interval = Interval::parse(by, &arguments[2], &arguments[3])?;
     let key = to_key(&arguments[1]);
     let mut set = SortedSet::load_or_new(context.transaction, &key)?;
-    let range = interval.resolve(context.transaction, &set)?;
-    let removed = set.remove_range(context.transaction, &range)?;
+    let ranks = interval.resolve(context.transaction, &set)?;
+    let removed = set.remove_ranks(context.transaction, ranks)?;
     if removed > 0 {
         set.store(context.transaction, &key)?;
     }
@@ -465,8 +468,8 @@ impl<'a> RangeQuery<'a> {
             let ranks = resolve_range(start, stop, set.len());
             return Ok(set.select_ranks(transaction, self.direction, ranks)?);
         }
-        let range = self.interval.resolve(transaction, &set)?;
-        Ok(set.select(transaction, &range, self.direction, self.positions)?)
+        let ranks = self.interval.resolve(transaction, &set)?;
+        Ok(set.select(transaction, ranks, self.direction, self.positions)?)
     }
 }
 
@@ -507,9 +510,8 @@ fn pop_first(
         if count >= set.len() {
             transaction.delete(key)?;
         } else if count > 0 {
-            for entry in &entries {
-                set.remove(transaction, &entry.member)?;
-            }
+            let start = if direction == Forward { 0 } else { set.len() - count };
+            set.remove_ranks(transaction, start..start + count)?;
             set.store(transaction, key)?;
         }
         return Ok(Some(Popped { key: key.to_bytes(), entries }));
@@ -630,9 +632,7 @@ impl Operand {
                 set.iter(transaction)
                     .map(|member| Ok(ScoredMember { member: member?, score: 1.0 })),
             ),
-            Operand::Sorted(set) => {
-                Box::new(set.iter(transaction, &MemberRange::all(), Forward, set.len()))
-            }
+            Operand::Sorted(set) => Box::new(set.iter(transaction, 0..set.len(), Forward)),
         }
     }
 }
@@ -967,7 +967,11 @@ mod tests {
             "ZRANGEBYSCORE z 2000 +inf LIMIT 0 1",
             "ZRANGE z -2 -1",
             "ZREVRANK z m2995",
+            "ZREVRANK z m1500",
+            "ZRANGE z 1400 1410",
+            "ZRANGEBYSCORE z -inf +inf LIMIT 1500 1",
             "ZCOUNT z 5 +inf",
+            "ZCOUNT z 700 2200",
             "ZREMRANGEBYRANK z 0 -2996",
         ] {
             database.shard.rows_read.set(0);

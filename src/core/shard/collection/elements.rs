@@ -169,7 +169,7 @@ pub fn append(
                 };
                 set.insert(transaction, member, *score)?;
             }
-            Ok(set.to_header())
+            set.flush(transaction)
         }
         map_type @ (CollectionType::Hash | CollectionType::Set) => {
             let mut map = Map::from_header(header)?;
@@ -217,8 +217,11 @@ pub fn copy(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::shard::procedure::memory::MemoryShard;
+    use crate::shard::procedure::rows::Table;
 
     fn element(collection_type: CollectionType, number: u32) -> Element {
         let member = Bytes::from(format!("{number:03}"));
@@ -259,6 +262,28 @@ mod tests {
                 found.sort_by_cached_key(|element| format!("{element:?}"));
             }
             assert_eq!(found, elements);
+        }
+    }
+
+    /// Row keys are readable on an encrypted disk. If two collections with equal elements share a
+    /// key, that key must not depend on the elements, or it would confirm a guess.
+    #[test]
+    fn row_keys_do_not_reveal_elements() {
+        for collection_type in CollectionType::ALL {
+            let mut shard = MemoryShard::default();
+            let mut row_keys = |numbers: std::ops::Range<u32>| {
+                let elements: Vec<_> = numbers.map(|n| element(collection_type, n)).collect();
+                let call = |transaction: &mut ShardTransaction<'_>| {
+                    let header = CollectionHeader::new(collection_type, transaction);
+                    append(transaction, header, &elements).unwrap();
+                    let keys = transaction.writes().table(Table::Elements).keys();
+                    let suffixes = keys.map(|key| key.as_bytes()[CollectionId::BYTES..].to_vec());
+                    suffixes.collect::<BTreeSet<_>>()
+                };
+                shard.transact(call).unwrap()
+            };
+            let shared = &row_keys(0..200) & &row_keys(0..200);
+            assert!(shared.is_subset(&row_keys(200..400)), "{collection_type}");
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | Header state | | seed (16 bytes), next sequence number (8), removal count (8), the owner's state |
+//! | Header state | | seed (16 bytes), next sequence number (8), removal count (8) |
 //! | Entry | collection ID, `m`, digest (13) | sequence number (8), member length (4), member, value |
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
@@ -26,6 +26,12 @@ use crate::types::Key;
 /// The length of a digest. It is the longest with which a row key needs no heap allocation. In a
 /// map of a billion entries, the probability of any collision is about 2^-45.
 pub const DIGEST_BYTES: usize = 13;
+
+/// The keyed hash of a member.
+pub type Digest = [u8; DIGEST_BYTES];
+
+/// The length of the state in a map's header.
+pub(super) const MAP_STATE_BYTES: usize = 16 + 8 + 8;
 
 /// [`Map::scan`] returns a map with at most this many entries in one page.
 pub const MAX_SMALL_MAP_LEN: u64 = 512;
@@ -118,8 +124,6 @@ pub struct MapPage {
 /// A handle to a stored map. After changing the map, call [`store`](Self::store).
 #[derive(Clone, Debug)]
 pub struct Map {
-    /// State that a structure built on the map keeps in the same header.
-    pub owner_state: Bytes,
     /// The header without its state.
     header: CollectionHeader,
     /// The hash key. It is independent of the ID, so that rows can be copied to another ID.
@@ -138,7 +142,14 @@ impl Map {
 
     /// Creates an empty map with the hash key `seed`, which must be unpredictable.
     pub(crate) fn with_seed(header: CollectionHeader, seed: u128) -> Map {
-        Map { owner_state: Bytes::new(), header, seed, next_sequence: 0, removals: 0 }
+        Map { header, seed, next_sequence: 0, removals: 0 }
+    }
+
+    /// Creates an empty map with a new ID, to replace this one. It has the same TTL and the same
+    /// digests, so cursors remain valid.
+    pub(super) fn empty_replacement(&self, transaction: &mut ShardTransaction<'_>) -> Map {
+        let id = CollectionId::generate(transaction);
+        Map::with_seed(CollectionHeader { id, len: 0, ..self.header.clone() }, self.seed)
     }
 
     /// Opens the map that `header` describes.
@@ -148,8 +159,8 @@ impl Map {
     pub fn from_header(mut header: CollectionHeader) -> Result<Map, CollectionError> {
         let mut state = std::mem::take(&mut header.state);
         match (state.try_get_u128_le(), state.try_get_u64_le(), state.try_get_u64_le()) {
-            (Ok(seed), Ok(next_sequence), Ok(removals)) => {
-                Ok(Map { owner_state: state, header, seed, next_sequence, removals })
+            (Ok(seed), Ok(next_sequence), Ok(removals)) if state.is_empty() => {
+                Ok(Map { header, seed, next_sequence, removals })
             }
             _ => Err(CollectionError::Corrupt("malformed map header")),
         }
@@ -157,11 +168,10 @@ impl Map {
 
     /// Returns the header that describes the map in its current state.
     pub fn to_header(&self) -> CollectionHeader {
-        let mut state = Vec::with_capacity(16 + 8 + 8 + self.owner_state.len());
+        let mut state = Vec::with_capacity(MAP_STATE_BYTES);
         state.put_u128_le(self.seed);
         state.put_u64_le(self.next_sequence);
         state.put_u64_le(self.removals);
-        state.put_slice(&self.owner_state);
         CollectionHeader { state: state.into(), ..self.header.clone() }
     }
 
@@ -240,7 +250,7 @@ impl Map {
     }
 
     /// Returns the keyed hash of a member: the truncated SHA-256 of the seed and the member.
-    pub fn digest(&self, member: &[u8]) -> [u8; DIGEST_BYTES] {
+    pub fn digest(&self, member: &[u8]) -> Digest {
         let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
         hasher.update(&self.seed.to_le_bytes());
         hasher.update(member);
@@ -304,6 +314,17 @@ impl Map {
             self.count_removal();
         }
         Ok(entry.map(|entry| entry.value))
+    }
+
+    /// Removes an entry that is known to exist, without reading it.
+    pub(super) fn remove_by_digest(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        digest: &Digest,
+    ) -> Result<(), CollectionError> {
+        transaction.delete_element(digest_key(self.id(), digest))?;
+        self.count_removal();
+        Ok(())
     }
 
     /// Returns the value of the row for a member that is not in the map. The caller writes the row,
@@ -550,7 +571,7 @@ impl Map {
 
     /// Returns the key of a member's row.
     pub(crate) fn entry_key(&self, member: &[u8]) -> Key {
-        self.id().element_key(&[ENTRY_TAG, &self.digest(member)])
+        digest_key(self.id(), &self.digest(member))
     }
 
     /// Returns the lowest key whose digest starts with the 64 bits of `position`.
@@ -565,6 +586,17 @@ impl Map {
 }
 
 const MISSING_ENTRY: CollectionError = CollectionError::Corrupt("a map entry is missing");
+
+/// Returns the key of the entry with `digest` in the map `id`.
+pub(super) fn digest_key(id: CollectionId, digest: &Digest) -> Key {
+    id.element_key(&[ENTRY_TAG, digest])
+}
+
+/// Splits the key of an entry into the ID and the digest. Returns `None` for any other row.
+pub(super) fn parse_digest_key(key: &Key) -> Option<(CollectionId, Digest)> {
+    let digest = key.as_bytes().get(CollectionId::BYTES..)?.strip_prefix(ENTRY_TAG)?;
+    Some((CollectionId::of_element_key(key)?, digest.try_into().ok()?))
+}
 
 /// Returns the first 64 bits of the digest in an entry's key.
 fn position_of(key: &Key) -> Result<u64, CollectionError> {

@@ -5,15 +5,20 @@
 //! therefore costs only the rows that it touches. Deleting, expiring or renaming a collection
 //! changes only the header. Elements whose header is gone are unreachable, and the leader removes
 //! them in the background. See decision 0079 in `docs/decisions`.
+//!
+//! Encryption at rest does not cover row keys. The key of an element row must therefore contain
+//! neither user data nor an unkeyed hash of it (decision 0115).
 
+pub mod backup_format_3;
+mod counted_tree;
 pub mod elements;
 pub mod garbage;
 pub mod header;
 pub mod list;
 pub mod map;
-mod ordered_index;
 pub mod reader;
 pub mod requests;
+mod score_index;
 pub mod set;
 pub mod sorted_set;
 pub mod staging;

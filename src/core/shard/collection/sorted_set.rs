@@ -1,44 +1,26 @@
 //! A set of members that are ordered by a score, and by their bytes if the scores are equal.
 //!
-//! Each member is stored twice. A [`Map`] finds the score of a member, and an ordered index holds
-//! the score followed by the member, in an encoding whose byte order is the order of the set.
-//!
-//! Adding, removing and looking up a member cost a constant number of rows, and reading a range of
-//! scores costs the rows in it. The index stores no ranks, because every write would have to update
-//! them. Rank queries count members from the nearer end of the set instead.
+//! A [`Map`] finds the score of a member, and an index holds the members in order. The index is a
+//! counted B+tree, so every range is first converted to ranks. That conversion, and adding or
+//! removing a member, cost a logarithmic number of rows. Members and scores occur only in the
+//! values of rows, where encryption at rest covers them. See decision 0115 in `docs/decisions`.
 
 use std::ops::{Bound, Range, RangeBounds};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
-use crate::listing::{Direction, KeyRange};
+use crate::listing::Direction;
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
 use crate::shard::collection::map::{Map, MapEntry};
-use crate::shard::collection::ordered_index::OrderedIndex;
 use crate::shard::collection::reader::ReadBudget;
+use crate::shard::collection::score_index::{
+    IndexedMember, ScoreIndex, decode_score, encode_score, sort_key,
+};
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::Key;
+use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
-const SIGN_BIT: u64 = 1 << 63;
-
-const MALFORMED_SCORE: CollectionError = CollectionError::Corrupt("malformed score");
-
-/// Maps a score to an integer with the same order. Negative zero is treated as zero.
-fn encode_score(score: f64) -> u64 {
-    let bits = (score + 0.0).to_bits();
-    if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits }
-}
-
-/// Decodes the score at the start of `bytes`, and advances past it.
-fn decode_score(bytes: &mut Bytes) -> Result<f64, CollectionError> {
-    let encoded = bytes.try_get_u64().map_err(|_| MALFORMED_SCORE)?;
-    Ok(f64::from_bits(if encoded & SIGN_BIT == 0 { !encoded } else { encoded ^ SIGN_BIT }))
-}
-
-/// Returns the index entry of a member.
-fn index_entry(encoded_score: u64, member: &[u8]) -> Vec<u8> {
-    [&encoded_score.to_be_bytes(), member].concat()
-}
+/// The number of entries that a range removal takes from the index at a time.
+const REMOVAL_BATCH_ENTRIES: u64 = 1024;
 
 /// A member and its score.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,61 +36,22 @@ impl ScoredMember {
     ///
     /// # Errors
     /// Fails if the entry's value is not a score.
-    pub fn from_map_entry(mut entry: MapEntry) -> Result<ScoredMember, CollectionError> {
-        Ok(ScoredMember { score: decode_score(&mut entry.value)?, member: entry.member })
-    }
-
-    fn from_index_entry(mut entry: Bytes) -> Result<ScoredMember, CollectionError> {
-        let score = decode_score(&mut entry)?;
-        Ok(ScoredMember { member: entry, score })
+    pub fn from_map_entry(entry: MapEntry) -> Result<ScoredMember, CollectionError> {
+        Ok(ScoredMember { score: decode_score(&entry.value)?, member: entry.member })
     }
 }
 
-/// A contiguous part of the order of a sorted set.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberRange(KeyRange);
-
-impl MemberRange {
-    /// Returns the range of all members.
-    pub fn all() -> MemberRange {
-        MemberRange(KeyRange::default())
-    }
-
-    /// Returns a range without members.
-    pub fn empty() -> MemberRange {
-        MemberRange(KeyRange { start: Key::default(), end: Some(Key::default()) })
-    }
-
-    /// Returns the range of the members whose scores are between `lower` and `upper`.
-    pub fn by_score(lower: Bound<f64>, upper: Bound<f64>) -> MemberRange {
-        let before = |score| Key::new(&encode_score(score).to_be_bytes());
-        let after = |score| Key::new(&encode_score(score).saturating_add(1).to_be_bytes());
-        let start = match lower {
-            Bound::Included(score) => before(score),
-            Bound::Excluded(score) => after(score),
-            Bound::Unbounded => Key::default(),
-        };
-        let end = match upper {
-            Bound::Included(score) => Some(after(score)),
-            Bound::Excluded(score) => Some(before(score)),
-            Bound::Unbounded => None,
-        };
-        MemberRange(KeyRange { start, end })
-    }
-}
-
-/// A sorted set. Changes take effect when it is [stored](Self::store).
-#[derive(Clone)]
+/// A sorted set. Changes take effect when it is [stored](Self::store). Ranks count from the lowest
+/// score, unless a method states otherwise.
 pub struct SortedSet {
     members: Map,
-    order: OrderedIndex,
+    order: ScoreIndex,
 }
 
 impl SortedSet {
     /// Creates an empty set.
     pub fn new(transaction: &mut ShardTransaction<'_>) -> SortedSet {
-        let members = Map::new(transaction, CollectionType::SortedSet);
-        SortedSet { order: OrderedIndex::new(members.id()), members }
+        SortedSet::from_map(Map::new(transaction, CollectionType::SortedSet))
     }
 
     /// Opens the set that a header describes.
@@ -119,17 +62,11 @@ impl SortedSet {
         if header.collection_type != CollectionType::SortedSet {
             return Err(CollectionError::WrongType);
         }
-        SortedSet::from_map(Map::from_header(header)?)
+        Map::from_header(header).map(SortedSet::from_map)
     }
 
-    fn from_map(members: Map) -> Result<SortedSet, CollectionError> {
-        let order = if members.is_empty() {
-            OrderedIndex::new(members.id())
-        } else {
-            OrderedIndex::decode(members.id(), &mut members.owner_state.clone())
-                .ok_or(CollectionError::Corrupt("malformed sorted set header"))?
-        };
-        Ok(SortedSet { members, order })
+    fn from_map(members: Map) -> SortedSet {
+        SortedSet { order: ScoreIndex::open(members.id()), members }
     }
 
     /// Opens the set at `key`, or returns `None` if the key has no value.
@@ -140,7 +77,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         key: &Key,
     ) -> Result<Option<SortedSet>, CollectionError> {
-        Map::load(transaction, key, CollectionType::SortedSet)?.map(Self::from_map).transpose()
+        Ok(Map::load(transaction, key, CollectionType::SortedSet)?.map(SortedSet::from_map))
     }
 
     /// Opens the set at `key`, or creates an empty one. Requires only the write permission.
@@ -151,28 +88,31 @@ impl SortedSet {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<SortedSet, CollectionError> {
-        SortedSet::from_map(Map::load_or_new(transaction, key, CollectionType::SortedSet)?)
+        Map::load_or_new(transaction, key, CollectionType::SortedSet).map(SortedSet::from_map)
     }
 
-    /// Returns the header that describes the set in its current state.
-    pub fn to_header(&self) -> CollectionHeader {
-        let mut state = Vec::new();
-        self.order.encode(&mut state);
-        let mut members = self.members.clone();
-        members.owner_state = state.into();
-        members.to_header()
-    }
-
-    /// Writes the header to `key`, or deletes the key if the set is empty.
+    /// Writes the changes to the index, and returns the header, which the caller must store.
     ///
     /// # Errors
-    /// Fails if the key cannot be written.
+    /// Fails if a limit is exceeded.
+    pub fn flush(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<CollectionHeader, CollectionError> {
+        self.order.flush(transaction)?;
+        Ok(self.members.to_header())
+    }
+
+    /// Writes the changes to the index and the header, or deletes `key` if the set is empty.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be written, or if a limit is exceeded.
     pub fn store(
-        &self,
+        &mut self,
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<(), CollectionError> {
-        Ok(self.to_header().store(transaction, key)?)
+        Ok(self.flush(transaction)?.store(transaction, key)?)
     }
 
     /// Returns the number of members.
@@ -200,7 +140,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
     ) -> Result<Option<f64>, CollectionError> {
-        self.members.get(transaction, member)?.as_mut().map(decode_score).transpose()
+        self.members.get(transaction, member)?.as_deref().map(decode_score).transpose()
     }
 
     /// Adds a member or changes its score, and returns the previous score.
@@ -216,15 +156,11 @@ impl SortedSet {
         if score.is_nan() {
             return Err(CollectionError::Corrupt("a score is not a number"));
         }
-        let encoded = encode_score(score);
-        let mut previous = self.members.insert(transaction, member, &encoded.to_be_bytes())?;
-        let previous = previous.as_mut().map(decode_score).transpose()?;
-        if previous != Some(score) {
-            if let Some(previous) = previous {
-                self.order.remove(transaction, &index_entry(encode_score(previous), member))?;
-            }
-            self.order.insert(transaction, &index_entry(encoded, member))?;
-        }
+        let previous =
+            self.members.insert(transaction, member, &encode_score(score).to_be_bytes())?;
+        let previous = previous.as_deref().map(decode_score).transpose()?;
+        let digest = || self.members.digest(member);
+        self.order.update(transaction, member, &digest, previous, Some(score))?;
         Ok(previous)
     }
 
@@ -237,99 +173,105 @@ impl SortedSet {
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
     ) -> Result<Option<f64>, CollectionError> {
-        let Some(mut value) = self.members.remove(transaction, member)? else { return Ok(None) };
-        let score = decode_score(&mut value)?;
-        self.order.remove(transaction, &index_entry(encode_score(score), member))?;
-        Ok(Some(score))
+        let previous = self.members.remove(transaction, member)?;
+        let previous = previous.as_deref().map(decode_score).transpose()?;
+        self.order.update(transaction, member, &|| self.members.digest(member), previous, None)?;
+        Ok(previous)
     }
 
-    /// Removes the members in a range, and returns their number.
+    /// Removes the members with the given ranks, and returns their number.
     ///
     /// # Errors
     /// Fails if a limit is exceeded.
-    pub fn remove_range(
+    pub fn remove_ranks(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
-        range: &MemberRange,
+        ranks: Range<u64>,
     ) -> Result<u64, CollectionError> {
-        let count = self.count(transaction, range)?;
-        if count > 2 * self.len().saturating_sub(count) {
-            // Copying the few remaining members to a new set writes less than deleting the others.
-            // The rows of the old set are reclaimed in the background.
-            let mut remaining = Vec::new();
-            let mut budget = ReadBudget::new(transaction);
-            for entry in self.iter_outside(transaction, range) {
-                let entry = entry?;
-                budget.charge(entry.member.len())?;
-                remaining.push(entry);
+        let ranks = self.clamp(ranks);
+        let count = ranks.end - ranks.start;
+        if count > 2 * (self.len() - count) && self.try_rebuild_without(transaction, &ranks)? {
+            return Ok(count);
+        }
+        let mut end = ranks.end;
+        while end > ranks.start {
+            let start = end.saturating_sub(REMOVAL_BATCH_ENTRIES).max(ranks.start);
+            for entry in self.order.remove_ranks(transaction, start..end)? {
+                let digest = match IndexedMember::of_entry(&entry) {
+                    IndexedMember::Inline(member) => self.members.digest(member),
+                    IndexedMember::Digest(digest) => *digest,
+                };
+                self.members.remove_by_digest(transaction, &digest)?;
             }
-            let mut header = SortedSet::new(transaction).to_header();
-            header.expires_at = self.members.to_header().expires_at;
-            *self = SortedSet::from_header(header)?;
-            for entry in remaining {
-                self.insert(transaction, &entry.member, entry.score)?;
-            }
-        } else {
-            for entry in self.select(transaction, range, Direction::Forward, 0..count)? {
-                self.remove(transaction, &entry.member)?;
-            }
+            end = start;
         }
         Ok(count)
     }
 
-    /// Iterates over the members in a range. `expected` is the number of members that the caller
-    /// expects to take, and only determines how far the iterator reads ahead.
-    pub fn iter<'t, 'r>(
-        &self,
-        transaction: &'t ShardTransaction<'r>,
-        range: &MemberRange,
+    /// Copies the members outside `removed` to a new ID, unless they are so large that deleting the
+    /// others writes less. Returns whether it did. The old rows are reclaimed in the background.
+    fn try_rebuild_without(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        removed: &Range<u64>,
+    ) -> Result<bool, CollectionError> {
+        let deletion_bytes =
+            (removed.end - removed.start).saturating_mul(ROW_OVERHEAD_BYTES as u64);
+        let mut copy_bytes = 0;
+        let mut remaining = Vec::new();
+        let mut budget = ReadBudget::new(transaction);
+        for ranks in [0..removed.start, removed.end..self.len()] {
+            for entry in self.iter(transaction, ranks, Direction::Forward) {
+                let entry = entry?;
+                copy_bytes += entry.member.len() as u64;
+                if copy_bytes > deletion_bytes {
+                    return Ok(false);
+                }
+                budget.charge(entry.member.len())?;
+                remaining.push(entry);
+            }
+        }
+        *self = SortedSet::from_map(self.members.empty_replacement(transaction));
+        for entry in remaining {
+            self.insert(transaction, &entry.member, entry.score)?;
+        }
+        Ok(true)
+    }
+
+    /// Iterates over the members with the given ranks. `direction` only determines their order.
+    pub fn iter<'t>(
+        &'t self,
+        transaction: &'t ShardTransaction<'t>,
+        ranks: Range<u64>,
         direction: Direction,
-        expected: u64,
-    ) -> impl Iterator<Item = Result<ScoredMember, CollectionError>> + use<'t, 'r> {
-        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
-        let entries = self.order.iter(transaction, range.0.clone(), direction, expected);
-        entries.map(|entry| ScoredMember::from_index_entry(entry?))
+    ) -> impl Iterator<Item = Result<ScoredMember, CollectionError>> + use<'t> {
+        self.order.entries(transaction, self.clamp(ranks), direction).map(move |entry| {
+            let entry = entry?;
+            let member = self.order.read_member(transaction, &entry)?;
+            Ok(ScoredMember { member, score: decode_score(&entry)? })
+        })
     }
 
-    /// Iterates over the members below a range that is not empty, and then over those above it.
-    fn iter_outside<'t, 'r>(
-        &self,
-        transaction: &'t ShardTransaction<'r>,
-        range: &MemberRange,
-    ) -> impl Iterator<Item = Result<ScoredMember, CollectionError>> + use<'t, 'r> {
-        let KeyRange { start, end } = range.0.clone();
-        let below = MemberRange(KeyRange { start: Key::default(), end: Some(start) });
-        let above =
-            end.map_or_else(MemberRange::empty, |start| MemberRange(KeyRange { start, end: None }));
-        let below = self.iter(transaction, &below, Direction::Forward, 1);
-        below.chain(self.iter(transaction, &above, Direction::Forward, 1))
-    }
-
-    /// Returns the members at `positions` within a range, counted in `direction`.
+    /// Returns the members at `positions` within `ranks`. The positions count in `direction`.
     ///
     /// # Errors
     /// Fails if the result exceeds the size limit of a reply.
     pub fn select(
         &self,
         transaction: &ShardTransaction<'_>,
-        range: &MemberRange,
+        ranks: Range<u64>,
         direction: Direction,
         positions: Range<u64>,
     ) -> Result<Vec<ScoredMember>, CollectionError> {
-        let mut selected = Vec::new();
-        let end = positions.end.min(self.len());
-        if positions.start >= end {
-            return Ok(selected);
-        }
-        let mut budget = ReadBudget::new(transaction);
-        for (position, entry) in (0..end).zip(self.iter(transaction, range, direction, end)) {
-            let entry = entry?;
-            if position >= positions.start {
-                budget.charge(entry.member.len())?;
-                selected.push(entry);
-            }
-        }
-        Ok(selected)
+        let Range { start, end } = self.clamp(ranks);
+        let skipped = positions.start.min(end - start);
+        let last = positions.end.min(end - start);
+        let selected = match direction {
+            Direction::Forward => start + skipped..start + last,
+            Direction::Reverse => end - last..end - skipped,
+        };
+        let entries = self.iter(transaction, selected, direction);
+        ReadBudget::new(transaction).collect(entries, |entry| entry.member.len())
     }
 
     /// Returns the members with the given ranks, counted in `direction`.
@@ -342,127 +284,7 @@ impl SortedSet {
         direction: Direction,
         ranks: Range<u64>,
     ) -> Result<Vec<ScoredMember>, CollectionError> {
-        let len = self.len();
-        let from_other_end = len.saturating_sub(ranks.end)..len.saturating_sub(ranks.start);
-        if ranks.start <= from_other_end.start {
-            return self.select(transaction, &MemberRange::all(), direction, ranks);
-        }
-        let opposite = match direction {
-            Direction::Forward => Direction::Reverse,
-            Direction::Reverse => Direction::Forward,
-        };
-        let mut selected =
-            self.select(transaction, &MemberRange::all(), opposite, from_other_end)?;
-        selected.reverse();
-        Ok(selected)
-    }
-
-    /// Returns the range of the members with the given ranks, counted from the lowest score.
-    ///
-    /// # Errors
-    /// Fails if a row cannot be read.
-    pub fn range_of_ranks(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        ranks: Range<u64>,
-    ) -> Result<MemberRange, CollectionError> {
-        if ranks.is_empty() {
-            return Ok(MemberRange::empty());
-        }
-        let entry_at = |rank: u64| -> Result<Option<Key>, CollectionError> {
-            let ranks = rank..rank.saturating_add(1);
-            let found = self.select_ranks(transaction, Direction::Forward, ranks)?.pop();
-            Ok(found.map(|found| Key::new(&index_entry(encode_score(found.score), &found.member))))
-        };
-        let Some(start) = entry_at(ranks.start)? else { return Ok(MemberRange::empty()) };
-        Ok(MemberRange(KeyRange { start, end: entry_at(ranks.end)? }))
-    }
-
-    /// Returns the range of the members between `lower` and `upper` in byte order.
-    ///
-    /// Such a range is contiguous only if all scores are equal. Otherwise, the set is searched from
-    /// the start, and the result is the first run of members that are within the bounds.
-    ///
-    /// # Errors
-    /// Fails if a row cannot be read.
-    pub fn range_of_members(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        lower: Bound<&[u8]>,
-        upper: Bound<&[u8]>,
-    ) -> Result<MemberRange, CollectionError> {
-        let outermost_score = |end: Direction| {
-            let outermost = self.iter(transaction, &MemberRange::all(), end, 1).next();
-            Ok::<_, CollectionError>(outermost.transpose()?.map_or(0.0, |member| member.score))
-        };
-        let score = outermost_score(Direction::Forward)?;
-        if score != outermost_score(Direction::Reverse)? {
-            return self.first_run_within(transaction, (lower, upper));
-        }
-        // A member followed by a zero byte is the lowest byte string above the member.
-        let boundary = |member: &[u8], suffix: &[u8]| {
-            Key::new(&[&encode_score(score).to_be_bytes(), member, suffix].concat())
-        };
-        let start = match lower {
-            Bound::Included(member) => boundary(member, &[]),
-            Bound::Excluded(member) => boundary(member, &[0]),
-            Bound::Unbounded => Key::default(),
-        };
-        let end = match upper {
-            Bound::Included(member) => Some(boundary(member, &[0])),
-            Bound::Excluded(member) => Some(boundary(member, &[])),
-            Bound::Unbounded => None,
-        };
-        Ok(MemberRange(KeyRange { start, end }))
-    }
-
-    /// Returns the first run of consecutive members that are within `bounds`.
-    fn first_run_within(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<MemberRange, CollectionError> {
-        if bounds == (Bound::Unbounded, Bound::Unbounded) {
-            return Ok(MemberRange::all());
-        }
-        let mut start = None;
-        let mut end = None;
-        for scored in self.iter(transaction, &MemberRange::all(), Direction::Forward, 1) {
-            let ScoredMember { member, score } = scored?;
-            let entry = || Key::new(&index_entry(encode_score(score), &member));
-            if RangeBounds::<[u8]>::contains(&bounds, &member[..]) {
-                start.get_or_insert_with(entry);
-            } else if start.is_some() {
-                end = Some(entry());
-                break;
-            }
-        }
-        let Some(start) = start else { return Ok(MemberRange::empty()) };
-        Ok(MemberRange(KeyRange { start, end }))
-    }
-
-    /// Returns the number of members in a range.
-    ///
-    /// The members inside and outside the range are counted alternately until one side ends, so the
-    /// cost is proportional to the smaller side.
-    ///
-    /// # Errors
-    /// Fails if a row cannot be read.
-    pub fn count(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        range: &MemberRange,
-    ) -> Result<u64, CollectionError> {
-        let mut inside = self.iter(transaction, range, Direction::Forward, 1);
-        let mut outside = self.iter_outside(transaction, range);
-        let mut count = 0;
-        while inside.next().transpose()?.is_some() {
-            if outside.next().transpose()?.is_none() {
-                return Ok(self.len().saturating_sub(count));
-            }
-            count += 1;
-        }
-        Ok(count)
+        self.select(transaction, 0..self.len(), direction, ranks)
     }
 
     /// Returns the number of members that are ordered before `member` with `score`.
@@ -475,8 +297,101 @@ impl SortedSet {
         member: &[u8],
         score: f64,
     ) -> Result<u64, CollectionError> {
-        let end = Some(Key::new(&index_entry(encode_score(score), member)));
-        self.count(transaction, &MemberRange(KeyRange { start: Key::default(), end }))
+        self.order.count_below(transaction, &sort_key(score, member))
+    }
+
+    /// Returns the ranks of the members whose scores are between `lower` and `upper`.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub fn ranks_by_score(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        lower: Bound<f64>,
+        upper: Bound<f64>,
+    ) -> Result<Range<u64>, CollectionError> {
+        self.ranks_between(lower, upper, |score, is_after| {
+            let bound = encode_score(score).saturating_add(u64::from(is_after));
+            self.order.count_below(transaction, &bound.to_be_bytes())
+        })
+    }
+
+    /// Returns the ranks of the members between `lower` and `upper` in byte order.
+    ///
+    /// Such a range is contiguous only if all scores are equal. Otherwise, the set is searched from
+    /// the start, and the result is the first run of members that are within the bounds.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub fn ranks_by_member(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        lower: Bound<&[u8]>,
+        upper: Bound<&[u8]>,
+    ) -> Result<Range<u64>, CollectionError> {
+        if (lower, upper) == (Bound::Unbounded, Bound::Unbounded) {
+            return Ok(0..self.len());
+        }
+        let outermost_score = |end: Direction| {
+            let entry = self.order.entries(transaction, 0..self.len(), end).next();
+            entry.transpose()?.as_deref().map_or(Ok(0.0), decode_score)
+        };
+        let score = outermost_score(Direction::Forward)?;
+        if score != outermost_score(Direction::Reverse)? {
+            return self.first_run_within(transaction, (lower, upper));
+        }
+        self.ranks_between(lower, upper, |member, is_after| {
+            let mut bound = sort_key(score, member);
+            // A member followed by a zero byte is the lowest byte string above the member.
+            bound.extend(is_after.then_some(0_u8));
+            self.order.count_below(transaction, &bound)
+        })
+    }
+
+    /// Converts bounds to ranks. `rank_at` returns the number of members below a value. If its
+    /// second argument is true, it also counts the members at that value.
+    fn ranks_between<T>(
+        &self,
+        lower: Bound<T>,
+        upper: Bound<T>,
+        rank_at: impl Fn(T, bool) -> Result<u64, CollectionError>,
+    ) -> Result<Range<u64>, CollectionError> {
+        let start = match lower {
+            Bound::Included(value) => rank_at(value, false)?,
+            Bound::Excluded(value) => rank_at(value, true)?,
+            Bound::Unbounded => 0,
+        };
+        let end = match upper {
+            Bound::Included(value) => rank_at(value, true)?,
+            Bound::Excluded(value) => rank_at(value, false)?,
+            Bound::Unbounded => self.len(),
+        };
+        Ok(self.clamp(start..end))
+    }
+
+    /// Returns the ranks of the first run of consecutive members that are within `bounds`.
+    fn first_run_within(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> Result<Range<u64>, CollectionError> {
+        let mut run = 0..0;
+        for entry in self.iter(transaction, 0..self.len(), Direction::Forward) {
+            if RangeBounds::<[u8]>::contains(&bounds, &entry?.member[..]) {
+                run.end += 1;
+            } else if run.start == run.end {
+                run = run.end + 1..run.end + 1;
+            } else {
+                break;
+            }
+        }
+        Ok(run)
+    }
+
+    /// Limits a range to the ranks of the set. The start of the result is at most its end.
+    fn clamp(&self, ranks: Range<u64>) -> Range<u64> {
+        let end = ranks.end.min(self.len());
+        ranks.start.min(end)..end
     }
 }
 
@@ -502,7 +417,7 @@ mod tests {
             let output = change(&mut set, transaction).unwrap();
             set.store(transaction, &key).unwrap();
             let mut row_keys = transaction.writes().table(Table::Elements).keys();
-            assert!(row_keys.all(|key| key.as_bytes().len() <= 160));
+            assert!(row_keys.all(|key| key.as_bytes().len() <= 30));
             output
         });
         output.unwrap()
@@ -528,9 +443,10 @@ mod tests {
         first
     }
 
-    /// Generates members that share long prefixes, and that end on and around label boundaries.
+    /// Generates members that share long prefixes, and that end on and around the limits of
+    /// an index entry.
     fn any_member() -> impl Strategy<Value = Vec<u8>> {
-        let run = (select(&[0, b'a', b'a', b'a', 0xff][..]), select(&[1, 119, 120, 128, 256][..]));
+        let run = (select(&[0, b'a', b'a', b'a', 0xff][..]), select(&[1, 12, 35, 36, 48, 256][..]));
         proptest::collection::vec(run, 0..5).prop_map(|runs| {
             runs.into_iter().flat_map(|(byte, length)| vec![byte; length]).collect()
         })
@@ -576,13 +492,16 @@ mod tests {
     fn assert_range_holds(
         set: &SortedSet,
         transaction: &ShardTransaction<'_>,
-        range: &MemberRange,
+        ranks: Range<u64>,
         mut expected: Vec<ScoredMember>,
     ) -> Result<(), CollectionError> {
-        assert_eq!(set.count(transaction, range)?, expected.len() as u64);
-        assert_eq!(set.select(transaction, range, Direction::Forward, 0..u64::MAX)?, expected);
-        expected.reverse();
-        assert_eq!(set.select(transaction, range, Direction::Reverse, 0..u64::MAX)?, expected);
+        assert_eq!(ranks.end - ranks.start, expected.len() as u64);
+        for direction in [Direction::Forward, Direction::Reverse] {
+            assert_eq!(set.select(transaction, ranks.clone(), direction, 0..u64::MAX)?, expected);
+            let limited: Vec<_> = expected.iter().take(5).skip(2).cloned().collect();
+            assert_eq!(set.select(transaction, ranks.clone(), direction, 2..5)?, limited);
+            expected.reverse();
+        }
         Ok(())
     }
 
@@ -610,14 +529,13 @@ mod tests {
                 let removed = ordered.into_iter().take(to as usize).skip(from as usize);
                 let removed: Vec<ScoredMember> = removed.collect();
                 assert_eq!(set.select_ranks(transaction, Direction::Forward, from..to)?, removed);
-                let range = set.range_of_ranks(transaction, from..to)?;
-                assert_eq!(set.remove_range(transaction, &range)?, removed.len() as u64);
+                assert_eq!(set.remove_ranks(transaction, from..to)?, removed.len() as u64);
                 model.retain(|member, _| removed.iter().all(|entry| entry.member != member));
             }
             Operation::ReadScores(lower, upper) => {
                 ordered.retain(|entry| (lower, upper).contains(&entry.score));
-                let range = MemberRange::by_score(lower, upper);
-                assert_range_holds(set, transaction, &range, ordered)?;
+                let ranks = set.ranks_by_score(transaction, lower, upper)?;
+                assert_range_holds(set, transaction, ranks, ordered)?;
             }
         }
         assert_eq!(set.len(), model.len() as u64);
@@ -637,7 +555,7 @@ mod tests {
                 });
             }
             with_set(&mut shard, |set, transaction| {
-                assert_range_holds(set, transaction, &MemberRange::all(), in_order(&model))
+                assert_range_holds(set, transaction, 0..set.len(), in_order(&model))
             });
         }
 
@@ -658,8 +576,8 @@ mod tests {
                 let lower = bounds.0.as_ref().map(Vec::as_slice);
                 let upper = bounds.1.as_ref().map(Vec::as_slice);
                 with_set(&mut shard, |set, transaction| {
-                    let range = set.range_of_members(transaction, lower, upper)?;
-                    assert_range_holds(set, transaction, &range, expected.collect())
+                    let ranks = set.ranks_by_member(transaction, lower, upper)?;
+                    assert_range_holds(set, transaction, ranks, expected.collect())
                 });
             }
             for member in &members {
@@ -704,34 +622,106 @@ mod tests {
         }
     }
 
-    #[test]
-    fn rank_queries_read_from_the_nearer_end() {
+    /// Returns a shard whose set has the members that `member` returns for `0..len`, with that
+    /// number as the score.
+    fn shard_with_set(len: u32, member: impl Fn(u32) -> Vec<u8>) -> MemoryShard {
         let mut shard = MemoryShard::default();
-        (0..2000_u32).for_each(|score| add(&mut shard, &score.to_be_bytes(), f64::from(score)));
-        for rank in [3_u32, 1996] {
+        with_set(&mut shard, |set, transaction| {
+            (0..len).try_for_each(|n| set.insert(transaction, &member(n), n.into()).map(drop))
+        });
+        shard
+    }
+
+    fn short_member(number: u32) -> Vec<u8> {
+        number.to_be_bytes().to_vec()
+    }
+
+    fn large_member(number: u32) -> Vec<u8> {
+        short_member(number).repeat(2500)
+    }
+
+    #[test]
+    fn rank_queries_read_a_logarithmic_number_of_rows() {
+        let mut shard = shard_with_set(20_000, short_member);
+        for rank in [3_u32, 10_000, 19_996] {
             let rows = rows_read(&mut shard, |shard| {
                 with_set(shard, |set, transaction| {
-                    let found = set.rank(transaction, &rank.to_be_bytes(), f64::from(rank))?;
+                    let found = set.rank(transaction, &short_member(rank), rank.into())?;
                     assert_eq!(found, u64::from(rank));
                     let at = set.select_ranks(transaction, Direction::Forward, found..found + 1)?;
                     assert_eq!(at[0].score, f64::from(rank));
-                    assert_eq!(set.count(transaction, &MemberRange::all())?, 2000);
+                    let lower = Bound::Included(f64::from(rank));
+                    let ranks = set.ranks_by_score(transaction, lower, Bound::Unbounded)?;
+                    assert_eq!(ranks, found..20_000);
                     Ok(())
                 });
             });
-            assert!(rows < 30, "rank {rank} read {rows} rows");
+            assert!(rows < 20, "rank {rank} read {rows} rows");
+        }
+    }
+
+    #[test]
+    fn insertion_writes_a_large_member_once_and_none_of_its_neighbors() {
+        let mut shard = shard_with_set(1000, large_member);
+        shard.limits.max_write_bytes = large_member(0).len() + 6000;
+        add(&mut shard, &large_member(1000), 500.5);
+    }
+
+    #[test]
+    fn bulk_insertion_writes_each_node_once() {
+        with_set(&mut MemoryShard::default(), |set, transaction| {
+            for number in 0..20_000_u32 {
+                let score = number.wrapping_mul(0x9e37_79b9).into();
+                set.insert(transaction, &short_member(number), score)?;
+            }
+            set.flush(transaction)?;
+            assert!(transaction.undo_bytes() < 20_000 * 200, "{}", transaction.undo_bytes());
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn removal_is_possible_on_a_full_disk() {
+        // Removing a short member can put the entry of a long one into a branch.
+        let member = |number: u32| short_member(number).repeat(1 + number as usize % 2 * 20);
+        let mut shard = shard_with_set(1200, member);
+        shard.is_disk_full = true;
+        for number in (0..600).chain((0..600).map(|step| 600 + step * 7 % 600)) {
+            let removed =
+                with_set(&mut shard, |set, transaction| set.remove(transaction, &member(number)));
+            assert_eq!(removed, Some(number.into()));
         }
     }
 
     #[test]
     fn removing_most_members_writes_only_the_remaining_ones() {
-        let mut shard = MemoryShard::default();
-        (0..2000_u32).for_each(|score| add(&mut shard, &score.to_be_bytes(), f64::from(score)));
+        let mut shard = shard_with_set(2000, short_member);
         shard.limits.max_write_bytes = 10_000;
-        let range = MemberRange::by_score(Bound::Unbounded, Bound::Excluded(1995.0));
         let removed =
-            with_set(&mut shard, |set, transaction| set.remove_range(transaction, &range));
+            with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, 0..1995));
         assert_eq!(removed, 1995);
-        assert_eq!(pop(&mut shard, Direction::Forward), &1995_u32.to_be_bytes()[..]);
+        assert_eq!(pop(&mut shard, Direction::Forward), short_member(1995));
+    }
+
+    #[test]
+    fn removing_most_members_does_not_copy_large_ones() {
+        let mut shard = shard_with_set(100, large_member);
+        shard.limits.max_write_bytes = 20_000;
+        with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, 0..90));
+        assert_eq!(pop(&mut shard, Direction::Forward), large_member(90));
+    }
+
+    #[test]
+    fn scan_continues_after_most_members_are_removed() {
+        let mut shard = shard_with_set(1000, short_member);
+        let found = with_set(&mut shard, |set, transaction| {
+            let first = set.members().page(transaction, 0, 500, usize::MAX)?;
+            set.remove_ranks(transaction, 100..1000)?;
+            let rest = set.members().page(transaction, first.next_cursor, 500, usize::MAX)?;
+            Ok([first.entries, rest.entries].concat())
+        });
+        for member in (0..100).map(short_member) {
+            assert_eq!(found.iter().filter(|entry| entry.member == member).count(), 1);
+        }
     }
 }

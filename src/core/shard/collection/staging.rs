@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use crate::codec::{DecodeError, Format, Reader, codec_enum};
 use crate::listing::Direction;
+use crate::shard::collection::backup_format_3::convert_rows;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::procedure::rows::{Modified, Value};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
@@ -44,6 +45,8 @@ pub enum StagingStep {
     },
     /// Marks a batch of the shard's unpublished collections as garbage.
     DiscardAll,
+    /// Like `Write`, for the rows of [old sorted sets](crate::shard::collection::backup_format_3).
+    Convert(Vec<(Key, Option<Bytes>)>),
 }
 
 /// The result of a [`StagingStep`]. The discriminants are the encoding.
@@ -108,17 +111,17 @@ impl StagingStep {
                 }
             }
             StagingStep::Write(rows) => {
-                let ids: BTreeSet<_> =
-                    rows.iter().map(|(key, _)| CollectionId::of_element_key(key)).collect();
-                for id in ids {
-                    check_is_staged(transaction, id)?;
-                }
+                check_rows_are_staged(transaction, &rows)?;
                 for (key, value) in rows {
                     match value {
                         Some(value) => transaction.put_element(key, value)?,
                         None => transaction.delete_element(key)?,
                     }
                 }
+            }
+            StagingStep::Convert(rows) => {
+                check_rows_are_staged(transaction, &rows)?;
+                convert_rows(transaction, rows).map_err(|_| StagingOutcome::Rejected)?;
             }
             StagingStep::Publish { fence, headers } => {
                 for (key, header) in headers {
@@ -145,6 +148,7 @@ codec_enum! { StagingStep {
     1 => (StagingStep::Write(rows)) rows;
     2 => (StagingStep::Publish { fence, headers }) fence, headers;
     3 => (StagingStep::DiscardAll);
+    4 => (StagingStep::Convert(rows)) rows;
 } }
 
 /// Returns `id` if it has a staging marker.
@@ -154,6 +158,14 @@ fn check_is_staged(
 ) -> Result<CollectionId, StagingOutcome> {
     let id = id.ok_or(StagingOutcome::Rejected)?;
     transaction.get_element(&id.staging_key())?.map(|_| id).ok_or(StagingOutcome::Discarded)
+}
+
+fn check_rows_are_staged(
+    transaction: &ShardTransaction<'_>,
+    rows: &[(Key, Option<Bytes>)],
+) -> Result<(), StagingOutcome> {
+    let ids: BTreeSet<_> = rows.iter().map(|(key, _)| CollectionId::of_element_key(key)).collect();
+    ids.into_iter().try_for_each(|id| check_is_staged(transaction, id).map(drop))
 }
 
 fn publish(

@@ -1,0 +1,698 @@
+//! A counted B+tree: a sequence of short byte strings that are addressed by rank.
+//!
+//! Each node is one element row. Its key is a random number, so the keys reveal nothing about the
+//! entries or their order. A branch stores the first entry and the number of entries below each
+//! child. Finding a rank, or the boundary of a predicate, therefore reads one node per level, and a
+//! change rewrites one node per level. The tree never compares entries. Its owner sorts them.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | Leaf | collection ID, `n`, node number (8) | height 0 (1), then each entry |
+//! | Branch | the same | height (1), then each child's first entry, count (6) and node number (8) |
+//!
+//! An entry is stored as its length (1) and its bytes. A branch stores an empty entry for its first
+//! child, because searches never need it. The root has the number 0, so the tree needs no state in
+//! the collection's header. An empty tree has no rows.
+//!
+//! A removal merges a sparse node with a sibling if the result has spare capacity. It does not
+//! redistribute entries or split nodes, so it never adds rows, and is possible on a full disk. The
+//! height remains logarithmic in the number of insertions (Sen and Tarjan, "Deletion Without
+//! Rebalancing in Multiway Search Trees", 2014).
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::listing::Direction;
+use crate::shard::collection::header::{CollectionError, CollectionId};
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::types::Key;
+
+/// The byte that follows the collection ID in the key of a node.
+const NODE_TAG: &[u8] = b"n";
+
+/// The node number of the root.
+const ROOT: u64 = 0;
+
+/// The maximum number of slots in a node. With larger nodes, a change writes fewer rows but more
+/// bytes.
+const FAN_OUT: usize = 32;
+
+/// The maximum height of a stored node. It bounds the recursion in a corrupt tree.
+const MAX_HEIGHT: u8 = 64;
+
+/// The stored size of a count.
+const COUNT_BYTES: usize = 6;
+
+/// The number of changed nodes at which they are written without waiting for a flush.
+const MAX_CHANGED_NODES: usize = 4096;
+
+/// The estimated memory of a changed node: its slots, and the row that they refer to.
+const NODE_MEMORY_BYTES: usize = FAN_OUT * (size_of::<Slot>() + 48);
+
+const MALFORMED_NODE: CollectionError = CollectionError::Corrupt("malformed index node");
+const MISSING_NODE: CollectionError = CollectionError::Corrupt("an index node is missing");
+const MISSING_RANK: CollectionError = CollectionError::Corrupt("the index has too few entries");
+
+/// An entry of a leaf, or a child of a branch.
+#[derive(Clone, Debug)]
+struct Slot {
+    /// The entry, or the first entry below the child. It is not maintained in the first slot of a
+    /// branch, unless the branch has been [taken](CountedTree::take_child).
+    entry: Bytes,
+    /// The number of entries, which is 1 in a leaf.
+    count: u64,
+    /// The node number of the child. It is unused in a leaf.
+    child: u64,
+}
+
+impl Slot {
+    fn for_entry(entry: Bytes) -> Slot {
+        Slot { entry, count: 1, child: ROOT }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Node {
+    /// The distance from the leaves.
+    height: u8,
+    slots: Vec<Slot>,
+}
+
+impl Node {
+    fn is_leaf(&self) -> bool {
+        self.height == 0
+    }
+
+    /// Returns the number of entries below the first `slots` slots.
+    fn count_before(&self, slots: usize) -> u64 {
+        self.slots[..slots].iter().map(|slot| slot.count).sum()
+    }
+
+    fn count(&self) -> u64 {
+        self.count_before(self.slots.len())
+    }
+
+    /// Returns the index of the slot that contains `rank`, or of the last slot if none does.
+    fn slot_at(&self, rank: u64) -> usize {
+        let mut end = 0;
+        let index = self.slots.iter().position(|slot| {
+            end += slot.count;
+            rank < end
+        });
+        index.unwrap_or(self.slots.len().saturating_sub(1))
+    }
+
+    fn encode(&self) -> Bytes {
+        let slot_bytes = |slot: &Slot| 1 + slot.entry.len() + COUNT_BYTES + size_of::<u64>();
+        let mut row = Vec::with_capacity(1 + self.slots.iter().map(slot_bytes).sum::<usize>());
+        row.put_u8(self.height);
+        for (index, slot) in self.slots.iter().enumerate() {
+            let entry: &[u8] = if index == 0 && !self.is_leaf() { &[] } else { &slot.entry };
+            row.put_u8(entry.len() as u8);
+            row.put_slice(entry);
+            if !self.is_leaf() {
+                row.put_uint_le(slot.count, COUNT_BYTES);
+                row.put_u64_le(slot.child);
+            }
+        }
+        row.into_boxed_slice().into()
+    }
+
+    fn decode(mut row: Bytes) -> Option<Node> {
+        let height = row.try_get_u8().ok().filter(|height| *height <= MAX_HEIGHT)?;
+        let mut slots = Vec::with_capacity(FAN_OUT + 1);
+        while let Ok(length) = row.try_get_u8().map(usize::from) {
+            if length > row.len() || slots.len() == FAN_OUT {
+                return None;
+            }
+            let mut slot = Slot::for_entry(row.split_to(length));
+            if height > 0 {
+                slot.count = row.try_get_uint_le(COUNT_BYTES).ok()?;
+                slot.child = row.try_get_u64_le().ok()?;
+            }
+            slots.push(slot);
+        }
+        (!slots.is_empty()).then_some(Node { height, slots })
+    }
+}
+
+/// A handle to the tree of a collection.
+///
+/// Changed nodes stay in memory until they are [flushed](Self::flush), so that a command with many
+/// members writes each node once. After an error, the handle must be dropped and the transaction
+/// rolled back.
+#[derive(Debug)]
+pub(super) struct CountedTree {
+    id: CollectionId,
+    fan_out: usize,
+    changed: BTreeMap<u64, Node>,
+    /// The number of changed nodes for which working memory has been reserved.
+    reserved_nodes: usize,
+}
+
+impl CountedTree {
+    /// Opens the tree of a collection. It is empty if the collection is new.
+    pub(super) fn open(id: CollectionId) -> CountedTree {
+        CountedTree { id, fan_out: FAN_OUT, changed: BTreeMap::new(), reserved_nodes: 0 }
+    }
+
+    /// Returns the number of leading entries for which `is_before` is true. It must be false for
+    /// all entries after those.
+    pub(super) fn partition_point(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        is_before: &dyn Fn(&[u8]) -> Result<bool, CollectionError>,
+    ) -> Result<u64, CollectionError> {
+        let mut node = self.read_root(transaction)?;
+        let mut rank = 0;
+        loop {
+            let mut low = usize::from(!node.is_leaf());
+            let mut high = node.slots.len();
+            while low < high {
+                let middle = low.midpoint(high);
+                if is_before(&node.slots[middle].entry)? {
+                    low = middle + 1;
+                } else {
+                    high = middle;
+                }
+            }
+            if node.is_leaf() {
+                return Ok(rank + low as u64);
+            }
+            // The boundary is in the last child that starts before it, or else in the first child.
+            rank += node.count_before(low - 1);
+            node = self.read_child(transaction, &node, low - 1)?;
+        }
+    }
+
+    /// Iterates over the entries with the given ranks, all of which must exist.
+    pub(super) fn iter<'t>(
+        &'t self,
+        transaction: &'t ShardTransaction<'_>,
+        ranks: Range<u64>,
+        direction: Direction,
+    ) -> Entries<'t> {
+        Entries { tree: self, transaction, ranks, direction, path: Vec::new() }
+    }
+
+    /// Inserts an entry of at most 255 bytes, so that `rank` entries precede it.
+    pub(super) fn insert(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        rank: u64,
+        entry: Bytes,
+    ) -> Result<(), CollectionError> {
+        debug_assert!(u8::try_from(entry.len()).is_ok());
+        let mut root = self.take_root(transaction)?;
+        if rank > root.count() {
+            return Err(MISSING_RANK);
+        }
+        self.insert_below(transaction, &mut root, rank, entry)?;
+        if let Some(right) = self.split_if_full(transaction, &mut root)? {
+            // The root keeps its number, so its left half moves to a new node too.
+            let height = root.height + 1;
+            let number = self.unused_number(transaction)?;
+            root = Node { height, slots: vec![self.put(number, root), right] };
+        }
+        self.put_root(transaction, root)
+    }
+
+    /// Removes and returns the entries with the given ranks, all of which must exist.
+    pub(super) fn remove(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        ranks: Range<u64>,
+    ) -> Result<Vec<Bytes>, CollectionError> {
+        let mut removed = Vec::new();
+        if ranks.is_empty() {
+            return Ok(removed);
+        }
+        let mut root = self.take_root(transaction)?;
+        if ranks.end > root.count() {
+            return Err(MISSING_RANK);
+        }
+        self.remove_below(transaction, &mut root, ranks, &mut removed)?;
+        while !root.is_leaf() && root.slots.len() == 1 {
+            let child = self.take_child(transaction, &root, 0)?;
+            transaction.delete_element(self.node_key(root.slots[0].child))?;
+            root = child;
+        }
+        self.put_root(transaction, root)?;
+        Ok(removed)
+    }
+
+    /// Writes the changed nodes.
+    pub(super) fn flush(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<(), CollectionError> {
+        while let Some((number, node)) = self.changed.pop_first() {
+            transaction.put_element(self.node_key(number), node.encode())?;
+        }
+        Ok(())
+    }
+
+    /// Inserts an entry at a rank within `node`, which may then have one slot too many.
+    fn insert_below(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        node: &mut Node,
+        rank: u64,
+        entry: Bytes,
+    ) -> Result<(), CollectionError> {
+        if node.is_leaf() {
+            node.slots.insert(rank as usize, Slot::for_entry(entry));
+            return Ok(());
+        }
+        let index = node.slot_at(rank);
+        let mut child = self.take_child(transaction, node, index)?;
+        self.insert_below(transaction, &mut child, rank - node.count_before(index), entry)?;
+        if let Some(right) = self.split_if_full(transaction, &mut child)? {
+            node.slots.insert(index + 1, right);
+        }
+        node.slots[index] = self.put(node.slots[index].child, child);
+        Ok(())
+    }
+
+    /// Moves the right half of an overfull node to a new node, and returns the slot for that node.
+    fn split_if_full(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        node: &mut Node,
+    ) -> Result<Option<Slot>, CollectionError> {
+        if node.slots.len() <= self.fan_out {
+            return Ok(None);
+        }
+        let right = Node { height: node.height, slots: node.slots.split_off(node.slots.len() / 2) };
+        let number = self.unused_number(transaction)?;
+        Ok(Some(self.put(number, right)))
+    }
+
+    /// Moves the entries at `ranks` within `node` to `removed`. The node may become empty.
+    fn remove_below(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        node: &mut Node,
+        ranks: Range<u64>,
+        removed: &mut Vec<Bytes>,
+    ) -> Result<(), CollectionError> {
+        if node.is_leaf() {
+            let slots = node.slots.drain(ranks.start as usize..ranks.end as usize);
+            removed.extend(slots.map(|slot| slot.entry));
+            return Ok(());
+        }
+        let mut index = node.slot_at(ranks.start);
+        // The rank that the first entry of the child at `index` had before the removal.
+        let mut start = node.count_before(index);
+        let mut sparse_children = Vec::new();
+        while start < ranks.end {
+            let Slot { count, child: number, .. } = node.slots[index];
+            let child_ranks = ranks.start.saturating_sub(start)..count.min(ranks.end - start);
+            start += count;
+            let mut child = self.take_child(transaction, node, index)?;
+            self.remove_below(transaction, &mut child, child_ranks, removed)?;
+            if child.slots.is_empty() {
+                transaction.delete_element(self.node_key(number))?;
+                node.slots.remove(index);
+                continue;
+            }
+            if child.slots.len() <= self.fan_out / 4 {
+                sparse_children.push(index);
+            }
+            node.slots[index] = self.put(number, child);
+            index += 1;
+        }
+        // A merge shifts the later slots, so the last child goes first.
+        for index in sparse_children.into_iter().rev() {
+            if !self.try_merge(transaction, node, index + 1)? {
+                self.try_merge(transaction, node, index)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges the child at `index` into its left sibling, and returns whether that was possible. A
+    /// quarter of the result must be free, so that the next insertions do not split it again.
+    fn try_merge(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        parent: &mut Node,
+        index: usize,
+    ) -> Result<bool, CollectionError> {
+        if !(1..parent.slots.len()).contains(&index) {
+            return Ok(false);
+        }
+        let slots = self.read_child(transaction, parent, index - 1)?.slots.len()
+            + self.read_child(transaction, parent, index)?.slots.len();
+        if slots > self.fan_out * 3 / 4 {
+            return Ok(false);
+        }
+        let mut left = self.take_child(transaction, parent, index - 1)?;
+        left.slots.extend(self.take_child(transaction, parent, index)?.slots);
+        transaction.delete_element(self.node_key(parent.slots.remove(index).child))?;
+        parent.slots[index - 1] = self.put(parent.slots[index - 1].child, left);
+        Ok(true)
+    }
+
+    fn node_key(&self, number: u64) -> Key {
+        self.id.element_key(&[NODE_TAG, &number.to_be_bytes()])
+    }
+
+    /// Returns a random node number that is not in use.
+    fn unused_number(
+        &self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<u64, CollectionError> {
+        loop {
+            let number = transaction.rng().next_u64();
+            if number != ROOT && self.read(transaction, number)?.is_none() {
+                return Ok(number);
+            }
+        }
+    }
+
+    fn read(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        number: u64,
+    ) -> Result<Option<Cow<'_, Node>>, CollectionError> {
+        if let Some(node) = self.changed.get(&number) {
+            return Ok(Some(Cow::Borrowed(node)));
+        }
+        let row = transaction.get_element(&self.node_key(number))?;
+        row.map(|row| Node::decode(row).map(Cow::Owned).ok_or(MALFORMED_NODE)).transpose()
+    }
+
+    fn read_root(
+        &self,
+        transaction: &ShardTransaction<'_>,
+    ) -> Result<Cow<'_, Node>, CollectionError> {
+        Ok(self.read(transaction, ROOT)?.unwrap_or_default())
+    }
+
+    /// Reads a child, and checks that it matches its slot. All indexing by rank relies on this.
+    fn read_child(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        parent: &Node,
+        index: usize,
+    ) -> Result<Cow<'_, Node>, CollectionError> {
+        let slot = &parent.slots[index];
+        let child = self.read(transaction, slot.child)?.ok_or(MISSING_NODE)?;
+        if child.height + 1 != parent.height || child.count() != slot.count {
+            return Err(MALFORMED_NODE);
+        }
+        Ok(child)
+    }
+
+    /// Returns the root for modification. The caller passes it to [`put_root`](Self::put_root).
+    fn take_root(&mut self, transaction: &ShardTransaction<'_>) -> Result<Node, CollectionError> {
+        match self.changed.remove(&ROOT) {
+            Some(root) => Ok(root),
+            None => Ok(self.read_root(transaction)?.into_owned()),
+        }
+    }
+
+    /// Returns a child for modification. The caller [puts](Self::put) it back, or deletes its row.
+    fn take_child(
+        &mut self,
+        transaction: &ShardTransaction<'_>,
+        parent: &Node,
+        index: usize,
+    ) -> Result<Node, CollectionError> {
+        let slot = &parent.slots[index];
+        let mut child = match self.read_child(transaction, parent, index)? {
+            Cow::Owned(child) => child,
+            Cow::Borrowed(_) => self.changed.remove(&slot.child).ok_or(MISSING_NODE)?,
+        };
+        if !child.is_leaf() {
+            child.slots[0].entry = slot.entry.clone();
+        }
+        Ok(child)
+    }
+
+    /// Records a changed node that is not empty, and returns the slot that refers to it.
+    fn put(&mut self, number: u64, node: Node) -> Slot {
+        let slot = Slot { entry: node.slots[0].entry.clone(), count: node.count(), child: number };
+        self.changed.insert(number, node);
+        slot
+    }
+
+    /// Completes a change by recording the new root.
+    fn put_root(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        root: Node,
+    ) -> Result<(), CollectionError> {
+        if root.slots.is_empty() {
+            return Ok(transaction.delete_element(self.node_key(ROOT))?);
+        }
+        self.changed.insert(ROOT, root);
+        if self.changed.len() > self.reserved_nodes {
+            let new_nodes = self.changed.len() - self.reserved_nodes;
+            transaction.reserve_memory(new_nodes * NODE_MEMORY_BYTES)?;
+            self.reserved_nodes += new_nodes;
+        }
+        if self.changed.len() >= MAX_CHANGED_NODES {
+            self.flush(transaction)?;
+        }
+        Ok(())
+    }
+}
+
+/// A node on the path from the root to an iterator's position.
+struct PathNode<'t> {
+    /// The ranks of the entries below the node.
+    ranks: Range<u64>,
+    node: Cow<'t, Node>,
+}
+
+/// An iterator over a range of ranks. It reads each node once.
+pub(super) struct Entries<'t> {
+    tree: &'t CountedTree,
+    transaction: &'t ShardTransaction<'t>,
+    ranks: Range<u64>,
+    direction: Direction,
+    path: Vec<PathNode<'t>>,
+}
+
+impl Entries<'_> {
+    fn entry_at(&mut self, rank: u64) -> Result<Bytes, CollectionError> {
+        if self.path.is_empty() {
+            let node = self.tree.read_root(self.transaction)?;
+            self.path.push(PathNode { ranks: 0..node.count(), node });
+        }
+        // Ascend to the nearest node that contains the rank, and descend from there.
+        while let Some(PathNode { ranks, node }) = self.path.last() {
+            if !ranks.contains(&rank) {
+                self.path.pop();
+                continue;
+            }
+            let index = node.slot_at(rank - ranks.start);
+            if node.is_leaf() {
+                return Ok(node.slots[index].entry.clone());
+            }
+            let start = ranks.start + node.count_before(index);
+            let child = self.tree.read_child(self.transaction, node, index)?;
+            self.path.push(PathNode { ranks: start..start + child.count(), node: child });
+        }
+        Err(MISSING_RANK)
+    }
+}
+
+impl Iterator for Entries<'_> {
+    type Item = Result<Bytes, CollectionError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let rank = match self.direction {
+            Direction::Forward => self.ranks.next(),
+            Direction::Reverse => self.ranks.next_back(),
+        }?;
+        Some(self.entry_at(rank).inspect_err(|_| self.ranks = 0..0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::shard::procedure::memory::MemoryShard;
+    use crate::shard::procedure::rows::Table;
+
+    const ID: CollectionId = CollectionId([1; CollectionId::BYTES]);
+
+    /// Runs `change` on the tree in one call, and flushes the tree.
+    fn with_tree<T>(
+        shard: &mut MemoryShard,
+        fan_out: usize,
+        change: impl FnOnce(&mut CountedTree, &mut ShardTransaction<'_>) -> T,
+    ) -> T {
+        let output = shard.transact(|transaction| {
+            let mut tree = CountedTree { fan_out, ..CountedTree::open(ID) };
+            let output = change(&mut tree, transaction);
+            tree.flush(transaction).unwrap();
+            output
+        });
+        output.unwrap()
+    }
+
+    /// Returns a shard with a tree of `len` entries.
+    fn shard_with_tree(fan_out: usize, len: u64) -> MemoryShard {
+        let mut shard = MemoryShard::default();
+        with_tree(&mut shard, fan_out, |tree, transaction| {
+            for rank in 0..len {
+                tree.insert(transaction, rank, rank.to_be_bytes().to_vec().into()).unwrap();
+            }
+        });
+        shard
+    }
+
+    /// Checks the structure below `node`, and returns the number of nodes. `expected` are its
+    /// entries.
+    fn check_subtree(
+        tree: &CountedTree,
+        transaction: &ShardTransaction<'_>,
+        node: &Node,
+        expected: &[Bytes],
+    ) -> usize {
+        assert!(node.slots.len() <= tree.fan_out);
+        assert_eq!(node.count(), expected.len() as u64);
+        let mut nodes = usize::from(!node.slots.is_empty());
+        for (index, slot) in node.slots.iter().enumerate() {
+            let below = &expected[node.count_before(index) as usize..][..slot.count as usize];
+            if node.is_leaf() || index > 0 {
+                assert_eq!(slot.entry, below[0]);
+            }
+            if !node.is_leaf() {
+                let child = tree.read_child(transaction, node, index).unwrap();
+                nodes += check_subtree(tree, transaction, &child, below);
+            }
+        }
+        nodes
+    }
+
+    #[derive(Clone, Debug)]
+    enum Operation {
+        Insert(Vec<u8>),
+        Remove { start: usize, len: usize },
+        Read { start: usize, len: usize },
+    }
+
+    fn apply(
+        tree: &mut CountedTree,
+        transaction: &mut ShardTransaction<'_>,
+        model: &mut Vec<Bytes>,
+        operation: Operation,
+    ) {
+        let model_len = model.len();
+        let clamp = |start: usize, len: usize| {
+            let start = start % (model_len + 1);
+            start..(start + len).min(model_len)
+        };
+        let to_ranks = |range: &Range<usize>| range.start as u64..range.end as u64;
+        match operation {
+            Operation::Insert(entry) => {
+                let rank = model.partition_point(|other| other[..] < entry[..]);
+                let found = tree.partition_point(transaction, &|other| Ok(other < &entry[..]));
+                assert_eq!(found, Ok(rank as u64));
+                model.insert(rank, entry.into());
+                tree.insert(transaction, rank as u64, model[rank].clone()).unwrap();
+            }
+            Operation::Remove { start, len } => {
+                let range = clamp(start, len);
+                let removed = tree.remove(transaction, to_ranks(&range)).unwrap();
+                assert_eq!(removed, model.drain(range).collect::<Vec<_>>());
+            }
+            Operation::Read { start, len } => {
+                let range = clamp(start, len);
+                let read = |direction| tree.iter(transaction, to_ranks(&range), direction);
+                let expected = model[range.clone()].iter().cloned().map(Ok);
+                assert!(read(Direction::Forward).eq(expected.clone()));
+                assert!(read(Direction::Reverse).eq(expected.rev()));
+            }
+        }
+    }
+
+    /// Applies each list of operations in one call, and compares the stored tree with a vector.
+    fn check_against_model(fan_out: usize, calls: Vec<Vec<Operation>>) {
+        let mut shard = MemoryShard::default();
+        let mut model = Vec::new();
+        let remove_all = vec![Operation::Remove { start: 0, len: usize::MAX }];
+        for operations in calls.into_iter().chain([remove_all]) {
+            with_tree(&mut shard, fan_out, |tree, transaction| {
+                for operation in operations {
+                    apply(tree, transaction, &mut model, operation);
+                }
+            });
+            let nodes = with_tree(&mut shard, fan_out, |tree, transaction| {
+                check_subtree(tree, transaction, &tree.read_root(transaction).unwrap(), &model)
+            });
+            assert_eq!(shard.row_count(Table::Elements), nodes, "a row is unreachable");
+        }
+    }
+
+    fn any_operation() -> impl Strategy<Value = Operation> {
+        let range = |max_len: usize| (0..1000_usize, 0..max_len);
+        prop_oneof![
+            60 => prop::collection::vec(any::<u8>(), 0..4).prop_map(Operation::Insert),
+            20 => range(3).prop_map(|(start, len)| Operation::Remove { start, len }),
+            1 => range(60).prop_map(|(start, len)| Operation::Remove { start, len }),
+            5 => range(60).prop_map(|(start, len)| Operation::Read { start, len }),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
+        #[test]
+        fn tree_matches_a_vector(
+            fan_out in 4..9_usize,
+            calls in prop::collection::vec(prop::collection::vec(any_operation(), 1..12), 0..120),
+        ) {
+            check_against_model(fan_out, calls);
+        }
+    }
+
+    #[test]
+    fn sparse_nodes_are_merged() {
+        let mut shard = shard_with_tree(FAN_OUT, 5000);
+        // Keep every 25th entry, so that few leaves become empty.
+        with_tree(&mut shard, FAN_OUT, |tree, transaction| {
+            for kept in 1..=200 {
+                for _ in 0..24 {
+                    tree.remove(transaction, kept..kept + 1).unwrap();
+                }
+            }
+        });
+        let rows = shard.row_count(Table::Elements);
+        assert!(rows <= 200 / (FAN_OUT / 4), "{rows} rows");
+    }
+
+    #[test]
+    fn corrupt_root_is_an_error() {
+        let corruptions: [fn(&mut Node); 4] = [
+            |root| root.slots[0].child = ROOT,
+            |root| root.slots[0].child ^= 1,
+            |root| root.slots[0].count += 1,
+            |root| root.height = u8::MAX,
+        ];
+        for corrupt in corruptions {
+            let mut shard = shard_with_tree(4, 30);
+            with_tree(&mut shard, 4, |tree, transaction| {
+                let mut root = tree.take_root(transaction).unwrap();
+                corrupt(&mut root);
+                tree.put(ROOT, root);
+            });
+            with_tree(&mut shard, 4, |tree, transaction| {
+                assert!(tree.partition_point(transaction, &|_| Ok(false)).is_err());
+                assert!(tree.iter(transaction, 0..1, Direction::Forward).all(|it| it.is_err()));
+                assert!(tree.insert(transaction, 0, Bytes::new()).is_err());
+                assert!(tree.remove(transaction, 0..1).is_err());
+            });
+        }
+    }
+}
