@@ -176,9 +176,11 @@ fn execute_transaction(
     commands: &[CommandArguments],
 ) -> CommandResult {
     let _scope = context.transaction.environment().memory().enter_scope();
+    let savepoint = context.transaction.savepoint();
     let mut replies = Vec::with_capacity(commands.len());
     let mut reply_bytes = 0;
     for arguments in commands {
+        context.transaction.compact_undo_log(savepoint);
         context.transaction.check_deadline()?;
         let publication_count = context.publications.len();
         let reply = match context.run(arguments) {

@@ -89,6 +89,16 @@ fn transaction_that_exceeds_a_limit_has_no_effect() {
 }
 
 #[test]
+fn long_sequence_of_zadds_does_not_keep_every_version_of_the_index() {
+    let lines: Vec<_> = (0..4000).map(|number| format!("ZADD z {number} {number:048}")).collect();
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    let mut database = TestDatabase::default();
+    database.shard.memory = WorkingMemory::with_limit(8 << 20);
+    database.execute(vec![transaction(Vec::new(), &lines)]);
+    database.check("ZCARD z", "4000");
+}
+
+#[test]
 fn watch_detects_every_change() {
     // The commands before `WATCH`, those after it, and whether the transaction runs.
     let cases: [(&[&str], &[&str], bool); 8] = [

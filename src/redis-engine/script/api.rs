@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::procedure::transaction::TransactionError;
+use coterie_core::shard::procedure::transaction::{Savepoint, TransactionError};
 
 use crate::arguments::to_key;
 use crate::batch::CommandArguments;
@@ -146,6 +146,8 @@ fn check_replication_flags(call: &Call<'_>) -> Result<()> {
 pub(super) struct Database<'c, 'a, 'b> {
     context: &'c mut Context<'a, 'b>,
     is_read_only: bool,
+    /// The position of the transaction when the script started.
+    start: Savepoint,
     /// The size of the undo log at which the script has used up its memory.
     max_undo_bytes: usize,
     /// The size of the messages that the script has published.
@@ -160,7 +162,8 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     ) -> Self {
         let max_memory_bytes = usize::try_from(max_memory_bytes).unwrap_or(usize::MAX);
         let max_undo_bytes = context.transaction.undo_bytes().saturating_add(max_memory_bytes);
-        Database { context, is_read_only, max_undo_bytes, published_bytes: 0 }
+        let start = context.transaction.savepoint();
+        Database { context, is_read_only, start, max_undo_bytes, published_bytes: 0 }
     }
 
     /// Implements `redis.call`, which raises an error reply.
@@ -195,6 +198,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
         budget::check(lua)?;
         let _copies = reserve_arguments(lua, &values)?;
         let result = to_arguments(values).and_then(|arguments| self.run(&arguments));
+        self.context.transaction.compact_undo_log(self.start);
         // Overwritten values are kept for a rollback, outside the Lua heap.
         if self.context.transaction.undo_bytes() > self.max_undo_bytes {
             return Err(budget::abort_out_of_memory(lua));

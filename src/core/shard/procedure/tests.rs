@@ -86,6 +86,23 @@ proptest! {
 }
 
 #[test]
+fn compacted_undo_log_stays_small_and_allows_a_rollback() {
+    let shard = MemoryShard::default();
+    let mut transaction = ShardTransaction::new(&shard, &shard, 1);
+    transaction.put_element(Key::new(&[0]), Bytes::from("first")).unwrap();
+    transaction.put_element(Key::new(&[0]), Bytes::from("kept")).unwrap();
+    let expected = transaction.writes().clone();
+    let savepoint = transaction.savepoint();
+    for round in 0..200_u8 {
+        transaction.put_element(Key::new(&[round % 3]), vec![round; 100_000].into()).unwrap();
+        transaction.compact_undo_log(savepoint);
+        assert!(transaction.undo_bytes() <= 1 << 20);
+    }
+    transaction.rollback(savepoint);
+    assert_eq!(transaction.writes(), &expected);
+}
+
+#[test]
 fn write_beyond_a_limit_fails_and_changes_nothing() {
     let mut shard = MemoryShard::default();
     let max_write_bytes = ROW_OVERHEAD_BYTES + 10;

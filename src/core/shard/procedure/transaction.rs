@@ -26,6 +26,9 @@ const BYTES_PER_ROW: usize = 256;
 /// A write is reserved this many times: in the write buffer, and in the log entry.
 const WRITE_COPIES: usize = 2;
 
+/// The undo log is compacted only if it is larger than this.
+const MIN_COMPACTED_UNDO_BYTES: usize = 1 << 20;
+
 /// The size limits of one call, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallLimits {
@@ -248,6 +251,8 @@ pub struct ShardTransaction<'a> {
     writes: WriteSet,
     undo_log: Vec<UndoRecord>,
     undo_bytes: usize,
+    /// The size of the undo log after its last compaction.
+    compacted_undo_bytes: usize,
     /// Covers the writes, the undo log and the log entry.
     write_memory: MemoryReservation,
     /// The end of the writes that have passed [`Self::check_disk_space`].
@@ -274,6 +279,7 @@ impl<'a> ShardTransaction<'a> {
             writes: WriteSet::default(),
             undo_log: Vec::new(),
             undo_bytes: 0,
+            compacted_undo_bytes: 0,
             write_memory: environment.memory().new_reservation(),
             admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
@@ -637,6 +643,29 @@ impl<'a> ShardTransaction<'a> {
                 None => self.writes.remove(table, &key),
             };
         }
+        self.write_memory.shrink_to(self.write_memory_bytes());
+    }
+
+    /// Releases the versions of element rows that a rollback to `savepoint` does not need. Later
+    /// savepoints become invalid.
+    ///
+    /// Each command on a sorted set rewrites the upper nodes of its index, so a long sequence of
+    /// commands calls this after each one. The cost is amortized: the log is only compacted once it
+    /// has doubled in size.
+    pub fn compact_undo_log(&mut self, savepoint: Savepoint) {
+        if self.undo_bytes <= MIN_COMPACTED_UNDO_BYTES.max(2 * self.compacted_undo_bytes) {
+            return;
+        }
+        // The check for disk space also needs the first record of each row since its last run.
+        let start = savepoint.0.max(self.admitted.0).min(self.undo_log.len());
+        let mut seen = BTreeSet::new();
+        let mut index = 0;
+        self.undo_log.retain(|record| {
+            index += 1;
+            index <= start || record.table == Table::Keys || seen.insert(record.key.clone())
+        });
+        self.undo_bytes = self.undo_log.iter().map(UndoRecord::size_bytes).sum();
+        self.compacted_undo_bytes = self.undo_bytes;
         self.write_memory.shrink_to(self.write_memory_bytes());
     }
 
