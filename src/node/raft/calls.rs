@@ -360,7 +360,8 @@ impl GroupReplica {
                 time,
                 limits: deps.turns.limits,
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
-                seed: deps.local.env.random(),
+                seed: u128::from(deps.local.env.random()) << 64
+                    | u128::from(deps.local.env.random()),
             },
             calls: turn_calls,
             overlay: self.overlay.clone(),

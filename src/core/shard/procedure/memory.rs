@@ -89,7 +89,7 @@ impl MemoryShard {
     ) -> Result<T, AbortReason> {
         self.calls += 1;
         self.cpu_ms.set(0);
-        let seed = self.calls.wrapping_mul(0xd6e8_feb8_6659_fd93);
+        let seed = u128::from(self.calls);
         let _scope = self.memory.enter_scope();
         let mut transaction = ShardTransaction::new(&*self, &*self, seed);
         let output = call(&mut transaction);

@@ -225,16 +225,20 @@ impl UndoRecord {
 }
 
 /// Derives independent random numbers from a seed without revealing it.
-struct SecretGenerator {
-    seed: u64,
+pub(super) struct SecretGenerator {
+    seed: u128,
     count: u64,
 }
 
 impl SecretGenerator {
-    fn next_secret(&mut self) -> u128 {
+    pub(super) fn new(seed: u128) -> SecretGenerator {
+        SecretGenerator { seed, count: 0 }
+    }
+
+    pub(super) fn next_secret(&mut self) -> u128 {
         self.count += 1;
-        let input = u128::from(self.seed) << 64 | u128::from(self.count);
-        let hash = Sha256::digest(&input.to_le_bytes());
+        let input = [self.seed.to_le_bytes(), u128::from(self.count).to_le_bytes()];
+        let hash = Sha256::digest(input.as_flattened());
         u128::from_le_bytes(std::array::from_fn(|index| hash.0[index]))
     }
 }
@@ -268,8 +272,8 @@ pub struct ShardTransaction<'a> {
 
 impl<'a> ShardTransaction<'a> {
     /// Starts a transaction. `seed` must be unpredictable and differ between calls.
-    pub fn new(rows: &'a dyn ShardRows, environment: &'a dyn CallEnvironment, seed: u64) -> Self {
-        let mut secrets = SecretGenerator { seed, count: 0 };
+    pub fn new(rows: &'a dyn ShardRows, environment: &'a dyn CallEnvironment, seed: u128) -> Self {
+        let mut secrets = SecretGenerator::new(seed);
         let rng = SplitMix64(secrets.next_secret() as u64);
         ShardTransaction {
             rows,

@@ -15,13 +15,12 @@ use crate::cluster::access::Permission;
 use crate::load::disk_space::DiskSpace;
 use crate::plant;
 use crate::ring::Partitioning;
-use crate::rng::SplitMix64;
 use crate::shard::ForwardRejection;
 use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::shard::procedure::transaction::{
-    AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
+    AbortReason, CallEffects, CallEnvironment, CallLimits, SecretGenerator, ShardTransaction,
 };
 use crate::shard::procedure::waits::AwaitedKeys;
 use crate::shard::procedure::working_memory::WorkingMemory;
@@ -86,8 +85,9 @@ pub struct TurnContext {
     pub limits: CallLimits,
     /// The writes for which the shard has disk space.
     pub disk_space: DiskSpace,
-    /// The seed from which the calls' random numbers are derived.
-    pub seed: u64,
+    /// The seed from which the calls' random numbers are derived. It must be too long to guess,
+    /// because the hash keys of collections depend on it.
+    pub seed: u128,
 }
 
 /// The node's resources that a turn uses.
@@ -152,7 +152,7 @@ impl TurnContext {
             context: self,
             rows,
             resources,
-            rng: SplitMix64(self.seed),
+            secrets: SecretGenerator::new(self.seed),
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
             bytes: 0,
@@ -198,7 +198,7 @@ struct Turn<'a> {
     context: &'a TurnContext,
     rows: &'a dyn ShardRows,
     resources: &'a dyn TurnResources,
-    rng: SplitMix64,
+    secrets: SecretGenerator,
     /// The writes of the calls so far.
     writes: WriteSet,
     exhausted_keys: BTreeSet<Key>,
@@ -263,7 +263,7 @@ impl Turn<'_> {
         let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
         plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
         let _scope = resources.memory().enter_scope();
-        let mut transaction = ShardTransaction::new(rows, &environment, self.rng.next_u64());
+        let mut transaction = ShardTransaction::new(rows, &environment, self.secrets.next_secret());
         // A panic leaves no shared state behind, because a procedure changes only its transaction.
         let execute = AssertUnwindSafe(|| procedure.execute(&call.input, &mut transaction));
         let output = catch_unwind(execute).or(Err(Ok(CallResponse::Failed)))?;
