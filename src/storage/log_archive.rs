@@ -219,7 +219,8 @@ impl LogArchive {
             drop(logs);
             slice.discard_before(read.next);
             slice.entries.retain(|entry| entry.index <= read.through.index);
-            let entries = GroupRecord::split_entries(slice.entries, BATCH_BYTES).next()?;
+            let entries =
+                GroupRecord::split_entries(group, replica, slice.entries, BATCH_BYTES).next()?;
             return Some(LogSlice { previous: slice.previous, entries });
         }
         let compacted = logs.take_compacted();
@@ -263,7 +264,7 @@ impl LogArchive {
         let mut frame_bytes = 0;
         for CompactedEntries { group, replica, slice } in compacted {
             let mut previous = slice.previous;
-            for entries in GroupRecord::split_entries(slice.entries, BATCH_BYTES) {
+            for entries in GroupRecord::split_entries(group, replica, slice.entries, BATCH_BYTES) {
                 frame_bytes += entries.iter().map(Entry::size_bytes).sum::<usize>();
                 let slice = LogSlice { previous, entries };
                 previous = slice.last_position();

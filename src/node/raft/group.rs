@@ -643,7 +643,7 @@ impl GroupReplica {
         if let Some(hard_state) = write.hard_state {
             records.push(record(GroupChange::HardState(hard_state)));
         }
-        for entries in GroupRecord::split_entries(write.entries, max_record_bytes) {
+        for entries in GroupRecord::split_entries(group, replica, write.entries, max_record_bytes) {
             records.push(record(GroupChange::Entries(entries)));
         }
         batch.writers.push((group, replica));

@@ -99,7 +99,8 @@ impl ReplicaLog {
         let start = start.clone();
         let last = self.log.last_position().index;
         out.push(record(GroupChange::Base { hard_state, start, last }));
-        let batches = GroupRecord::split_entries(entries.clone(), max_record_bytes);
+        let batches =
+            GroupRecord::split_entries(self.group, *replica, entries.clone(), max_record_bytes);
         out.extend(batches.map(|entries| record(GroupChange::BaseEntries(entries))));
     }
 

@@ -62,10 +62,6 @@ codec_enum! { GroupChange {
     6 => (GroupChange::BaseEntries(entries)) entries;
 } }
 
-/// An upper bound on the size of the fields that precede the entries in a WAL record of Raft log
-/// entries: the record's kind, the group, the replica, the kind of change and the entry count.
-const MAX_ENTRIES_HEADER_BYTES: usize = 1 + 10 + 10 + 1 + 5;
-
 impl GroupRecord {
     /// Returns the first WAL record of a new Raft replica, whose log has no entries yet.
     pub fn for_new_replica(
@@ -84,17 +80,22 @@ impl GroupRecord {
         GroupRecord { group, replica, change: GroupChange::Removed }
     }
 
-    /// Splits `entries` into batches whose records are at most `max_record_bytes` each, unless a
-    /// single entry is larger. Does not allocate if all entries fit in one record.
+    /// Splits a replica's `entries` into batches whose records are at most `max_record_bytes` each,
+    /// unless a single entry is larger. Does not allocate if all entries fit in one record.
     pub fn split_entries(
+        group: GroupId,
+        replica: ReplicaId,
         mut entries: Vec<Entry>,
         max_record_bytes: usize,
     ) -> impl Iterator<Item = Vec<Entry>> {
+        let count_bytes = |count: usize| encoded_len(&|writer| writer.write_length(count));
+        let empty = GroupRecord { group, replica, change: GroupChange::Entries(Vec::new()) };
+        let header_bytes = empty.encoded_len() - count_bytes(0);
         std::iter::from_fn(move || {
-            let mut bytes = MAX_ENTRIES_HEADER_BYTES;
-            let first_excess = entries.iter().position(|entry| {
+            let mut bytes = header_bytes;
+            let first_excess = entries.iter().enumerate().position(|(index, entry)| {
                 bytes += encoded_len(&|writer| entry.write(writer));
-                bytes > max_record_bytes
+                bytes + count_bytes(index + 1) > max_record_bytes
             });
             match first_excess {
                 Some(index) => Some(entries.drain(..index.max(1)).collect()),
@@ -197,24 +198,23 @@ pub(crate) mod tests {
         fn entries_are_split_into_maximal_batches(
             entries in any_entries(),
             max_record_bytes in 1..400usize,
+            id_bits in 0..32u32,
         ) {
-            let group = GroupId::new(KeyspaceId(u32::MAX), PartitionId(1023));
-            let replica = ReplicaId(u64::MAX);
+            let group = GroupId::new(KeyspaceId(1 << id_bits), PartitionId(1023));
+            let replica = ReplicaId(1 << (2 * id_bits));
             let bytes = |entries: &[Entry]| {
                 let change = GroupChange::BaseEntries(entries.to_vec());
                 GroupRecord { group, replica, change }.encoded_len()
             };
-            let batches: Vec<_> =
-                GroupRecord::split_entries(entries.clone(), max_record_bytes).collect();
+            let batches = GroupRecord::split_entries(group, replica, entries.clone(), max_record_bytes);
+            let batches: Vec<_> = batches.collect();
             prop_assert_eq!(batches.concat(), entries);
             for batch in &batches {
                 prop_assert!(batch.len() == 1 || bytes(batch) <= max_record_bytes);
             }
-            // A batch reserves space for the largest possible header.
-            let unused_bytes = MAX_ENTRIES_HEADER_BYTES - bytes(&[]);
             for pair in batches.windows(2) {
                 let extended = [&pair[0][..], &pair[1][..1]].concat();
-                prop_assert!(bytes(&extended) + unused_bytes > max_record_bytes);
+                prop_assert!(bytes(&extended) > max_record_bytes);
             }
         }
 
@@ -225,6 +225,23 @@ pub(crate) mod tests {
         ) {
             let _ = decode_change(&[vec![kind], bytes].concat());
         }
+    }
+
+    #[test]
+    fn batch_fills_its_record_exactly_when_the_entry_count_needs_another_byte() {
+        let group = GroupId::new(KeyspaceId(1), PartitionId(0));
+        let replica = ReplicaId(1);
+        let entry = Entry { term: Term(1), index: LogIndex(1), payload: Payload::Empty };
+        let entries = vec![entry; 128];
+        let change = GroupChange::Entries(entries.clone());
+        let bytes = GroupRecord { group, replica, change }.encoded_len();
+        let lengths = |max_record_bytes| -> Vec<usize> {
+            let batches =
+                GroupRecord::split_entries(group, replica, entries.clone(), max_record_bytes);
+            batches.map(|batch| batch.len()).collect()
+        };
+        assert_eq!(lengths(bytes), [128]);
+        assert_eq!(lengths(bytes - 1), [127, 1]);
     }
 
     fn decode_change(bytes: &[u8]) -> Result<GroupChange, DecodeError> {
