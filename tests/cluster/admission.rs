@@ -125,20 +125,19 @@ impl Rules {
             Effect::Add => Some(Expect::Rejected(DISK_FULL)),
             Effect::Read | Effect::Remove | Effect::Flush => Some(Expect::Success),
         };
-        let rule = "A full disk on the replica rejects exactly the requests that add data";
-        let forwarded = self.prepare(rule, Options::default(), &by_effect);
-        let rule = "A full disk on the replica does the same for requests that it coordinates";
-        let local = Options { node: Node::Replica, ..Options::default() };
-        let local = self.prepare(rule, local, &by_effect);
-        let rule = "A full disk on a coordinator that is not a replica rejects nothing";
-        let unaffected = self.prepare(rule, Options::default(), &|_| Some(Expect::Success));
-
         self.testbed.set_full_disk(Some(Node::Coordinator));
-        self.run(&unaffected);
-        self.testbed.set_full_disk(Some(Node::Replica));
-        self.run(&forwarded);
-        self.run(&local);
-        self.testbed.set_full_disk(None);
+        let rule = "A full disk on a coordinator that is not a replica rejects nothing";
+        self.check(rule, Options::default(), &|_| Some(Expect::Success));
+
+        let forwarded = "A full disk on the replica rejects exactly the requests that add data";
+        let local = "A full disk on the replica does the same for requests that it coordinates";
+        // A pass flushes the keys of all passes, so each needs free space to create its own.
+        for (rule, node) in [(forwarded, Node::Coordinator), (local, Node::Replica)] {
+            let pass = self.prepare(rule, Options { node, ..Options::default() }, &by_effect);
+            self.testbed.set_full_disk(Some(Node::Replica));
+            self.run(&pass);
+            self.testbed.set_full_disk(None);
+        }
     }
 
     fn check_memory(&mut self) {

@@ -17,6 +17,9 @@ const CELLS_PER_CLIENT: usize = 64;
 /// The same for requests that wait for a delayed replica.
 const DELAYED_CELLS_PER_CLIENT: usize = 5;
 
+/// The number of passes that have sent a request which deletes all keys of a keyspace.
+static FLUSHING_PASSES: AtomicUsize = AtomicUsize::new(0);
+
 /// An error, as each protocol reports it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rejection {
@@ -101,6 +104,8 @@ pub(super) struct Pass {
     pub(super) cells: Vec<Cell>,
     expected: Vec<Expect>,
     before: Snapshot,
+    /// The value of [`FLUSHING_PASSES`] when the keys were created.
+    earlier_flushing_passes: usize,
 }
 
 impl Pass {
@@ -126,7 +131,10 @@ impl Pass {
             }
             client.send(Protocol::Redis, &cells[0].keyspace, &commands).expect("create the keys");
         }
-        let mut pass = Pass { rule, options, prefix, cells, expected, before: Snapshot::new() };
+        let earlier_flushing_passes = FLUSHING_PASSES.load(Ordering::Relaxed);
+        let before = Snapshot::new();
+        let mut pass =
+            Pass { rule, options, prefix, cells, expected, before, earlier_flushing_passes };
         pass.before = pass.take_snapshot(&mut client);
         pass
     }
@@ -154,6 +162,14 @@ impl Pass {
 
     /// Compares the outcome and the effect of each request with its expectation.
     pub(super) fn check(&self, testbed: &Testbed, outcomes: &[Outcome], report: &mut Report) {
+        if self.cells.iter().any(|cell| cell.row.effect == Effect::Flush) {
+            assert_eq!(
+                FLUSHING_PASSES.fetch_add(1, Ordering::Relaxed),
+                self.earlier_flushing_passes,
+                "{}: another pass has flushed the keys of this one; prepare it later",
+                self.rule
+            );
+        }
         let after = self.take_snapshot(&mut testbed.connect(Node::Replica, User::Writer));
         for (index, cell) in self.cells.iter().enumerate() {
             let has_changed = self.before[index] != after[index];

@@ -1,5 +1,6 @@
 //! The table in `requests.txt`, and its cells: each row in each kind of keyspace.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::LazyLock;
 
@@ -70,10 +71,18 @@ impl Kind {
         matches!(self, Kind::Strong { .. })
     }
 
-    /// Returns the names of the two keyspaces of this kind. The second is for requests that delete
-    /// all keys, which would hide the effects of the other requests.
-    pub(super) fn keyspaces(self) -> [String; 2] {
-        [self.to_string(), format!("{self}-flushed")]
+    /// Returns the names of the keyspaces of this kind.
+    pub(super) fn keyspaces(self) -> BTreeSet<String> {
+        ROWS.iter().map(|row| self.keyspace_of(row)).collect()
+    }
+
+    /// Returns the keyspace in which a request runs. Each request that deletes all keys has its
+    /// own, because it would hide the effects of any other request.
+    fn keyspace_of(self, row: &Row) -> String {
+        match row.effect {
+            Effect::Flush => format!("{self}-{}", row.template.to_lowercase()),
+            _ => self.to_string(),
+        }
     }
 }
 
@@ -176,11 +185,9 @@ impl Cell {
     pub(super) fn all(pass_prefix: &str) -> Vec<Cell> {
         let mut cells = Vec::new();
         for kind in Kind::ALL {
-            let [shared, flushed] = kind.keyspaces();
             cells.extend(ROWS.iter().enumerate().map(|(number, row)| {
-                let keyspace = if row.effect == Effect::Flush { &flushed } else { &shared };
                 let prefix = format!("{pass_prefix}{number}:");
-                Cell { row, kind, keyspace: keyspace.clone(), prefix }
+                Cell { row, kind, keyspace: kind.keyspace_of(row), prefix }
             }));
         }
         cells.sort_by(|left, right| left.keyspace.cmp(&right.keyspace));
