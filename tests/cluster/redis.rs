@@ -12,6 +12,7 @@ mod order;
 mod pubsub;
 mod retries;
 mod scripts;
+mod rejections;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -482,6 +482,7 @@ impl WriteQuorum {
                 self.fail_write(self.quorum_missing_most_acks(), self.superseded_by);
             } else if let Some(quorum) = quorums.iter().copied().find(is_impossible)
                 && !self.may_become_unreadable()
+                && !self.may_be_rejected_by_full_disks(now)
             {
                 // Fail early: this quorum cannot be met even if all outstanding requests succeed.
                 self.fail_write(quorum, None);
@@ -520,6 +521,19 @@ impl WriteQuorum {
         let in_flight = self.primaries_where(|slot| slot.state == PrimaryState::InFlight);
         self.superseded_by.is_some()
             && self.intersects_every_majority(self.superseded_slots | in_flight)
+    }
+
+    /// Returns true if full disks have caused all rejections, and the outstanding replies could
+    /// still show that the write had no effect.
+    ///
+    /// Replicas store the same data, so their disks tend to fill up together. Failing early would
+    /// then report an unknown outcome for every write.
+    fn may_be_rejected_by_full_disks(&self, now: Moment) -> bool {
+        !self.may_be_applied
+            && now < self.setup.deadline
+            && !self.rejections.is_empty()
+            && self.rejections.iter().all(|(_, reason)| *reason == ReplicaRejection::DiskFull)
+            && self.slots.iter().any(PrimaryWriteProgress::is_in_flight)
     }
 
     /// Returns true if `primaries` intersect every majority of each quorum's owners. That includes

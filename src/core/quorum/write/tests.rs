@@ -551,13 +551,33 @@ fn in_doubt_rejection_has_unknown_outcome_and_stores_hint() {
 fn failed_write_is_hinted_once_a_node_may_have_applied_it() {
     run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
-         reject 1 DiskFull > failed 0/2 unknown [1:DiskFull]
+         reject 1 Storage > failed 0/2 unknown [1:Storage]
          ack 2 > hint 1; hint 3; done",
     );
     run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
-         reject 1 DiskFull > failed 0/2 unknown [1:DiskFull]
+         reject 1 Storage > failed 0/2 unknown [1:Storage]
          deadline > hint 1; hint 2; hint 3; done",
+    );
+}
+
+#[test]
+fn write_rejected_by_full_disks_waits_for_a_definite_outcome() {
+    run_write_script(
+        "primaries 1 2 3 w 2 > send 1; send 2; send 3
+         reject 1 DiskFull > -
+         reject 2 DiskFull > -
+         reject 3 DiskFull > failed 0/2 failed [1:DiskFull 2:DiskFull 3:DiskFull]; done",
+    );
+    run_write_script(
+        "primaries 1 2 w 2 > send 1; send 2
+         reject 1 DiskFull > -
+         ack 2 > hint 1; failed 1/2 unknown [1:DiskFull]; done",
+    );
+    run_write_script(
+        "primaries 1 2 w 2 > send 1; send 2
+         reject 1 DiskFull > -
+         deadline > hint 1; hint 2; failed 0/2 unknown [1:DiskFull]; done",
     );
 }
 

@@ -1,0 +1,26 @@
+//! Commands that are rejected must have no effect, and their replies must state that.
+
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+
+use super::RespConnection;
+
+#[test]
+fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
+    let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-databases=0=default"]);
+    for node in &cluster.nodes {
+        let status = || node.get("/status").json();
+        // Between the reserve and half of it, a node rejects only the writes that add data.
+        let reserve = status()["disk_free_bytes"].as_u64().expect("the free space") / 3 * 4;
+        let (code, _, error) =
+            run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve.to_string()]);
+        assert_eq!(code, 0, "{error}");
+        wait_until("the disk is full", WAIT_TIMEOUT, || match status()["disk_full"].as_bool() {
+            Some(true) => Ok(()),
+            other => Err(other),
+        });
+    }
+    let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
+    for _ in 0..10 {
+        assert_eq!(connection.pipeline("SET k v; GET k"), "OOM; nil");
+    }
+}
