@@ -15,6 +15,7 @@ use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId, Revision};
 use coterie_net::budget::ByteReservation;
+use coterie_primitives::backoff::Backoff;
 use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, Effect};
@@ -37,6 +38,10 @@ const MAX_ATTEMPTS: u32 = 4;
 
 /// A transaction is not started again if less than this remains of its timeout.
 const MIN_RETRY_TIME: Duration = Duration::from_secs(2);
+
+/// The bounds of the delay before `MGET` reads large values again because one has changed.
+const MIN_REREAD_DELAY: Duration = Duration::from_millis(5);
+const MAX_REREAD_DELAY: Duration = Duration::from_millis(200);
 
 /// Values up to this size fit into the results of one transaction, however many keys it has.
 const MAX_SMALL_VALUE_BYTES: usize = MAX_CROSS_SHARD_BYTES as usize / MAX_CROSS_SHARD_KEYS;
@@ -103,6 +108,8 @@ async fn read_values(
     let deadline = env.now() + database.timeout();
     let mut large_values: Vec<LargeValue> = Vec::new();
     let mut reservation = database.client.replies.new_reservation();
+    let mut backoff = Backoff::new(MIN_REREAD_DELAY, MAX_REREAD_DELAY, env.random());
+    let mut has_read_values = false;
     loop {
         let mut actions = reads.to_vec();
         for large in &large_values {
@@ -127,6 +134,9 @@ async fn read_values(
         }
         large_values.clear();
         reservation.release_all();
+        if std::mem::replace(&mut has_read_values, true) {
+            env.sleep_until(deadline.min(env.now() + backoff.on_failure())).await;
+        }
         large_values = read_large_values(database, reads, &mut reservation).await?;
     }
 }
