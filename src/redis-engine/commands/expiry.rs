@@ -98,7 +98,7 @@ fn expire(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit)
     let expiry = unit.to_expiry(parse_integer(&arguments[2])?, context.ttl_start_ms());
     let expiry = expiry.ok_or_else(|| invalid_time_error(&arguments[0]))?;
     let key = to_key(&arguments[1]);
-    let current = context.transaction.get_for_write(&key)?;
+    let current = context.transaction.get_for_update(&key)?;
     let Some(value) = current.filter(|value| conditions.allow(value.expires_at, expiry)) else {
         return Ok(RespValue::Integer(0));
     };
@@ -108,7 +108,7 @@ fn expire(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit)
 
 fn persist(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let key = to_key(&arguments[1]);
-    let current = context.transaction.get_for_write(&key)?;
+    let current = context.transaction.get_for_update(&key)?;
     let Some(value) = current.filter(|value| value.expires_at.is_some()) else {
         return Ok(RespValue::Integer(0));
     };

@@ -62,8 +62,10 @@ const MAX_FLUSH_TIME_MS: u64 = 5000;
 
 fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let mut count = 0;
-    for key in &arguments[1..] {
-        count += i64::from(context.transaction.delete(&to_key(key))?);
+    for key in arguments[1..].iter().map(to_key) {
+        // The reply reveals whether the key existed.
+        context.transaction.check_access(Permission::Read, &key)?;
+        count += i64::from(context.transaction.delete(&key)?);
     }
     Ok(RespValue::Integer(count))
 }
@@ -99,8 +101,9 @@ fn rename(
     let destination = to_key(&arguments[2]);
     let value = context.transaction.get(&source)?;
     let value = value.ok_or_else(|| CommandError::invalid("no such key"))?;
-    let is_occupied = context.transaction.get_for_write(&destination)?.is_some();
-    if source == destination || is_occupied && !may_replace {
+    context.transaction.check_access(Permission::Write, &destination)?;
+    let is_blocked = !may_replace && context.transaction.get(&destination)?.is_some();
+    if source == destination || is_blocked {
         return Ok(false);
     }
     context.transaction.delete(&source)?;
@@ -128,7 +131,7 @@ fn copy(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     let Some(mut value) = context.transaction.get(&source)? else {
         return Ok(RespValue::Integer(0));
     };
-    if context.transaction.get_for_write(&destination)?.is_some() && !may_replace {
+    if !may_replace && context.transaction.get_for_update(&destination)?.is_some() {
         return Ok(RespValue::Integer(0));
     }
     if value.kind == ValueKind::Collection {
@@ -292,6 +295,32 @@ mod tests {
         database.check("KEYS *", "[public]");
         database.check("RENAME secret public", "!NOPERM");
         database.check("COPY secret other", "!NOPERM");
+    }
+
+    #[test]
+    fn writes_need_the_read_permission_if_their_key_value_request_does() {
+        let mut database = TestDatabase::default();
+        database.check("SET other v", "OK");
+        database.shard.denied.insert((Permission::Read, "k".into()));
+        for command in [
+            "DEL k",
+            "UNLINK k",
+            "SADD k a",
+            "SREM k a",
+            "SET k v NX",
+            "SET k v XX",
+            "SETNX k v",
+            "MSETNX k v",
+            "EXPIRE k 10",
+            "PERSIST k",
+            "RENAMENX other k",
+            "COPY other k",
+        ] {
+            database.check(command, "!NOPERM");
+        }
+        for command in ["SET k v", "SET k v EX 10", "MSET k v", "RENAME other k"] {
+            database.check(command, "OK");
+        }
     }
 
     #[test]

@@ -89,11 +89,17 @@ fn sscan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
 }
 
 fn sadd(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    add(context.transaction, &to_key(&arguments[1]), &arguments[2..]).map(RespValue::count)
+    let key = to_key(&arguments[1]);
+    // The reply reveals which members the set contained.
+    context.transaction.check_access(Permission::Read, &key)?;
+    add(context.transaction, &key, &arguments[2..]).map(RespValue::count)
 }
 
 fn srem(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    remove(context.transaction, &to_key(&arguments[1]), &arguments[2..]).map(RespValue::count)
+    let key = to_key(&arguments[1]);
+    // The reply reveals which members the set contained.
+    context.transaction.check_access(Permission::Read, &key)?;
+    remove(context.transaction, &key, &arguments[2..]).map(RespValue::count)
 }
 
 /// Adds members to the set at `key`, and returns the number that were new.

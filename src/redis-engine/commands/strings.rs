@@ -116,7 +116,7 @@ fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>
     let previous = if write.returns_previous {
         read_string(context, key)?
     } else if write.reads_key() {
-        context.transaction.get_for_write(key)?
+        context.transaction.get_for_update(key)?
     } else {
         None
     };
@@ -176,7 +176,7 @@ fn mset(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
 fn msetnx(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let pairs = parse_pairs(arguments, "msetnx")?;
     for [key, _] in pairs {
-        if context.transaction.get_for_write(&to_key(key))?.is_some() {
+        if context.transaction.get_for_update(&to_key(key))?.is_some() {
             return Ok(RespValue::Integer(0));
         }
     }

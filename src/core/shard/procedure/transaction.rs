@@ -389,6 +389,16 @@ impl<'a> ShardTransaction<'a> {
         Ok(self.read_live(key)?.value)
     }
 
+    /// Returns the value of a key whose state decides a write and its reply. Requires both
+    /// permissions, even if the key is then not written.
+    ///
+    /// # Errors
+    /// Fails if the key is not accessible, or if the call is aborted.
+    pub fn get_for_update(&self, key: &Key) -> Result<Option<Value>, TransactionError> {
+        self.check_access(Permission::Read, key)?;
+        self.get_for_write(key)
+    }
+
     /// Writes a key. A value that has already expired deletes the key.
     ///
     /// # Errors
