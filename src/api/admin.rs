@@ -45,7 +45,8 @@ pub(crate) struct AdminService {
     pub(crate) relays: Relays,
 }
 
-grpc_service! { Admin for AdminService as (node, origin):
+grpc_service! { Admin for AdminService as (node, origin),
+    inspect(_message) {};
 
     async fn status(_: v1::StatusRequest) -> v1::NodeReport {
         let status = node.reports().status_for_caller(origin.caller.as_deref());

@@ -46,9 +46,10 @@ pub(crate) fn split_into_message_and_origin<T>(
 /// Each handler body can use the node, the decoded request message, and the `RequestOrigin` (caller
 /// and timeout). The body evaluates to a response message, or to a `Response` if it needs to set
 /// metadata. Methods that need the raw request are written after the keyword `with`, and are copied
-/// into the implementation unchanged.
+/// into the implementation unchanged. The expression after `inspect` runs before every handler.
 macro_rules! grpc_service {
-    ($service:ident for $server:ident as ($node:ident, $origin:ident):
+    ($service:ident for $server:ident as ($node:ident, $origin:ident),
+    inspect($inspected:ident) $inspect:expr;
     $(async fn $call:ident($message:tt: $request:ty) -> $response:ty { $($body:tt)* })*
     $(with $($method:tt)*)?) => {
         #[tonic::async_trait]
@@ -58,6 +59,8 @@ macro_rules! grpc_service {
                 request: tonic::Request<$request>,
             ) -> $crate::error::GrpcResult<$response> {
                 let $node = &self.node;
+                let $inspected = request.get_ref();
+                $inspect;
                 let handle = async move {
                     #[allow(unused_variables, reason = "only some handlers use the request origin")]
                     let ($message, $origin) = $crate::deadline::split_into_message_and_origin(request, $node.limits())?;

@@ -17,6 +17,7 @@ use coterie_node::frontend::batch::{BatchItem, execute_batch};
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
+use coterie_node::service::requests::rejections::note_keyspace;
 use coterie_node::service::watch::{
     LogEntryChanges, LostWatchPosition, SnapshotRow, Watch, WatchMessage, WatchRequest, WatchUpdate,
 };
@@ -41,7 +42,8 @@ pub(crate) struct KvService {
     pub(crate) node: Arc<Node>,
 }
 
-grpc_service! { Kv for KvService as (node, origin):
+grpc_service! { Kv for KvService as (node, origin),
+    inspect(message) note_keyspace(&message.keyspace);
 
     async fn put(request: v1::PutRequest) -> v1::PutResponse {
         serve_unary(node, request, origin).await?

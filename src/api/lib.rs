@@ -12,7 +12,8 @@
 //! # Modules
 //!
 //! * [`server`] routes each request and chooses its memory budget. `auth` lists the permission that
-//!   each path requires, and `audit` logs admin calls.
+//!   each path requires, and `audit` logs admin calls. `rejections` records the data requests that
+//!   cannot be parsed.
 //! * `kv`, `admin` and `health` implement the gRPC services. `deadline` extracts the caller and the
 //!   timeout of a call. `calls` defines the `Kv` calls for one key, and `pipeline` multiplexes them
 //!   over one stream. `relay` connects a client to another member.
@@ -43,6 +44,7 @@ mod inspect;
 mod kv;
 mod messages;
 mod pipeline;
+mod rejections;
 mod relay;
 pub mod server;
 

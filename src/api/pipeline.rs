@@ -16,7 +16,7 @@
 
 mod results;
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -26,6 +26,7 @@ use axum::http::{HeaderMap, Request, Response, header};
 use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::kv::error::NOT_SERVING;
 use coterie_core::kv::{Outcome, Reply, RequestError};
 use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
@@ -37,6 +38,8 @@ use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::frontend::callers::memory_share;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
+use coterie_node::service::requests::rejections::{RejectedRequest, note_keyspace, track_handler};
+use coterie_node::telemetry::OperationKind;
 use coterie_proto::MAX_PIPELINED_CALLS;
 use coterie_proto::OUTCOME_TRAILER;
 use coterie_proto::v1;
@@ -49,15 +52,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::coop::consume_budget;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::MissedTickBehavior;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE};
+use tonic::{Code, Status};
 
 use self::results::ResultQueue;
 use crate::calls::{CallReply, KeyCall, ParsedCall};
 use crate::codec::RequestOrigin;
 use crate::error::error_to_status;
 use crate::messages::{CheckedMessage, MessageReader, STREAM_WINDOW_BYTES};
+use crate::rejections::{kv_operation, rejection_code};
 use crate::{audit, auth, deadline};
 
 /// The gRPC method path of the `Kv/Pipeline` RPC.
@@ -259,14 +263,29 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
                     Err(_closed) => return,
                 },
                 message = next_message(&mut calls), if may_read => match message {
-                    Ok(Some(message)) => self.end = self.on_message(&message).err().map(Err),
+                    Ok(Some(message)) => {
+                        if let Err(status) = self.on_message(&message) {
+                            self.reject_message(status);
+                        }
+                    }
                     Ok(None) => self.end = Some(Ok(())),
-                    Err(status) => self.end = Some(Err(status)),
+                    Err(status) => self.reject_message(status),
                 },
                 () = wait_for_shutdown(&mut ending), if !self.is_closing => self.is_closing = true,
                 _ = interval.tick() => self.end_stream_if_idle(),
             }
         }
+    }
+
+    /// Ends the stream because of a message that cannot be accepted, and records the rejection.
+    fn reject_message(&mut self, status: Status) {
+        // A caller that is no longer authenticated has been logged as denied.
+        let is_denied = matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
+        if let Some(code) = rejection_code(&status).filter(|_| !is_denied) {
+            let rejected = RejectedRequest::new(OperationKind::Unparsed, self.caller.clone());
+            self.node.requests().record_rejection(rejected, code);
+        }
+        self.end = Some(Err(status));
     }
 
     /// Charges the stream's flow-control window to the memory budget while the stream is at its
@@ -430,22 +449,37 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     drop((accepted.message_memory, accepted.waiting_share));
     let number = call.number;
     let mut is_read_only = false;
-    let outcome = match parse_call(&node, call, caller, received_at) {
-        Ok((call, respond)) => {
+    let mut method = "";
+    let (outcome, progress) = {
+        let handler = pin!(async {
+            let (call, respond) =
+                parse_call(&node, call, caller.clone(), received_at, &mut method)?;
             is_read_only = call.is_read_only();
             call.execute(&node, respond).await
-        }
-        Err(status) => Err(status),
+        });
+        track_handler(handler).await
     };
+    if !progress.is_recorded
+        && let Some(code) = outcome.as_ref().err().and_then(rejection_code)
+        // A drained node redirects its clients, which is not a failure of their requests.
+        && code != NOT_SERVING
+    {
+        let keyspace = progress.keyspace();
+        let rejected =
+            RejectedRequest { keyspace, ..RejectedRequest::new(kv_operation(method), caller) };
+        node.requests().record_rejection(rejected, code);
+    }
     FinishedCall { number, request_bytes, is_read_only, outcome }
 }
 
-/// Checks that a call may still run, and parses it as the unary RPC of the same type would.
+/// Checks that a call may still run, and parses it as the unary RPC of the same type would. Sets
+/// `method` to the name of that RPC.
 fn parse_call(
     node: &Node,
     call: v1::PipelinedCall,
     caller: Option<Arc<Caller>>,
     received_at: Moment,
+    method: &mut &'static str,
 ) -> Result<(ParsedCall, RespondFn), Status> {
     let timeout = match call.timeout_ms {
         0 => node.requests().request_timeout(),
@@ -468,6 +502,8 @@ fn parse_call(
         ($($kind:ident $message:ident)*) => {
             match request {
                 $(CallRequest::$kind(message) => {
+                    *method = stringify!($kind);
+                    note_keyspace(&message.keyspace);
                     let respond: RespondFn =
                         |key, reply| v1::$message::respond(key, reply).map(CallResponse::$kind);
                     Ok((message.parse(origin, node.limits()).map_err(error_to_status)?, respond))

@@ -72,6 +72,7 @@ use crate::kv::KvService;
 use crate::messages::{
     ElementMemory, MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES,
 };
+use crate::rejections::RequestHead;
 use crate::{audit, auth, batch, http, pipeline, relay};
 
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
@@ -353,7 +354,12 @@ impl ConnectionHandler for RequestRouter {
             let calls = LimitedBody::wrap(request, limits, None).map(read);
             Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
-            self.call_service(request, limits)
+            let head = is_data.then(|| RequestHead::new(&self.node, &request));
+            let handler = self.call_service(request, limits);
+            match head {
+                Some(head) => head.record_rejection_by(handler),
+                None => handler,
+            }
         };
         if reports_cluster && let Some(cluster) = cluster {
             reply = with_cluster_id(reply, cluster);

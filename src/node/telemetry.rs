@@ -27,8 +27,9 @@ use coterie_core::types::PartitionId;
 pub use self::conditions::Condition;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
 use self::process::ProcessCollector;
+pub use self::requests::OperationKind;
 pub(crate) use self::requests::RequestTotals;
-pub(crate) use self::requests::{OperationKind, is_server_error};
+pub(crate) use self::requests::is_server_error;
 use self::requests::{RequestCollector, RequestMetrics};
 
 /// An integer gauge, set at scrape time.

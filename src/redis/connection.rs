@@ -183,8 +183,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             };
             let input = tokio::select! { biased;
                 () = must_close => return Err(None),
-                input = self.socket.receive_commands(share.as_mut(), max_time) => input?,
+                input = self.socket.receive_commands(share.as_mut(), max_time) => input,
             };
+            if let Err(Some(error)) = &input {
+                self.session.record_rejected_input(error);
+            }
+            let input = input?;
             if request.is_none() {
                 request = Some(RequestGuard::new(&self.connection));
                 self.session.tracker.start_burst(env.now());

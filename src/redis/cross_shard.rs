@@ -72,15 +72,20 @@ pub(crate) async fn execute(
 ) -> RespValue {
     let items: Vec<&[Argument]> = match key_groups(command, arguments) {
         Ok(groups) => groups.collect(),
-        Err(error) => return error.into(),
+        Err(error) => return reject(database, arguments, error.into()),
     };
     let is_read_only = command.effect == Effect::Read;
     if items.len() > MAX_CROSS_SHARD_KEYS {
+        if operation == CrossShardOperation::Set
+            && let Err(error) = database.check_sizes(&arguments[0], &mut items.iter().copied())
+        {
+            return error;
+        }
         if operation != CrossShardOperation::SetIfAllAbsent {
             return execute_in_each_shard(database, command, &items).await;
         }
         let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
-        return cross_slot_error(database, &subject);
+        return reject(database, arguments, cross_slot_error(database, &subject));
     }
     let actions = build_transaction(operation, &items);
     let results = match operation {
@@ -94,6 +99,11 @@ pub(crate) async fn execute(
         Err(error) => error_reply(error),
     };
     database.client.replies.admit(reply, is_read_only)
+}
+
+fn reject(database: &Database<'_>, arguments: &[Argument], error: RespValue) -> RespValue {
+    database.recorder().reject_command(arguments, &error);
+    error
 }
 
 /// Runs a transaction that only reads, even if the values are too large for its results.

@@ -13,11 +13,14 @@ use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE};
 use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::service::Node;
 use coterie_node::service::procedures::KeyspaceLayout;
+use coterie_redis_engine::arguments::to_key;
+use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::reply::RespValue;
 
 use crate::abandonment::Abandonment;
 use crate::errors::{error_reply, read_error_reply};
 use crate::pubsub::PubSub;
+use crate::records::Recorder;
 use crate::reply_budget::ReplyBudget;
 
 /// How long the creation of a database waits for the system group, and then for the first leader.
@@ -249,6 +252,33 @@ impl<'a> Database<'a> {
         let node = self.client.node;
         let request = Request { key, operation, options: self.options.clone() };
         self.client.unless_abandoned(move || node.kv().call(request))
+    }
+
+    /// Returns the recorder for commands that fail before they become requests.
+    pub(crate) fn recorder(&self) -> Recorder<'_> {
+        let DatabaseClient { node, caller, .. } = self.client;
+        Recorder { node, caller, keyspace: self.options.keyspace_name() }
+    }
+
+    /// Checks the sizes in a command that is divided into requests, so that it is not applied in
+    /// part. Each group is a key and, optionally, its value.
+    pub(crate) fn check_sizes(
+        &self,
+        name: &Argument,
+        groups: &mut dyn Iterator<Item = &[Argument]>,
+    ) -> Result<(), RespValue> {
+        for group in groups {
+            let value_bytes = group.get(1).map_or(0, |value| value.len());
+            if let Err(error) =
+                self.client.node.requests().check_sizes(&to_key(&group[0]), value_bytes)
+            {
+                let error = error_reply(error);
+                let rejected = [std::slice::from_ref(name), group].concat();
+                self.recorder().reject_command(&rejected, &error);
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the caller may read all keys and, if `writes` is true, write them.

@@ -1,7 +1,7 @@
 //! Maps the node's errors to the prefixes that Redis clients know.
 
 use coterie_core::cluster::access::AccessError;
-use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::error::{INVALID_ARGUMENT, KeyspaceFeature, TOO_LARGE};
 use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_redis_engine::command::CommandError;
@@ -32,6 +32,21 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("transaction_conflict", TRY_AGAIN),
     ("disk_full", "OOM"),
 ];
+
+/// The starts of the errors for input that exceeds a size limit.
+const TOO_LARGE_PREFIXES: [&str; 3] =
+    ["ERR request too large", "ERR transaction exceeds", "ERR Protocol error: command exceeds"];
+
+/// Returns the error code for an error that this node has created. It must not be used for the reply
+/// of a script, which can imitate any error.
+pub(crate) fn error_code(error: &RespValue) -> &'static str {
+    let text = error.error_text().unwrap_or_default();
+    if TOO_LARGE_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+        return TOO_LARGE;
+    }
+    let entry = ERROR_PREFIXES.iter().find(|(_, prefix)| text.starts_with(prefix));
+    entry.map_or(INVALID_ARGUMENT, |(code, _)| code)
+}
 
 /// Returns the reply for a failed request.
 pub(crate) fn error_reply(error: RequestError) -> RespValue {
@@ -153,6 +168,18 @@ mod tests {
         for (error, start) in cases {
             let reply = error_reply(error);
             assert!(reply.error_text().is_some_and(|text| text.starts_with(start)), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn error_code_is_recovered_from_the_reply() {
+        for error in [
+            RequestError::TooLarge { limit: "--max-key-size", max: 1, got: 2 },
+            RequestError::Overloaded { limit: "--max-pending-bytes", max: 1 },
+            RequestError::invalid_field("key", "is empty"),
+            RequestError::not_serving("starting"),
+        ] {
+            assert_eq!(error_code(&error_reply(error.clone())), error.code());
         }
     }
 

@@ -22,6 +22,7 @@
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
 //! `clients`, `info`, `command_info` and `server_info`. `state` holds what they share between
 //! connections.
+//! `records` describes commands for the metrics and the audit log.
 
 mod abandonment;
 mod clients;
@@ -39,6 +40,7 @@ mod parser;
 mod pipeline;
 mod pubsub;
 mod quorum;
+mod records;
 mod reply_budget;
 mod routing;
 mod scan;

@@ -88,7 +88,7 @@ pub(crate) async fn execute(database: &Database<'_>, units: &[Unit]) -> Vec<Resp
         pending.clear();
         replies.push(match parsed {
             Ok(command) => execute_multi_key(database, &command).await,
-            Err(error) => error,
+            Err(error) => database.recorder().reject_unit(unit, error),
         });
     }
     execute_pipeline(database, &pending, &mut replies).await;
@@ -175,12 +175,8 @@ async fn execute_group<K>(database: &Database<'_>, group: &mut [Slot<'_, K>]) {
 async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>) -> RespValue {
     let parts: Vec<_> = command.parts().collect();
     let is_write = matches!(command.operation, QuorumOperation::Write(_));
-    let requests = database.client.node.requests();
-    for part in &parts {
-        if let Err(error) = requests.check_key_size(&to_key(part.key), is_write, &database.options)
-        {
-            return error_reply(error);
-        }
+    if let Err(error) = database.check_sizes(&command.arguments[0], &mut command.groups.clone()) {
+        return error;
     }
     let mut replies = Vec::new();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
@@ -214,7 +210,8 @@ async fn execute_write(
     command: &KeyCommand<'_>,
     write: KeyWrite,
 ) -> Result<RespValue, RespValue> {
-    let request = build_write(database, command, write)?;
+    let request = build_write(database, command, write)
+        .inspect_err(|error| database.recorder().reject_command(command.arguments, error))?;
     // `DEL`, `SADD` and `SREM` read first, because they reply with the number of their changes.
     let mut change_count = None;
     if matches!(write, KeyWrite::Delete | KeyWrite::AddMembers | KeyWrite::RemoveMembers) {

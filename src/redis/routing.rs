@@ -49,11 +49,12 @@ pub(crate) async fn try_blocking(
     unit: Unit,
 ) -> Result<Attempt, PopOutcomeUnknown> {
     if database.layout.mode == Mode::Quorum {
-        return Ok(Attempt::Finished(quorum::unsupported(database, "this command")));
+        let error = quorum::unsupported(database, "this command");
+        return Ok(Attempt::Finished(database.recorder().reject_unit(&unit, error)));
     }
     match find_shard(database, &unit) {
         Some(shard) => shard::try_blocking(database, shard, unit).await,
-        None => Ok(Attempt::Finished(cross_shard::cross_slot_error(database, "the command"))),
+        None => Ok(Attempt::Finished(reject_cross_slot(database, &unit))),
     }
 }
 
@@ -96,15 +97,18 @@ async fn execute_stage(
 }
 
 async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValue {
-    let Unit::Command(arguments) = unit else {
-        return cross_shard::cross_slot_error(database, "the transaction");
-    };
-    if let Some(command) = table::find(&arguments[0])
+    if let Unit::Command(arguments) = unit
+        && let Some(command) = table::find(&arguments[0])
         && let Some(operation) = command.cross_shard
     {
         return Box::pin(cross_shard::execute(database, command, operation, arguments)).await;
     }
-    cross_shard::cross_slot_error(database, "the command")
+    reject_cross_slot(database, unit)
+}
+
+fn reject_cross_slot(database: &Database<'_>, unit: &Unit) -> RespValue {
+    let subject = if matches!(unit, Unit::Command(_)) { "the command" } else { "the transaction" };
+    database.recorder().reject_unit(unit, cross_shard::cross_slot_error(database, subject))
 }
 
 /// Returns the shard that holds all keys of a unit, or `None` if they are in several. A unit without

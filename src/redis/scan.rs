@@ -11,7 +11,6 @@ use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::ring::partition_ids;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, Moment, PartitionId};
-use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use coterie_node::service::range_delete::DeleteRangeRequest;
 use coterie_redis_engine::batch::Unit;
@@ -197,7 +196,7 @@ pub(crate) async fn keys(
 pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, RespValue> {
     let random = database.client.node.local.env.random() as usize;
     if database.layout.mode == Mode::Strong {
-        authorize_all_keys(database, false)?;
+        authorize_all_keys(database, "randomkey", false)?;
         let mut shards: Vec<PartitionId> = partition_ids(database.layout.shard_count()).collect();
         let first = random % shards.len();
         shards.rotate_left(first);
@@ -222,7 +221,7 @@ pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, Res
 /// whereas the keys of a quorum keyspace must be counted.
 pub(crate) async fn count_keys(database: &Database<'_>) -> Result<RespValue, RespValue> {
     if database.layout.mode == Mode::Strong {
-        authorize_all_keys(database, false)?;
+        authorize_all_keys(database, "dbsize", false)?;
         let mut calls = Vec::new();
         for shard in partition_ids(database.layout.shard_count()) {
             calls.push(shard::execute_one(database, shard, bare_command("dbsize")));
@@ -249,7 +248,7 @@ pub(crate) async fn flush(
     let mut databases = Vec::new();
     for name in names {
         if let Some(database) = Database::open(client, name).await? {
-            authorize_all_keys(&database, true)?;
+            authorize_all_keys(&database, "flushdb", true)?;
             databases.push(database);
         }
     }
@@ -296,11 +295,14 @@ async fn delete_all_keys(
     }
 }
 
-fn authorize_all_keys(database: &Database<'_>, writes: bool) -> Result<(), RespValue> {
-    database.authorize_all_keys(writes).map_err(|error| {
-        log_denied_request(database.client.node, "redis", database.client.caller, &error);
-        error_reply(error)
-    })
+fn authorize_all_keys(
+    database: &Database<'_>,
+    command: &str,
+    writes: bool,
+) -> Result<(), RespValue> {
+    let reject =
+        |error| database.recorder().reject_unit(&bare_command(command), error_reply(error));
+    database.authorize_all_keys(writes).map_err(reject)
 }
 
 /// Returns a command that has no arguments.

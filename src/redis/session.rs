@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coterie_core::cluster::access::{Caller, RequiredAccess};
-use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::kv::RequestError;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
 use coterie_net::budget::ByteBudget;
@@ -32,6 +32,7 @@ use crate::info::{self, REDIS_VERSION};
 use crate::parser::memory_usage;
 use crate::pipeline::{PipelineTracker, ReplyBuffer};
 use crate::pubsub::{Subscriber, SubscriptionCounts};
+use crate::records::Recorder;
 use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
@@ -174,7 +175,23 @@ impl<'a> Session<'a> {
     /// budget. If a transaction is open, or if the command is `WATCH`, the next `EXEC` fails.
     pub(crate) fn reject_discarded_command(&mut self, name: &[u8]) -> RespValue {
         let rejection = memory_budget_exhausted_error(self.server.node.clients.pending.max_bytes);
-        self.transaction.reject(name, error_reply(rejection))
+        let rejection = error_reply(rejection);
+        self.record_rejected_input(&rejection);
+        self.transaction.reject(name, rejection)
+    }
+
+    /// Records input that is malformed or too large in the metrics and the audit log.
+    pub(crate) fn record_rejected_input(&self, error: &RespValue) {
+        if let Some(recorder) = self.recorder() {
+            recorder.reject_input(error);
+        }
+    }
+
+    /// Returns `None` if the client may not send commands. `validate` logs its denials.
+    fn recorder(&self) -> Option<Recorder<'_>> {
+        let keyspace = &*self.database.keyspace;
+        let recorder = Recorder { node: &self.server.node, caller: &self.caller, keyspace };
+        self.denial.is_none().then_some(recorder)
     }
 
     /// Returns the memory used by the queued transaction and the watched keys.
@@ -319,9 +336,12 @@ impl<'a> Session<'a> {
         mut arguments: CommandArguments,
         pipeline: &mut Pipeline,
     ) -> Result<Step, RespValue> {
-        let command = self
-            .validate(&arguments)
-            .map_err(|rejection| self.transaction.reject(&arguments[0], rejection))?;
+        let command = self.validate(&arguments).map_err(|rejection| {
+            if let Some(recorder) = self.recorder() {
+                recorder.reject_command(&arguments, &rejection);
+            }
+            self.transaction.reject(&arguments[0], rejection)
+        })?;
         self.last_command = command.name;
         if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
@@ -397,13 +417,7 @@ impl<'a> Session<'a> {
         // Check each command here, because rejecting a batch would fail the commands around it too.
         let max = node.limits().max_key_bytes;
         if let Some(key) = command.key_arguments(arguments).find(|key| key.len() > max) {
-            let options = RequestOptions {
-                keyspace: Some(Arc::clone(&self.database.keyspace)),
-                caller: Some(Arc::clone(&self.caller)),
-                ..RequestOptions::default()
-            };
-            let writes = command.effect != Effect::Read;
-            node.requests().check_key_size(&to_key(key), writes, &options).map_err(error_reply)?;
+            node.requests().check_sizes(&to_key(key), 0).map_err(error_reply)?;
         }
         if self.transaction.queue.is_some() {
             self.validate_in_transaction(command, arguments)?;

@@ -167,7 +167,9 @@ async fn call(
     let max = MAX_UNIT_BYTES.min(client.node.clients.pending.max_bytes.saturating_mul(2));
     if bytes > max {
         let limit = "the size limit of a transaction and its scripts";
-        return Err(RequestError::TooLarge { limit, max, got: bytes });
+        let error = RequestError::TooLarge { limit, max, got: bytes };
+        database.recorder().reject_unit(&units[0], error_reply(error.clone()));
+        return Err(error);
     }
     let call = build_call(database, shard, units, max_wait);
     let parts = |output: &Bytes| audited_parts(units, output);

@@ -1,5 +1,7 @@
 //! The audit log of a real node.
 
+mod records;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -104,7 +104,7 @@ impl RespConnection {
 
     /// Sends commands, which are separated by semicolons, as one pipeline. Returns their
     /// [summarized](RespReply::summary) replies, also separated by semicolons.
-    fn pipeline(&mut self, commands: &str) -> String {
+    pub(crate) fn pipeline(&mut self, commands: &str) -> String {
         self.send(&commands.split("; ").flat_map(encode_command).collect::<Vec<u8>>());
         let replies = commands.split("; ").map(|_| self.read_reply().summary());
         replies.collect::<Vec<_>>().join("; ")

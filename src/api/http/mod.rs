@@ -19,6 +19,7 @@ mod kv;
 mod openapi;
 mod operations;
 mod page;
+mod rejections;
 mod reply;
 mod uri;
 mod watch;
@@ -45,7 +46,8 @@ use utoipa::{OpenApi, ToSchema};
 use self::openapi::errors::RequestErrors;
 use self::openapi::proto;
 use self::openapi::schemas::schema_union;
-pub(crate) use self::reply::HttpError;
+pub(crate) use self::rejections::describe_rejected_request;
+pub(crate) use self::reply::{ErrorCode, HttpError};
 use crate::codec::{self, RequestOrigin, ToProto};
 use crate::{auth, inspect};
 

@@ -138,6 +138,10 @@ impl From<RequestError> for HttpError {
     }
 }
 
+/// The code of an error, as an extension of its response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ErrorCode(pub(crate) &'static str);
+
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let tag = self.condition.as_ref().and_then(|condition| condition.etag());
@@ -147,7 +151,9 @@ impl IntoResponse for HttpError {
             .then(|| (header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")));
         let headers: HeaderMap = tag.into_iter().chain(retry_after).chain(challenge).collect();
         let leader = self.leader.as_deref().copied();
-        with_leader_header((self.status, headers, Json(&self)).into_response(), leader)
+        let mut response = (self.status, headers, Json(&self)).into_response();
+        response.extensions_mut().insert(ErrorCode(self.code));
+        with_leader_header(response, leader)
     }
 }
 

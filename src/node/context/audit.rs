@@ -72,11 +72,13 @@ pub const OUTCOME_FAILED: &str = "failed";
 pub const OUTCOME_PARTIAL: &str = "partial";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub const OUTCOME_REJECTED: &str = "rejected";
+/// The outcome of a request that its caller has no permission for.
+pub const OUTCOME_DENIED: &str = "permission_denied";
 /// The logged outcome of a request that was canceled before it finished, for example because its
 /// client disconnected.
 const OUTCOME_UNKNOWN: &str = "unknown";
 /// The outcomes that count as rejections and are rate limited.
-const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", "permission_denied"];
+const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", OUTCOME_DENIED];
 
 /// Names of the events that report missing lines. The first reports lines that were dropped because
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
@@ -97,6 +99,8 @@ pub struct AuditEvent {
     log: Arc<AuditLog>,
     /// The RPC name, or a lowercase name for other events.
     event: &'static str,
+    /// The name of the Redis command, if the event is about one.
+    pub(crate) command: Option<&'static str>,
     address: Option<SocketAddr>,
     /// The name of the user who performed the action, or `None` if no user was identified.
     pub user: Option<String>,
@@ -126,13 +130,18 @@ impl AuditEvent {
         event: &'static str,
         address: Option<SocketAddr>,
     ) -> AuditEvent {
-        let log = Arc::clone(log);
-        let outcome = Some(OUTCOME_UNKNOWN);
-        let user = None;
-        let keyspace = None;
-        let keys = Vec::new();
-        let request = None;
-        AuditEvent { log, event, address, user, keyspace, keys, key_count: 0, request, outcome }
+        AuditEvent {
+            log: Arc::clone(log),
+            event,
+            command: None,
+            address,
+            user: None,
+            keyspace: None,
+            keys: Vec::new(),
+            key_count: 0,
+            request: None,
+            outcome: Some(OUTCOME_UNKNOWN),
+        }
     }
 
     /// Records the outcome of the request.
@@ -177,6 +186,7 @@ impl AuditEvent {
         let (key_field, key) = key.unzip();
         let fields = [
             ("event", Some(self.event.into())),
+            ("command", self.command.map(Value::from)),
             ("user", self.user.as_deref().map(Value::from)),
             ("address", self.address.map(|address| address.to_string().into())),
             ("keyspace", keyspace.map(Value::from)),

@@ -23,6 +23,8 @@ use crate::frontend::admission::memory_budget_exhausted_error;
 use crate::frontend::callers::memory_share;
 use crate::frontend::executor::Executor;
 use crate::service::Node;
+use crate::service::requests::rejections::RejectedRequest;
+use crate::telemetry::OperationKind;
 
 /// Maximum number of items of one batch that run concurrently.
 ///
@@ -220,7 +222,16 @@ async fn execute_item<E: BatchEncoder>(
     };
     let outcome = match admitted {
         Ok(()) => node.kv().call(to_request(item, options)).await,
-        Err(error) => Err(error),
+        Err(error) => {
+            let operation = OperationKind::from_request(&item.operation);
+            let rejected = RejectedRequest {
+                keyspace: Some(options.keyspace_name().into()),
+                keys: vec![item.key.clone()],
+                ..RejectedRequest::new(operation, options.caller.clone())
+            };
+            node.requests().record_rejection(rejected, error.code());
+            Err(error)
+        }
     };
     budget.encode_result::<E>(item, outcome)
 }

@@ -12,6 +12,9 @@ use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::telemetry::OperationKind;
 
+/// The keyspace name of a request that was rejected before its keyspace was known.
+pub(super) const UNPARSED_KEYSPACE: &str = "";
+
 /// What a request does with stored data. It determines both the permissions that the request needs
 /// and whether it is audited.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +56,16 @@ impl AuditService {
         }
     }
 
+    /// Returns whether `--audit-reads` or `--audit-writes` covers a request.
+    fn is_audited(&self, access: DataAccess, keyspace: &str) -> bool {
+        // A request whose keyspace is not known may have been meant for any that is listed.
+        let matches =
+            |name: &String| name == "*" || name == keyspace || keyspace == UNPARSED_KEYSPACE;
+        let audited = &self.config.audit;
+        (access.reads && audited.reads.iter().any(matches))
+            || (access.writes && audited.writes.iter().any(matches))
+    }
+
     /// Starts the audit event for a data request, or returns `None` if the request cannot
     /// produce one.
     ///
@@ -66,12 +79,7 @@ impl AuditService {
         keys: impl FnOnce() -> Vec<Key>,
     ) -> Option<Box<AuditEvent>> {
         let log = self.log.as_ref()?;
-        let is_listed = |keyspaces: &[String]| {
-            keyspaces.iter().any(|name| name == "*" || name == options.keyspace_name())
-        };
-        let audited = &self.config.audit;
-        let is_audited = (access.reads && is_listed(&audited.reads))
-            || (access.writes && is_listed(&audited.writes));
+        let is_audited = self.is_audited(access, options.keyspace_name());
         let requires_auth = self.access.requires_auth();
         if !is_audited && !requires_auth {
             return None;
@@ -79,7 +87,7 @@ impl AuditService {
         let caller = options.caller.as_deref();
         let mut audit_event =
             AuditEvent::new(log, operation.name(), caller.and_then(|caller| caller.address));
-        audit_event.keyspace = options.keyspace.clone();
+        audit_event.keyspace = options.keyspace.clone().filter(|name| &**name != UNPARSED_KEYSPACE);
         audit_event.keys = keys();
         audit_event.user = is_audited.then(|| self.access.caller_name(caller)).flatten();
         // If the keyspace is not audited or the caller is not authenticated, the request is logged

@@ -11,7 +11,8 @@
 //! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
-//! Whatever the outcome, the request is traced, counted in the metrics and audited.
+//! Whatever the outcome, the request is traced, counted in the metrics and audited. A request that
+//! cannot be parsed has no description, and is recorded with `RequestService::record_rejection`.
 //!
 //! The code that executes a request receives an `Admitted`, which only this module can create. It
 //! holds the deadline and the reserved resources, and gives the service access to the coordinators.
@@ -21,6 +22,7 @@
 
 mod description;
 mod keyspaces;
+pub mod rejections;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,15 +41,16 @@ pub(super) use self::description::{DataRequest, Scope};
 pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
+use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
-use crate::context::audit::AuditEvent;
+use crate::context::audit::{AuditEvent, OUTCOME_DENIED};
 use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess};
+use crate::service::audit::{AuditService, DataAccess, UNPARSED_KEYSPACE};
 use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
@@ -245,25 +248,34 @@ impl RequestService {
         Ok(())
     }
 
-    /// Applies the rule on key sizes to a command before it is queued, batched or divided into
-    /// requests. A rejection is counted and audited like that of a call.
+    /// Applies the rule on sizes to one key of a command, before the command is queued, batched or
+    /// divided into requests. The caller must [record](Self::record_rejection) a rejection.
     ///
     /// # Errors
-    /// Fails if the key is empty or too large.
-    pub fn check_key_size(
-        &self,
-        key: &Key,
-        writes: bool,
-        options: &RequestOptions,
-    ) -> Result<(), RequestError> {
-        let access = DataAccess { reads: true, writes };
-        let scope = Scope::Key { key, access, input_bytes: 0, largest_value_bytes: 0 };
-        scope.check_sizes(&self.config.limits).inspect_err(|error| {
-            let operation = if writes { OperationKind::WriteCall } else { OperationKind::ReadCall };
-            let request = DataRequest { operation, options, scope };
-            let audit_event = self.start_audit_event(&request);
-            self.record_outcome(&request, self.local.env.now(), audit_event, Some(error));
-        })
+    /// Fails if the key is empty, or if the key or its value is too large.
+    pub fn check_sizes(&self, key: &Key, value_bytes: usize) -> Result<(), RequestError> {
+        let access = DataAccess::READ;
+        let scope = Scope::Key { key, access, input_bytes: 0, largest_value_bytes: value_bytes };
+        scope.check_sizes(&self.config.limits)
+    }
+
+    /// Records a request that was rejected with the error code `code` before it reached a service.
+    pub fn record_rejection(&self, request: RejectedRequest, code: &'static str) {
+        let RejectedRequest { operation, command, keyspace, keys, caller } = request;
+        let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
+        let metrics = &self.local.metrics.requests;
+        metrics.record_code(keyspace.as_deref(), operation, Some(code), Duration::ZERO);
+        let reads = !matches!(operation, OperationKind::Put | OperationKind::Delete);
+        let access = DataAccess { reads, writes: operation.writes() };
+        let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
+        if let Some(mut event) = self.audit.start_audit_event(operation, access, &options, || keys)
+        {
+            event.command = command;
+            if code == OUTCOME_DENIED {
+                event.user = self.access.caller_name(options.caller.as_deref());
+            }
+            event.outcome = (event.outcome.is_some() || code == OUTCOME_DENIED).then_some(code);
+        }
     }
 
     /// Samples the keys of a request for hot key detection, and warns about large values.
@@ -352,6 +364,7 @@ impl RequestService {
         audit_event: Option<Box<AuditEvent>>,
         error: Option<&RequestError>,
     ) {
+        mark_recorded();
         // The time for which a call may be parked is not latency.
         let latency = self.local.env.now().since(started).saturating_sub(request.scope.max_wait());
         let keyspace = request.options.keyspace.as_deref();

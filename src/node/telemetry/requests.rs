@@ -35,8 +35,10 @@ const OTHER_KEYSPACES_LABEL: &str = "other";
 
 /// A kind of client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OperationKind {
+pub enum OperationKind {
+    /// A read of one key.
     Get,
+    /// A check whether a key has a value.
     Exists,
     /// One page of a scan.
     List,
@@ -46,19 +48,26 @@ pub(crate) enum OperationKind {
     Inspect,
     /// A call to a procedure that only reads.
     ReadCall,
+    /// A write of one key.
     Put,
+    /// A delete of one key.
     Delete,
     /// One batch of a range delete.
     DeleteRange,
+    /// An addition to a number.
     Increment,
+    /// A change to the elements of a set.
     UpdateSet,
+    /// A transaction.
     Transact,
     /// A call to a procedure that may write.
     WriteCall,
+    /// A message that was rejected before its operations were known.
+    Unparsed,
 }
 
 /// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 13] = [
+const OPERATIONS: [&str; 14] = [
     "get",
     "exists",
     "list",
@@ -72,6 +81,7 @@ const OPERATIONS: [&str; 13] = [
     "update_set",
     "transact",
     "write_call",
+    "unparsed",
 ];
 
 impl OperationKind {
@@ -85,6 +95,16 @@ impl OperationKind {
             kv::Operation::UpdateSet(_) => OperationKind::UpdateSet,
             kv::Operation::Transact(_) => OperationKind::Transact,
         }
+    }
+
+    /// Returns the kind of a call to a procedure.
+    pub fn for_call(writes: bool) -> OperationKind {
+        if writes { OperationKind::WriteCall } else { OperationKind::ReadCall }
+    }
+
+    /// Returns whether the operation may write.
+    pub(crate) fn writes(self) -> bool {
+        self as usize >= OperationKind::Put as usize
     }
 
     /// Returns the name used in metrics, traces and the audit log.
@@ -157,13 +177,24 @@ impl RequestMetrics {
         error: Option<&RequestError>,
         latency: Duration,
     ) {
+        self.record_code(keyspace, operation, error.map(RequestError::code), latency);
+    }
+
+    /// Like [`Self::record`], but takes the error's code, which must be in [`ErrorKind::ALL`].
+    pub(crate) fn record_code(
+        &self,
+        keyspace: Option<&str>,
+        operation: OperationKind,
+        code: Option<&str>,
+        latency: Duration,
+    ) {
         let count = |keyspace: &KeyspaceCounts| {
             let counts = &keyspace[operation as usize];
             counts.latency.observe(latency);
-            let code = error.map(RequestError::code);
             let kind = code.and_then(|code| {
                 ErrorKind::ALL.iter().position(|error_kind| error_kind.code == code)
             });
+            debug_assert_eq!(kind.is_some(), code.is_some(), "unknown error code {code:?}");
             kind.map_or(&counts.succeeded, |index| &counts.failed[index]).fetch_add(1, Relaxed);
         };
         match keyspace {
@@ -171,7 +202,7 @@ impl RequestMetrics {
             Some(name) => count(self.labeled.read().get(name).map_or(&self.other, |counts| counts)),
         }
         if let (None, OperationKind::Get | OperationKind::Put | OperationKind::Delete) =
-            (error, operation)
+            (code, operation)
         {
             self.served.fetch_add(1, Relaxed);
         }

@@ -24,3 +24,20 @@ fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
         assert_eq!(connection.pipeline("SET k v; GET k"), "OOM; nil");
     }
 }
+
+#[test]
+fn mset_with_one_oversized_value_writes_no_key() {
+    let limits = ["--partitions=8", "--max-value-size=49152", "--warn-value-size=49152"];
+    let cluster = Cluster::start_with(1, &limits);
+    let node = &cluster.nodes[0];
+    let create = ["keyspace", "create", "sharded", "--mode", "strong", "--shards", "4"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    let mut connection = RespConnection::open(node.spec.client_address);
+    // With this many keys, the command is not one transaction in a strong keyspace either.
+    let pairs: Vec<String> = (0..200).map(|number| format!("k{number} v")).collect();
+    let mset = format!("MSET {} large {}", pairs.join(" "), "v".repeat(49153));
+    for keyspace in ["default", "sharded"] {
+        let replies = connection.pipeline(&format!("SELECT {keyspace}; {mset}; DBSIZE"));
+        assert_eq!(replies, "OK; ERR; 0", "{keyspace}");
+    }
+}

@@ -1,0 +1,128 @@
+//! Records the data requests that fail before they reach the node's admission path.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, Method, Request, Uri};
+use coterie_core::cluster::access::Caller;
+use coterie_core::kv::ErrorKind;
+use coterie_core::kv::error::INVALID_ARGUMENT;
+use coterie_net::bodies::ServiceFuture;
+use coterie_node::service::Node;
+use coterie_node::service::requests::rejections::{RejectedRequest, track_handler};
+use coterie_node::telemetry::OperationKind;
+use coterie_proto::CODE_TRAILER;
+use tonic::{Code, Status};
+
+use crate::auth;
+use crate::http::{self, ErrorCode};
+
+/// The operation of each method of the `Kv` service, except `Pipeline`.
+const KV_OPERATIONS: [(&str, OperationKind); 18] = [
+    ("Append", OperationKind::Transact),
+    ("BatchGet", OperationKind::Get),
+    ("BatchPut", OperationKind::Put),
+    ("CompareAndSet", OperationKind::Transact),
+    ("Delete", OperationKind::Delete),
+    ("DeleteRange", OperationKind::DeleteRange),
+    ("Exists", OperationKind::Exists),
+    ("Get", OperationKind::Get),
+    ("GetAndSet", OperationKind::Transact),
+    ("Increment", OperationKind::Increment),
+    ("List", OperationKind::List),
+    ("ListElements", OperationKind::ReadCall),
+    ("Put", OperationKind::Put),
+    ("PutElements", OperationKind::WriteCall),
+    ("Scan", OperationKind::List),
+    ("Transact", OperationKind::Transact),
+    ("UpdateSet", OperationKind::UpdateSet),
+    ("Watch", OperationKind::Watch),
+];
+
+/// Returns the operation of a method of the `Kv` service.
+pub(crate) fn kv_operation(method: &str) -> OperationKind {
+    let entry = KV_OPERATIONS.iter().find(|(name, _)| *name == method);
+    entry.map_or(OperationKind::Unparsed, |(_, operation)| *operation)
+}
+
+/// The parts of a data request that are known before its body is read.
+pub(crate) struct RequestHead {
+    node: Arc<Node>,
+    method: Method,
+    uri: Uri,
+    caller: Option<Arc<Caller>>,
+}
+
+impl RequestHead {
+    pub(crate) fn new<B>(node: &Arc<Node>, request: &Request<B>) -> RequestHead {
+        RequestHead {
+            node: Arc::clone(node),
+            method: request.method().clone(),
+            uri: request.uri().clone(),
+            caller: auth::caller_from_extensions(request.extensions()),
+        }
+    }
+
+    /// Wraps the request's handler, and records its error unless the admission path has done so.
+    pub(crate) fn record_rejection_by(self, handler: ServiceFuture) -> ServiceFuture {
+        Box::pin(async move {
+            let (response, progress) = track_handler(handler).await;
+            let response = response?;
+            if progress.is_recorded {
+                return Ok(response);
+            }
+            let RequestHead { node, method, uri, caller } = self;
+            if let Some(ErrorCode(code)) = response.extensions().get::<ErrorCode>()
+                && let Some(code) = known_code(code.as_bytes())
+            {
+                let rejected = http::describe_rejected_request(&method, &uri, caller);
+                node.requests().record_rejection(rejected, code);
+            } else if let Some(code) = grpc_error_code(response.headers()) {
+                let operation = kv_operation(uri.path().rsplit('/').next().unwrap_or_default());
+                let keyspace = progress.keyspace();
+                let rejected =
+                    RejectedRequest { keyspace, ..RejectedRequest::new(operation, caller) };
+                node.requests().record_rejection(rejected, code);
+            }
+            Ok(response)
+        })
+    }
+}
+
+fn known_code(code: &[u8]) -> Option<&'static str> {
+    ErrorKind::ALL.iter().map(|kind| kind.code).find(|known| known.as_bytes() == code)
+}
+
+fn grpc_error_code(headers: &HeaderMap) -> Option<&'static str> {
+    rejection_code(&Status::from_header_map(headers)?)
+}
+
+/// Returns the error code for a status that rejects a request. Returns `None` if the status only
+/// reports that the client has cancelled the request or lost its connection.
+pub(crate) fn rejection_code(status: &Status) -> Option<&'static str> {
+    let code = status.metadata().get(CODE_TRAILER).and_then(|code| known_code(code.as_bytes()));
+    // The gRPC library reports messages that it cannot decode without a code of ours.
+    let is_malformed = matches!(
+        status.code(),
+        Code::InvalidArgument | Code::Internal | Code::OutOfRange | Code::Unimplemented
+    );
+    code.or(is_malformed.then_some(INVALID_ARGUMENT))
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_proto::v1;
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn every_kv_method_has_an_operation() {
+        let files = FileDescriptorSet::decode(v1::DESCRIPTORS).unwrap().file;
+        let mut services = files.iter().flat_map(|file| &file.service);
+        for method in &services.find(|service| service.name() == "Kv").unwrap().method {
+            let is_unparsed = kv_operation(method.name()) == OperationKind::Unparsed;
+            assert_eq!(is_unparsed, method.name() == "Pipeline", "{}", method.name());
+        }
+    }
+}

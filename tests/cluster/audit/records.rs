@@ -1,0 +1,123 @@
+//! The audit log and the request metrics record what happened, and not what was requested.
+
+use std::fs;
+
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
+use serde_json::Value;
+
+use crate::grpc::put_text_request;
+use crate::redis::RespConnection;
+
+const MAX_VALUE_BYTES: usize = 48 << 10;
+
+/// One node that audits all requests. Redis database 0 is the strong keyspace `s`.
+struct AuditedNode(Cluster);
+
+impl AuditedNode {
+    fn start() -> AuditedNode {
+        let mut cluster = Cluster::prepare(1, &["--partitions=8", "--redis-databases=0=s"]);
+        let log = cluster.root.path().join("audit");
+        cluster.nodes[0].spec.arguments.extend([
+            format!("--audit-log={}", log.display()),
+            "--audit-reads=*".to_owned(),
+            "--audit-writes=*".to_owned(),
+            format!("--max-value-size={MAX_VALUE_BYTES}"),
+            format!("--warn-value-size={MAX_VALUE_BYTES}"),
+        ]);
+        cluster.nodes[0].start();
+        cluster.wait_until_formed();
+        let node = &cluster.nodes[0];
+        let run = |command: &str| run_coterie_cli(node, &command.split(' ').collect::<Vec<_>>()).0;
+        assert_eq!(run("keyspace create s --mode strong --shards 1"), 0);
+        wait_until("the strong keyspace serves", WAIT_TIMEOUT, || match run("put -k s ready v") {
+            0 => Ok(()),
+            code => Err(code),
+        });
+        AuditedNode(cluster)
+    }
+
+    fn node(&self) -> &NodeProcess {
+        &self.0.nodes[0]
+    }
+
+    fn redis(&self) -> RespConnection {
+        RespConnection::open(self.node().spec.client_address)
+    }
+
+    /// Stops the node, and returns the events that followed the setup.
+    fn stop(mut self) -> Vec<Value> {
+        assert!(self.0.nodes[0].terminate().success());
+        let text = fs::read_to_string(self.0.root.path().join("audit")).expect("a log");
+        let mut events: Vec<Value> =
+            text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        let ready = events.iter().rposition(|event| event["key"] == "ready");
+        events.split_off(ready.expect("the event of the setup") + 1)
+    }
+}
+
+/// Formats those of the space-separated `fields` that each event has.
+fn summarize(events: &[Value], fields: &str) -> Vec<String> {
+    let summary = |event: &Value| {
+        let values = fields.split(' ').filter_map(|field| event[field].as_str());
+        values.collect::<Vec<_>>().join(" ")
+    };
+    events.iter().map(summary).collect()
+}
+
+/// Returns the value of `coterie_requests_total` for `"KEYSPACE OPERATION RESULT"`.
+fn request_count(metrics: &str, labels: &str) -> u64 {
+    let labels: Vec<&str> = labels.split(' ').collect();
+    let series = format!(
+        r#"coterie_requests_total{{keyspace="{}",operation="{}",result="{}"}} "#,
+        labels[0], labels[1], labels[2]
+    );
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+    value.map_or(0, |value| value.parse().expect("an integer"))
+}
+
+#[test]
+fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
+    let audited = AuditedNode::start();
+    let node = audited.node();
+    let raw = [("content-type", "application/octet-stream")];
+    node.http_request("PUT", "/v1/s/raw", &raw, &vec![0; MAX_VALUE_BYTES + 1]).expect_status(413);
+    // This body is within its limit, so the admission path rejects its value.
+    node.put("/kv/json", &"v".repeat(MAX_VALUE_BYTES + 1)).expect_status(413);
+    node.http_request("POST", "/v1/s", &[], b"{").expect_status(400);
+    node.get("/kv/query?unknown=1").expect_status(400);
+    let grpc = node.grpc_clients();
+    let oversized = put_text_request("message", &"v".repeat(5 << 20));
+    grpc.block_on(grpc.kv().put(oversized)).expect_err("an oversized message");
+    let empty = v1::PutRequest { keyspace: "s".to_owned(), ..v1::PutRequest::default() };
+    grpc.block_on(grpc.kv().put(empty)).expect_err("a request without a key");
+    let batch = v1::BatchGetRequest { keys: vec![String::new()], ..Default::default() };
+    grpc.block_on(grpc.kv().batch_get(batch)).expect("a result for each item");
+    drop(grpc);
+    let commands = "GET; SELECT default; LPUSH list a";
+    assert_eq!(audited.redis().pipeline(commands), "ERR; OK; ERR");
+
+    let expected = [
+        "s put too_large",
+        "default put too_large",
+        "s transact invalid_argument",
+        "default get invalid_argument",
+        "other put too_large",
+        "s put invalid_argument",
+        "default get invalid_argument",
+        "s read_call invalid_argument",
+        "default write_call invalid_argument",
+    ];
+    let metrics = node.get("/metrics").text();
+    for labels in expected {
+        let count = expected.iter().filter(|other| **other == labels).count();
+        assert_eq!(request_count(&metrics, labels), count as u64, "{labels}");
+    }
+    let events = audited.stop();
+    // The keyspace of the oversized message is not known.
+    let expected = expected.map(|labels| labels.trim_start_matches("other "));
+    assert_eq!(summarize(&events, "keyspace event outcome"), expected);
+    assert_eq!(events[0]["key"], "raw");
+}
