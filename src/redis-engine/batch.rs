@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use crate::command::{Argument, Blocked, Publication, ScriptLimits};
 use crate::reply::RespValue;
+use crate::report::UnitReport;
 
 /// A command name followed by its arguments. `GET key` and `SET key value` are stored inline.
 pub type CommandArguments = SmallVec<[Argument; 3]>;
@@ -89,4 +90,6 @@ pub struct BatchReply {
     pub blocked: Option<Blocked>,
     /// The messages that the units published.
     pub publications: Vec<Publication>,
+    /// The reports on the executed units that have one, in order.
+    pub reports: Vec<UnitReport>,
 }

@@ -12,6 +12,7 @@ use crate::arguments::to_key;
 use crate::batch::{Batch, BatchReply, CommandArguments, Unit, WatchedKey};
 use crate::command::{Argument, CommandError, CommandResult, Context, Effect};
 use crate::reply::RespValue;
+use crate::report::{Failure, UnitReport};
 use crate::table;
 
 /// A batch ends early once its replies exceed this size. The replies of a batch that writes are
@@ -71,6 +72,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         resolve: table::resolve,
     };
     let mut replies = Vec::with_capacity(batch.units.len());
+    let mut reports = Vec::new();
     let mut reply_bytes = 0;
     // The keys that blocked clients wait for, and that the units so far have written.
     let mut ready_keys = BTreeSet::new();
@@ -81,7 +83,10 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         }
         let savepoint = context.transaction.savepoint();
         let publication_count = context.publications.len();
-        let result = execute_unit(&mut context, unit);
+        let mut report = UnitReport { position: replies.len(), ..UnitReport::default() };
+        let result = execute_unit(&mut context, unit, &mut report);
+        let result = result.inspect_err(|error| report.set_error(error));
+        reply_bytes += report.size_bytes();
         let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
         let is_out_of_space = result.as_ref().is_err_and(exceeds_call_limit);
         let reply = result.unwrap_or_else(RespValue::from);
@@ -96,10 +101,13 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
             context.publications.truncate(publication_count);
             break;
         }
+        if !report.is_empty() {
+            reports.push(report);
+        }
         // Every timeout is a null array, even if the command returns a null string in a script.
         replies.push(if blocked.is_some() { RespValue::NullArray } else { reply });
         if blocked.is_some() {
-            return BatchReply { replies, blocked, publications: Vec::new() };
+            return BatchReply { replies, blocked, publications: Vec::new(), reports };
         }
         let is_aborted = context.transaction.abort_reason().is_some();
         let has_more = replies.len() < batch.units.len();
@@ -112,7 +120,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
             ready_keys.extend(written.filter(|key| environment.is_awaited(key)).cloned());
         }
     }
-    BatchReply { replies, blocked: None, publications: context.publications }
+    BatchReply { replies, blocked: None, publications: context.publications, reports }
 }
 
 /// Returns whether the unit is a blocking command. Those do not block in transactions and scripts.
@@ -137,18 +145,23 @@ fn exceeds_call_limit(error: &CommandError) -> bool {
 }
 
 /// Executes a unit. If it fails, it has no effect.
-fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
+fn execute_unit(
+    context: &mut Context<'_, '_>,
+    unit: &Unit,
+    report: &mut UnitReport,
+) -> CommandResult {
     let savepoint = context.transaction.savepoint();
     let publication_count = context.publications.len();
     let result = match unit {
-        Unit::Command(arguments) => context.run(arguments),
+        Unit::Command(arguments) => report.run(context, 0, arguments),
         Unit::Transaction { watched, commands } => {
             for key in watched {
                 if has_changed(context.transaction, key)? {
+                    report.failure = Some(Failure::Discarded);
                     return Ok(RespValue::NullArray);
                 }
             }
-            execute_transaction(context, commands)
+            execute_transaction(context, commands, report)
         }
     };
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
@@ -174,6 +187,7 @@ fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
 fn execute_transaction(
     context: &mut Context<'_, '_>,
     commands: &[CommandArguments],
+    report: &mut UnitReport,
 ) -> CommandResult {
     let _scope = context.transaction.environment().memory().enter_scope();
     let savepoint = context.transaction.savepoint();
@@ -183,7 +197,7 @@ fn execute_transaction(
         context.transaction.compact_undo_log(savepoint);
         context.transaction.check_deadline()?;
         let publication_count = context.publications.len();
-        let reply = match context.run(arguments) {
+        let reply = match report.run(context, replies.len(), arguments) {
             Err(error) if error.is_fatal() => return Err(error),
             result => result.unwrap_or_else(RespValue::from),
         };

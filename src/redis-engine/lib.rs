@@ -9,7 +9,8 @@
 //! * [`table`] lists the commands, [`command`] defines what a command is, and [`route`] where it is
 //!   executed in each kind of keyspace.
 //! * `commands` implements them, with one module for each family. [`script`] runs Lua scripts.
-//! * [`batch`] defines the input and output of a call, and `executor` executes it.
+//! * [`batch`] defines the input and output of a call, and `executor` executes it. [`report`]
+//!   describes the execution for the metrics and the audit log.
 //! * [`arguments`], [`glob`] and [`reply`] parse arguments and encode replies. [`counts`],
 //!   [`ranges`], [`scan`] and [`time_unit`] handle the arguments that several families share, and
 //!   [`options`] those of the commands that the client's node may execute too.
@@ -24,6 +25,7 @@ pub mod glob;
 pub mod options;
 pub mod ranges;
 pub mod reply;
+pub mod report;
 pub mod route;
 pub mod scan;
 pub mod script;

@@ -6,9 +6,10 @@ use coterie_core::codec::{Codec, Format, MAX_DEPTH, Reader, codec_enum, codec_st
 use crate::batch::{Batch, BatchReply, Unit, WatchedKey};
 use crate::command::{Blocked, Publication, ScriptLimits};
 use crate::reply::RespValue;
+use crate::report::{CommandReport, Failure, UnitReport};
 
 const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 2 };
-const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 2 };
+const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
 pub(crate) const MAX_REPLY_DEPTH: usize = MAX_DEPTH - 2;
@@ -50,7 +51,9 @@ codec_structs! {
     ScriptLimits { max_time_ms, max_memory_bytes }
     WatchedKey { key, existed, revision }
 
-    BatchReply { replies, blocked, publications }
+    BatchReply { replies, blocked, publications, reports }
+    UnitReport { position, failure, commands }
+    CommandReport { position, failure }
     Blocked { keys, timeout_ms }
     Publication { channel, message }
 }
@@ -58,6 +61,16 @@ codec_structs! {
 codec_enum! { Unit {
     0 => (Unit::Command(arguments)) arguments;
     1 => (Unit::Transaction { watched, commands }) watched, commands;
+} }
+
+codec_enum! { Failure {
+    0 => (Failure::Denied(key)) key;
+    1 => (Failure::WrongValue);
+    2 => (Failure::TooLarge);
+    3 => (Failure::DiskFull);
+    4 => (Failure::Discarded);
+    5 => (Failure::AfterWrites);
+    6 => (Failure::Other);
 } }
 
 // A tag is the RESP3 type marker where there is one.
@@ -113,7 +126,10 @@ mod tests {
         ];
         let blocked = Some(Blocked { keys: vec!["k".into()], timeout_ms: Some(5) });
         let publications = vec![Publication { channel: "c".into(), message: "m".into() }];
-        BatchReply { replies, blocked, publications }
+        let denied = CommandReport { position: 1, failure: Some(Failure::Denied("k".into())) };
+        let failure = Some(Failure::Discarded);
+        let reports = vec![UnitReport { position: 2, failure, commands: vec![denied] }];
+        BatchReply { replies, blocked, publications, reports }
     }
 
     #[test]

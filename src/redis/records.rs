@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use coterie_core::cluster::access::Caller;
 use coterie_node::service::Node;
+use coterie_node::service::audit::CallPart;
 use coterie_node::service::requests::rejections::RejectedRequest;
 use coterie_node::telemetry::OperationKind;
 use coterie_redis_engine::arguments::to_key;
-use coterie_redis_engine::batch::Unit;
+use coterie_redis_engine::batch::{BatchReply, Unit};
 use coterie_redis_engine::command::{Argument, Effect, KeySpec};
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::report::Failure;
 use coterie_redis_engine::table;
 
 use crate::errors::error_code;
 
-/// Records the commands of one caller in one keyspace that the admission path does not see.
+/// Describes and records the commands of one caller in one keyspace.
 #[derive(Clone, Copy)]
 pub(crate) struct Recorder<'a> {
     pub(crate) node: &'a Node,
@@ -23,6 +25,37 @@ pub(crate) struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
+    /// Returns one part for each command that a call has executed, or for all commands if the call
+    /// has no reply. The units that the leader has not executed are sent again.
+    pub(crate) fn describe_call(self, units: &[Unit], reply: Option<&BatchReply>) -> Vec<CallPart> {
+        let needs_keys = reply.is_none() || self.node.audit().is_keyspace_audited(self.keyspace);
+        let executed = reply.map_or(units.len(), |reply| reply.replies.len());
+        let mut reports = reply.into_iter().flat_map(|reply| &reply.reports).peekable();
+        let mut parts = Vec::with_capacity(executed);
+        for (unit_position, unit) in units.iter().enumerate().take(executed) {
+            let report = reports.next_if(|report| report.position == unit_position);
+            for (position, arguments) in unit.commands().iter().enumerate() {
+                let Some(command) = table::find(&arguments[0]) else { continue };
+                let failure = report.and_then(|report| report.failure_of(position));
+                let mut part = CallPart {
+                    command: command.name,
+                    writes: command.effect != Effect::Read,
+                    error: failure.map(Failure::code),
+                    is_partial: failure == Some(&Failure::AfterWrites),
+                    ..CallPart::default()
+                };
+                if let Some(Failure::Denied(key)) = failure {
+                    part.denied_key = Some(key.clone());
+                }
+                if needs_keys {
+                    part.keys = command.key_arguments(arguments).map(to_key).collect();
+                }
+                parts.push(part);
+            }
+        }
+        parts
+    }
+
     /// Records that this node has rejected a command, if the command accesses keys.
     pub(crate) fn reject_command(self, arguments: &[Argument], error: &RespValue) {
         let command = table::find(&arguments[0]);

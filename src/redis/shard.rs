@@ -1,5 +1,6 @@
 //! Sends commands to the leader of one shard, and waits on behalf of blocking commands.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,7 +8,6 @@ use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
-use coterie_node::context::audit::{CallPart, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL};
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
 use coterie_redis_engine::command::Effect;
@@ -172,14 +172,17 @@ async fn call(
         return Err(error);
     }
     let call = build_call(database, shard, units, max_wait);
-    let parts = |output: &Bytes| audited_parts(units, output);
-    let output = client.unless_abandoned(|| client.node.procedures().call(call, &parts)).await?;
-    let reply = BatchReply::decode(output);
-    let mut reply = reply
-        .filter(|reply| (1..=units.len()).contains(&reply.replies.len()))
-        .ok_or_else(|| RequestError::Unfinished {
-            reason: "the leader's reply cannot be decoded".to_owned(),
-        })?;
+    let decoded = OnceLock::new();
+    let parts = |output: Option<&Bytes>| {
+        let reply = output.and_then(|output| BatchReply::decode(output.clone()));
+        let reply = reply.filter(|reply| (1..=units.len()).contains(&reply.replies.len()));
+        let reply = reply.map(|reply| decoded.get_or_init(|| reply));
+        database.recorder().describe_call(units, reply)
+    };
+    client.unless_abandoned(|| client.node.procedures().call(call, &parts)).await?;
+    let mut reply = decoded.into_inner().ok_or_else(|| RequestError::Unfinished {
+        reason: "the leader's reply cannot be decoded".to_owned(),
+    })?;
     for (reply, unit) in reply.replies.iter_mut().zip(units) {
         *reply = client.replies.admit(std::mem::take(reply), is_read_only(unit));
     }
@@ -225,39 +228,6 @@ fn build_call(
     let extra_time = script_time + TIMEOUT_PER_ARGUMENT * argument_count;
     call.options.timeout = Some(database.timeout() + extra_time);
     call
-}
-
-/// Describes the units that the leader has executed for the audit log. The others are sent again.
-fn audited_parts(units: &[Unit], output: &Bytes) -> Vec<CallPart> {
-    // If the reply cannot be decoded, any unit may have taken effect.
-    let replies = BatchReply::decode(output.clone()).map(|reply| reply.replies);
-    let executed = replies.as_ref().map_or(units.len(), Vec::len);
-    let mut parts = Vec::new();
-    for (position, unit) in units.iter().enumerate().take(executed) {
-        let mut keys = Vec::new();
-        let mut has_script = false;
-        for arguments in unit.commands() {
-            let Some(command) = table::find(&arguments[0]) else { continue };
-            keys.extend(command.key_arguments(arguments).map(|key| Key(key.clone())));
-            has_script |= command.route == Route::Script;
-        }
-        let is_error = |reply: &RespValue| reply.error_text().is_some();
-        let outcome = match (unit, replies.as_ref().map(|replies| &replies[position])) {
-            (_, None) => OUTCOME_PARTIAL,
-            // A script can write keys and then return any error.
-            (Unit::Command(_), Some(RespValue::Error(_))) if has_script => OUTCOME_PARTIAL,
-            (Unit::Command(_), Some(RespValue::Error(_))) => OUTCOME_FAILED,
-            (Unit::Command(_), Some(_)) => OUTCOME_DONE,
-            (_, Some(RespValue::Array(all))) if !all.iter().any(is_error) => OUTCOME_DONE,
-            (_, Some(RespValue::Array(all))) if has_script || !all.iter().all(is_error) => {
-                OUTCOME_PARTIAL
-            }
-            // The transaction was aborted, or all of its commands failed.
-            (_, Some(_)) => OUTCOME_FAILED,
-        };
-        parts.push(CallPart { keys, outcome });
-    }
-    parts
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

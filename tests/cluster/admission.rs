@@ -20,7 +20,7 @@ mod table;
 mod testbed;
 
 use self::pass::{Expect, Options, Pass, Rejection};
-use self::records::send_and_check_records;
+use self::records::{count_served_requests, send_and_check_records};
 use self::report::Report;
 use self::table::{Cell, Effect, Protocol};
 use self::testbed::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Node, Testbed, User};
@@ -94,9 +94,12 @@ impl Rules {
         self.check("Every request needs credentials", sent_by(User::Anonymous), &|_| {
             Some(Expect::Rejected(UNAUTHENTICATED))
         });
+        let mut admin = self.testbed.connect(Node::Coordinator, User::Admin);
+        let served = count_served_requests(&mut admin);
         self.check("Permissions for other keys grant nothing", sent_by(User::Outsider), &|_| {
             Some(denied)
         });
+        assert_eq!(count_served_requests(&mut admin), served, "a denied request is counted as ok");
         self.check(
             "The read permission grants exactly the reads",
             sent_by(User::Reader),

@@ -152,7 +152,7 @@ fn redis_commands_are_audited_with_their_own_outcomes() {
     };
     assert_eq!(outcomes("small"), ["done"], "{text}");
     assert_eq!(outcomes("large"), ["failed"], "{text}");
-    assert_eq!(outcomes("mixed"), ["partial", "partial"], "{text}");
+    assert_eq!(outcomes("mixed"), ["done", "failed"], "{text}");
     assert_eq!(outcomes(&long_key), ["too_large"], "{text}");
     assert_eq!(outcomes("quorum"), ["too_large"], "{text}");
     assert!(outcomes("kept").is_empty(), "{text}");

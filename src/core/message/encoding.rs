@@ -24,7 +24,6 @@ use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
 use crate::shard::procedure::ProcedureId;
 use crate::shard::procedure::call::{Call, CallResponse};
-use crate::shard::procedure::transaction::DeniedAccess;
 use crate::shard::verification::{DigestSample, ReplicaReport, RowCondition};
 use crate::shard::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
@@ -210,7 +209,6 @@ codec_structs! {
     DigestSample { index, digest }
 
     Call { procedure, input, permissions, user, session, is_retry, max_wait, time_left }
-    DeniedAccess { key, is_write }
 }
 
 codec_enum! { KeyPermissions {
@@ -220,7 +218,7 @@ codec_enum! { KeyPermissions {
 } }
 
 codec_enum! { CallResponse {
-    0 => (CallResponse::Replied { reply, denied, is_logged }) reply, denied, is_logged;
+    0 => (CallResponse::Replied { reply, is_logged }) reply, is_logged;
     1 => (CallResponse::ReplyDiscarded);
     2 => (CallResponse::Locked(key)) key;
     3 => (CallResponse::SessionRejected(error)) error;

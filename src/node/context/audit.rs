@@ -84,15 +84,6 @@ const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", OUTC
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
 const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
 
-/// A part of a call to a procedure that has its own outcome, such as one Redis command.
-#[derive(Debug)]
-pub struct CallPart {
-    /// The keys that the part declares.
-    pub keys: Vec<Key>,
-    /// [`OUTCOME_DONE`], [`OUTCOME_FAILED`] or [`OUTCOME_PARTIAL`].
-    pub outcome: &'static str,
-}
-
 /// An audited action. It is logged when dropped, so that requests canceled by the client are
 /// recorded too.
 pub struct AuditEvent {
@@ -119,6 +110,8 @@ pub struct AuditEvent {
     /// authentication failure is always logged: `AuditEvent::set_outcome` then sets the outcome
     /// even if it was `None`.
     pub outcome: Option<&'static str>,
+    /// The error code, if the outcome is [`OUTCOME_FAILED`] or [`OUTCOME_PARTIAL`].
+    pub(crate) error: Option<&'static str>,
 }
 
 impl AuditEvent {
@@ -141,6 +134,7 @@ impl AuditEvent {
             key_count: 0,
             request: None,
             outcome: Some(OUTCOME_UNKNOWN),
+            error: None,
         }
     }
 
@@ -160,14 +154,15 @@ impl AuditEvent {
         self.outcome = self.outcome.and(Some(code));
     }
 
-    /// Logs each part of a call in place of this event.
-    pub(crate) fn log_parts(&mut self, parts: Vec<CallPart>) {
-        for CallPart { keys, outcome } in parts {
-            self.keys = keys;
-            self.outcome = Some(outcome);
-            self.push_lines();
-        }
-        self.outcome = None;
+    /// Creates the event for a part of this event's request, with the same caller and keyspace. It
+    /// has no outcome yet.
+    pub(crate) fn for_part(&self, event: &'static str, command: &'static str) -> AuditEvent {
+        let mut part = AuditEvent::new(&self.log, event, self.address);
+        part.command = Some(command);
+        part.user.clone_from(&self.user);
+        part.keyspace.clone_from(&self.keyspace);
+        part.outcome = None;
+        part
     }
 
     /// Formats the log line for `key`.
@@ -194,6 +189,7 @@ impl AuditEvent {
             ("keys", (self.key_count > 1).then(|| self.key_count.into())),
             ("request", self.request.clone()),
             ("outcome", self.outcome.map(Value::from)),
+            ("error", self.error.map(Value::from)),
         ];
         format_json_line(wall_ms, &self.log.node, &fields)
     }

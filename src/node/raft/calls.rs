@@ -496,7 +496,7 @@ impl GroupReplica {
 fn to_response(reply: CommandReply) -> CallResponse {
     match reply {
         CommandReply::Called { reply: Some(reply), .. } => {
-            CallResponse::Replied { reply, denied: None, is_logged: true }
+            CallResponse::Replied { reply, is_logged: true }
         }
         CommandReply::Rejected(WriteRejection::Session(error)) => {
             CallResponse::SessionRejected(error)

@@ -3,11 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coterie_core::kv::RequestOptions;
+use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::types::Key;
 
 use crate::config::Config;
-use crate::context::audit::{AuditEvent, AuditLog, OUTCOME_REJECTED};
+use crate::context::audit::{
+    AuditEvent, AuditLog, OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL,
+    OUTCOME_REJECTED,
+};
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::telemetry::OperationKind;
@@ -26,6 +29,24 @@ pub(crate) struct DataAccess {
 
 impl DataAccess {
     pub(crate) const READ: DataAccess = DataAccess { reads: true, writes: false };
+}
+
+/// A part of a call to a procedure that has its own outcome, such as one Redis command.
+#[derive(Debug, Default)]
+pub struct CallPart {
+    /// The name of the command.
+    pub command: &'static str,
+    /// Whether the command may write.
+    pub writes: bool,
+    /// The keys that the command names. They may be omitted if the call has a reply and its keyspace
+    /// is not [audited](AuditService::is_keyspace_audited).
+    pub keys: Vec<Key>,
+    /// The error code, if the command failed at the leader.
+    pub error: Option<&'static str>,
+    /// Whether the command changed keys before it failed.
+    pub is_partial: bool,
+    /// The key on which the caller lacked a permission.
+    pub denied_key: Option<Key>,
 }
 
 /// Decides which requests and connections are recorded in the audit log.
@@ -53,6 +74,42 @@ impl AuditService {
     pub fn audit_rejected_connection(&self, event: &'static str, from: Option<SocketAddr>) {
         if let Some(log) = &self.log {
             AuditEvent::new(log, event, from).outcome = Some(OUTCOME_REJECTED);
+        }
+    }
+
+    /// Returns whether the reads or the writes in a keyspace are logged.
+    pub fn is_keyspace_audited(&self, keyspace: &str) -> bool {
+        self.log.is_some() && self.is_audited(DataAccess { reads: true, writes: true }, keyspace)
+    }
+
+    /// Logs one part of a call. `call` is the event that was started for the whole call, and `error`
+    /// is set if the call has no reply.
+    pub(super) fn log_part(
+        &self,
+        call: &AuditEvent,
+        options: &RequestOptions,
+        part: CallPart,
+        error: Option<&RequestError>,
+    ) {
+        let access = DataAccess { reads: true, writes: part.writes };
+        let is_audited = call.outcome.is_some() && self.is_audited(access, options.keyspace_name());
+        let new_event = || call.for_part(OperationKind::for_call(part.writes).name(), part.command);
+        if let Some(error) = error {
+            let mut event = new_event();
+            event.keys = part.keys;
+            event.outcome = call.outcome.filter(|_| is_audited);
+            event.set_outcome(Some(error));
+        } else if let Some(key) = part.denied_key {
+            let mut event = new_event();
+            event.user =
+                call.user.clone().or_else(|| self.access.caller_name(options.caller.as_deref()));
+            event.keys = vec![key];
+            event.outcome = Some(OUTCOME_DENIED);
+        } else if is_audited {
+            let mut event = new_event();
+            event.keys = part.keys;
+            event.outcome = Some(part_outcome(part.error, part.is_partial));
+            event.error = part.error;
         }
     }
 
@@ -97,5 +154,13 @@ impl AuditService {
             audit_event.outcome = None;
         }
         Some(Box::new(audit_event))
+    }
+}
+
+fn part_outcome(error: Option<&str>, is_partial: bool) -> &'static str {
+    match error {
+        None => OUTCOME_DONE,
+        Some(_) if is_partial => OUTCOME_PARTIAL,
+        Some(_) => OUTCOME_FAILED,
     }
 }

@@ -112,7 +112,7 @@ impl ElementService {
             ElementOperation::List { .. } => 0,
         };
         let described = DataRequest {
-            operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
+            operation: OperationKind::for_call(writes),
             options: &options,
             scope: Scope::Key { key, access, input_bytes: input.len(), largest_value_bytes },
         };

@@ -13,12 +13,11 @@ use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{CallMode, MAX_CALL_WAIT};
-use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 
-use crate::context::audit::CallPart;
+use crate::service::audit::CallPart;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
-use crate::shard::procedure_client::{CallReply, ShardCall};
+use crate::shard::procedure_client::ShardCall;
 use crate::telemetry::OperationKind;
 
 /// A client's call to a procedure in one shard of a strong keyspace.
@@ -98,19 +97,20 @@ impl ProcedureService {
     ///
     /// Dropping the future cancels the call, unless its writes are already in the Raft log.
     ///
-    /// Only the caller understands the reply, so `parts` must report to the audit log which parts of the
-    /// call were executed, and with what outcome. It is not called unless the keyspace is audited.
+    /// Only the caller understands the input and the reply, so `parts` must describe the call for
+    /// the metrics and the audit log. Given a reply, it returns the parts that were executed.
+    /// Otherwise it returns all parts.
     ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the call may have taken effect.
     pub async fn call(
         &self,
         call: ProcedureCall,
-        parts: &(dyn Fn(&Bytes) -> Vec<CallPart> + Sync),
+        parts: &(dyn Fn(Option<&Bytes>) -> Vec<CallPart> + Sync),
     ) -> Result<Bytes, RequestError> {
         let writes = call.mode != CallMode::ReadOnly;
         let described = DataRequest {
-            operation: if writes { OperationKind::WriteCall } else { OperationKind::ReadCall },
+            operation: OperationKind::for_call(writes),
             options: &call.options,
             scope: Scope::Call {
                 declared_keys: &call.keys,
@@ -120,15 +120,11 @@ impl ProcedureService {
                 max_wait: call.max_wait.min(MAX_CALL_WAIT),
             },
         };
-        self.requests.serve(&described, |admitted| execute(admitted, &call, parts)).await
+        self.requests.serve_in_parts(&described, |admitted| execute(admitted, &call), parts).await
     }
 }
 
-async fn execute(
-    admitted: Admitted<'_>,
-    call: &ProcedureCall,
-    parts: &(dyn Fn(&Bytes) -> Vec<CallPart> + Sync),
-) -> Result<Bytes, RequestError> {
+async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, RequestError> {
     let shard_call = ShardCall {
         group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
         procedure: call.procedure,
@@ -139,12 +135,7 @@ async fn execute(
         max_wait: call.max_wait.min(MAX_CALL_WAIT),
         timeout: admitted.timeout,
     };
-    let audit_event = admitted.start_audit_of_parts();
-    let reply = call_leader(&admitted, &shard_call).await?;
-    if let Some(mut audit_event) = audit_event {
-        audit_event.log_parts(parts(&reply));
-    }
-    Ok(reply)
+    call_leader(&admitted, &shard_call).await
 }
 
 /// Executes an admitted call at the shard's leader, and returns the procedure's reply.
@@ -154,7 +145,7 @@ pub(super) async fn call_leader(
 ) -> Result<Bytes, RequestError> {
     let group = call.group;
     let attached = admitted.attached;
-    let CallReply { reply, denied } = attached.procedures.call(call).await.map_err(|error| {
+    let reply = attached.procedures.call(call).await.map_err(|error| {
         if error.outcome() != Outcome::Unknown && attached.groups.gateway.is_group_dropped(group) {
             let name = admitted.options().keyspace_name().to_owned();
             return RequestError::UnknownKeyspace { name };
@@ -162,9 +153,6 @@ pub(super) async fn call_leader(
         error
     })?;
     admitted.charge(0, reply.len());
-    if let Some(DeniedAccess { key, is_write }) = denied {
-        admitted.audit_denied_access(&key, is_write);
-    }
     Ok(reply)
 }
 

@@ -50,7 +50,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::{AuditService, DataAccess, UNPARSED_KEYSPACE};
+use crate::service::audit::{AuditService, CallPart, DataAccess, UNPARSED_KEYSPACE};
 use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
@@ -88,12 +88,26 @@ impl RequestService {
     }
 
     /// Admits a request, runs `execute` unless it is rejected, and records the outcome.
-    ///
-    /// This is instantiated once for each service, so the rules are in non-generic methods.
-    pub(super) async fn serve<'r, T, F>(
+    pub(super) fn serve<'r, T, F>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
         execute: impl FnOnce(Admitted<'r>) -> F,
+    ) -> impl Future<Output = Result<T, RequestError>>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        self.serve_in_parts(request, execute, |_| Vec::new())
+    }
+
+    /// Like [`Self::serve`], but records the parts of the request in its place, if it has any.
+    /// `parts` derives them from the result, which is `None` after an error.
+    ///
+    /// This is instantiated once for each service, so the rules are in non-generic methods.
+    pub(super) async fn serve_in_parts<'r, T, F>(
+        self: &'r Arc<Self>,
+        request: &'r DataRequest<'r>,
+        execute: impl FnOnce(Admitted<'r>) -> F,
+        parts: impl FnOnce(Option<&T>) -> Vec<CallPart>,
     ) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, RequestError>>,
@@ -104,7 +118,8 @@ impl RequestService {
             Some(span) => Box::pin(span.instrument(self.run(request, started, execute))).await,
             None => self.run(request, started, execute).await,
         };
-        self.record_outcome(request, started, audit_event, outcome.as_ref().err());
+        let parts = parts(outcome.as_ref().ok());
+        self.record_outcome(request, started, audit_event, parts, outcome.as_ref().err());
         outcome
     }
 
@@ -242,7 +257,13 @@ impl RequestService {
                 audit_event.keys = vec![items[0].key.clone()];
                 audit_event.key_count = items.len();
             }
-            self.record_outcome(&request, self.local.env.now(), audit_event, Some(&denial));
+            self.record_outcome(
+                &request,
+                self.local.env.now(),
+                audit_event,
+                Vec::new(),
+                Some(&denial),
+            );
             return Err(denial);
         }
         Ok(())
@@ -361,20 +382,31 @@ impl RequestService {
         &self,
         request: &DataRequest<'_>,
         started: Moment,
-        audit_event: Option<Box<AuditEvent>>,
+        mut audit_event: Option<Box<AuditEvent>>,
+        parts: Vec<CallPart>,
         error: Option<&RequestError>,
     ) {
         mark_recorded();
         // The time for which a call may be parked is not latency.
         let latency = self.local.env.now().since(started).saturating_sub(request.scope.max_wait());
         let keyspace = request.options.keyspace.as_deref();
-        self.local.metrics.requests.record(keyspace, request.operation, error, latency);
-        if let Some(mut audit_event) = audit_event {
-            audit_event.set_outcome(error);
-            // A reply does not mean that a call succeeded. Its parts have been logged instead.
-            if error.is_none() && matches!(request.scope, Scope::Call { .. }) {
-                audit_event.outcome = None;
+        let metrics = &self.local.metrics.requests;
+        if parts.is_empty() {
+            metrics.record(keyspace, request.operation, error, latency);
+            if let Some(audit_event) = &mut audit_event {
+                audit_event.set_outcome(error);
             }
+            return;
+        }
+        for part in parts {
+            let code = error.map(RequestError::code).or(part.error);
+            metrics.record_code(keyspace, OperationKind::for_call(part.writes), code, latency);
+            if let Some(call) = &audit_event {
+                self.audit.log_part(call, request.options, part, error);
+            }
+        }
+        if let Some(call) = &mut audit_event {
+            call.outcome = None;
         }
     }
 
@@ -454,29 +486,6 @@ impl<'r> Admitted<'r> {
         };
         let writes = self.request.scope.access(Some(&self.keyspace)).writes;
         Ok(if writes { permissions } else { permissions.into_read_only() })
-    }
-
-    /// Returns the event in which to log the parts of a call, if the call is audited. It must be
-    /// created before the call, because the caller's token may be invalid afterward.
-    pub(super) fn start_audit_of_parts(&self) -> Option<Box<AuditEvent>> {
-        let mut audit_event = self.service.start_audit_event(self.request)?;
-        // If the call fails, the event of the whole request is logged instead.
-        audit_event.outcome.take().map(|_| audit_event)
-    }
-
-    /// Audits an access that the shard's leader denied. The rest of the call may have taken effect,
-    /// so the denial gets an event of its own.
-    pub(super) fn audit_denied_access(&self, key: &Key, writes: bool) {
-        let access = DataAccess { reads: !writes, writes };
-        let denied = DataRequest {
-            scope: Scope::Key { key, access, input_bytes: 0, largest_value_bytes: 0 },
-            ..*self.request
-        };
-        if let Err(denial) = self.service.authorize(self.attached, &self.keyspace, &denied)
-            && let Some(mut audit_event) = self.service.start_audit_event(&denied)
-        {
-            audit_event.set_outcome(Some(&denial));
-        }
     }
 
     /// Lets the request continue to read `keyspace`, which must be its own, after it has returned.

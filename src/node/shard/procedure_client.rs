@@ -19,7 +19,6 @@ use coterie_core::shard::command::{RequestFingerprint, SessionTag};
 use coterie_core::shard::cross_shard::ReservedKeys;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
-use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::types::{ClientId, GroupId, Key, Moment};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -60,13 +59,6 @@ pub(crate) struct ShardCall {
     pub(crate) max_wait: Duration,
     /// How long the call may take, in addition to `max_wait`.
     pub(crate) timeout: Duration,
-}
-
-/// The result of a call that was executed.
-pub(crate) struct CallReply {
-    pub(crate) reply: Bytes,
-    /// The first access that the caller's permissions did not allow.
-    pub(crate) denied: Option<DeniedAccess>,
 }
 
 /// A session of this node in one shard.
@@ -139,7 +131,7 @@ impl ProcedureClient {
     ///
     /// # Errors
     /// Any [`RequestError`]. Its outcome indicates whether the call may have taken effect.
-    pub(crate) async fn call(&self, call: &ShardCall) -> Result<CallReply, RequestError> {
+    pub(crate) async fn call(&self, call: &ShardCall) -> Result<Bytes, RequestError> {
         let started = self.client.env.now();
         let deadline = started + call.max_wait + call.timeout;
         let mut request = CallInFlight {
@@ -199,13 +191,13 @@ impl CallInFlight<'_> {
         &mut self,
         response: CallResponse,
         retries: &RetryState<'_>,
-    ) -> AttemptResult<CallReply> {
+    ) -> AttemptResult<Bytes> {
         match response {
-            CallResponse::Replied { reply, denied, is_logged } => {
+            CallResponse::Replied { reply, is_logged } => {
                 if is_logged && let Some(lease) = &mut self.lease {
                     lease.session.refreshed = self.started;
                 }
-                Ok(Attempt::Done(CallReply { reply, denied }))
+                Ok(Attempt::Done(reply))
             }
             CallResponse::Locked(key) => {
                 // The call was aborted at its first access to the key, and may write it later.
@@ -245,9 +237,9 @@ impl CallInFlight<'_> {
 }
 
 impl RetriedRequest for CallInFlight<'_> {
-    type Output = CallReply;
+    type Output = Bytes;
 
-    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<CallReply> {
+    async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Bytes> {
         let RetryState { client, deadline, .. } = *retries;
         let call = self.call;
         // A parked call would keep its reservation, and hold back transactions for no reason. The

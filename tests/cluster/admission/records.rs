@@ -91,6 +91,13 @@ pub(super) fn send_and_check_records(
     outcomes.concat()
 }
 
+/// Returns the number of requests that have succeeded, for each keyspace and operation with any.
+pub(super) fn count_served_requests(admin: &mut Client) -> BTreeMap<String, u64> {
+    let mut counts = scrape_metrics(admin, REQUESTS_METRIC);
+    counts.retain(|labels, count| labels.contains(r#"result="ok""#) && *count > 0);
+    counts
+}
+
 /// Waits until `read` returns the records of all rounds, and splits them at the markers.
 fn wait_for_rounds(
     rounds: usize,

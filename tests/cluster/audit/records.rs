@@ -121,3 +121,32 @@ fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
     assert_eq!(summarize(&events, "keyspace event outcome"), expected);
     assert_eq!(events[0]["key"], "raw");
 }
+
+#[test]
+fn each_command_of_a_pipeline_or_transaction_has_its_own_outcome() {
+    let audited = AuditedNode::start();
+    let replies = audited.redis().pipeline(
+        "SET a v; LPUSH a v; GET a; MULTI; SET b v; INCR b; EXEC; \
+         EVAL redis.call('set',KEYS[1],'v');return{err='NOPERM'} 1 c",
+    );
+    assert_eq!(replies, "OK; WRONGTYPE; v; OK; QUEUED; QUEUED; [OK ERR]; NOPERM");
+    let metrics = audited.node().get("/metrics").text();
+    for (labels, count) in [
+        ("s read_call ok", 1),
+        ("s write_call ok", 2),
+        ("s write_call wrong_value", 2),
+        ("s write_call invalid_argument", 1),
+        ("s write_call permission_denied", 0),
+    ] {
+        assert_eq!(request_count(&metrics, labels), count, "{labels}");
+    }
+    let expected = [
+        "set a done",
+        "lpush a failed wrong_value",
+        "get a done",
+        "set b done",
+        "incr b failed wrong_value",
+        "eval c partial invalid_argument",
+    ];
+    assert_eq!(summarize(&audited.stop(), "command key outcome error"), expected);
+}

@@ -9,7 +9,6 @@ use crate::load::shares::UserId;
 use crate::shard::SessionError;
 use crate::shard::command::SessionTag;
 use crate::shard::procedure::ProcedureId;
-use crate::shard::procedure::transaction::DeniedAccess;
 use crate::types::Key;
 
 /// The maximum time for which a leader parks a call. A caller that wants to wait longer calls again,
@@ -55,8 +54,6 @@ pub enum CallResponse {
     Replied {
         /// The procedure's reply.
         reply: Bytes,
-        /// The first access that the caller was denied, for the audit log.
-        denied: Option<DeniedAccess>,
         /// Whether the call has a log entry, which keeps its session from expiring.
         is_logged: bool,
     },

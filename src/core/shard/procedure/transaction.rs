@@ -196,17 +196,6 @@ pub struct CallEffects {
     /// must then be advanced through the log before the reply is sent, or a new leader with a slower
     /// clock could return the value again.
     pub saw_expired_value: bool,
-    /// The first access that the caller's permissions did not allow.
-    pub denied: Option<DeniedAccess>,
-}
-
-/// An access to a key that the caller's permissions do not allow.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeniedAccess {
-    /// The key.
-    pub key: Key,
-    /// Whether the missing permission is [`Permission::Write`], and not [`Permission::Read`].
-    pub is_write: bool,
 }
 
 /// The write that a row had before a later one replaced it.
@@ -263,7 +252,6 @@ pub struct ShardTransaction<'a> {
     admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
-    denied: std::cell::OnceCell<DeniedAccess>,
     deadline_ms: u64,
     cpu_deadline_ms: Option<u64>,
     /// The work since the deadline was last checked, in rows.
@@ -288,7 +276,6 @@ impl<'a> ShardTransaction<'a> {
             admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
-            denied: std::cell::OnceCell::new(),
             deadline_ms: u64::MAX,
             cpu_deadline_ms: None,
             unchecked_rows: Cell::new(0),
@@ -565,8 +552,6 @@ impl<'a> ShardTransaction<'a> {
             return Err(TransactionError::Aborted);
         }
         if !self.environment.is_allowed(permission, key) {
-            let is_write = permission == Permission::Write;
-            self.denied.get_or_init(|| DeniedAccess { key: key.clone(), is_write });
             return Err(TransactionError::PermissionDenied { permission, key: key.clone() });
         }
         if !self.environment.owns_key(key) {
@@ -583,10 +568,7 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if it does not.
     pub fn check_keyspace_access(&self, permission: Permission) -> Result<(), TransactionError> {
-        let key = Key::default();
-        if !self.environment.is_allowed(permission, &key) {
-            let is_write = permission == Permission::Write;
-            self.denied.get_or_init(|| DeniedAccess { key, is_write });
+        if !self.environment.is_allowed(permission, &Key::default()) {
             return Err(TransactionError::KeyspacePermissionDenied(permission));
         }
         Ok(())
@@ -720,7 +702,6 @@ impl<'a> ShardTransaction<'a> {
             None => Ok(CallEffects {
                 writes: self.writes,
                 saw_expired_value: self.saw_expired_value.get(),
-                denied: self.denied.into_inner(),
             }),
         }
     }

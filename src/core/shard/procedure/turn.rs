@@ -225,7 +225,7 @@ impl Turn<'_> {
         let Some(reply) = self.resources.track_reply(output.reply) else {
             return CallOutcome::Rejected(Err(ForwardRejection::Overloaded));
         };
-        let CallEffects { writes, saw_expired_value, denied } = effects;
+        let CallEffects { writes, saw_expired_value } = effects;
         let must_fence_attempts = call.is_retry && call.session.is_some();
         let is_logged = !writes.is_empty() || must_fence_attempts;
         let entry = if is_logged {
@@ -237,10 +237,7 @@ impl Turn<'_> {
             None
         };
         self.bytes += reply.len() + entry.as_ref().map_or(0, Bytes::len);
-        CallOutcome::Executed {
-            response: CallResponse::Replied { reply, denied, is_logged },
-            entry,
-        }
+        CallOutcome::Executed { response: CallResponse::Replied { reply, is_logged }, entry }
     }
 
     /// Runs the call's procedure. Fails with the response for the caller if the call is aborted.

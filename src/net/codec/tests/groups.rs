@@ -15,7 +15,6 @@ use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::cross_shard::{Priority, Reservation, ReservedKeys};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
-use coterie_core::shard::procedure::transaction::DeniedAccess;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::verification::{DigestSample, ReplicaReport, RowCondition};
 use coterie_core::shard::{ForwardRejection, SessionError};
@@ -233,12 +232,9 @@ fn call_strategy() -> impl Strategy<Value = Call> {
 }
 
 fn call_response_strategy() -> impl Strategy<Value = CallResponse> {
-    let denied = (bytes_strategy(), any::<bool>())
-        .prop_map(|(key, is_write)| DeniedAccess { key: Key::from(key), is_write });
     prop_oneof![
-        (bytes_strategy(), prop::option::of(denied), any::<bool>()).prop_map(
-            |(reply, denied, is_logged)| CallResponse::Replied { reply, denied, is_logged }
-        ),
+        (bytes_strategy(), any::<bool>())
+            .prop_map(|(reply, is_logged)| CallResponse::Replied { reply, is_logged }),
         any::<[u64; 2]>().prop_map(|[sequence, usable_start_ms]| {
             CallResponse::SessionRejected(SessionError::Unknown { sequence, usable_start_ms })
         }),

@@ -1,0 +1,161 @@
+//! The leader's report on the commands of a batch, for the metrics and the audit log.
+//!
+//! The replies cannot serve this purpose, because a script can return any error. The reports are
+//! part of the batch's reply, so a deduplicated retry receives them too. Units and commands that have
+//! nothing to report are omitted.
+
+use coterie_core::kv::error::{CONDITION_FAILED, INVALID_ARGUMENT, TOO_LARGE};
+use coterie_core::shard::procedure::transaction::TransactionError;
+use coterie_core::types::Key;
+
+use crate::command::{Argument, CommandError, CommandResult, Context};
+use crate::reply::RespValue;
+
+/// The maximum length of a key in a report.
+const MAX_RECORDED_KEY_BYTES: usize = 1025;
+
+/// The report on a command or transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnitReport {
+    /// The position of the unit in its batch.
+    pub position: usize,
+    /// Set if the unit had no effect. It applies to each command without a failure of its own.
+    pub failure: Option<Failure>,
+    /// The reports on the unit's commands, in order.
+    pub commands: Vec<CommandReport>,
+}
+
+/// The report on one command. The commands that a script calls are part of the script.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CommandReport {
+    /// The position of the command in its unit.
+    pub position: usize,
+    /// Set if the reply is an error.
+    pub failure: Option<Failure>,
+}
+
+/// The reason that a command failed. Only [`Failure::AfterWrites`] can have changed keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The caller lacks a permission on this key. The empty key stands for the whole keyspace.
+    Denied(Key),
+    /// The key holds a value to which the command does not apply.
+    WrongValue,
+    /// A size limit was exceeded.
+    TooLarge,
+    /// The command adds data, and the disk is full.
+    DiskFull,
+    /// The transaction was discarded, because a watched key had changed or another command failed.
+    Discarded,
+    /// A script returned an error after it had written keys.
+    AfterWrites,
+    /// Any other error.
+    Other,
+}
+
+impl Failure {
+    /// Returns the error code that an equivalent key-value request would have.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Failure::Denied(_) => "permission_denied",
+            Failure::WrongValue => "wrong_value",
+            Failure::TooLarge => TOO_LARGE,
+            Failure::DiskFull => "disk_full",
+            Failure::Discarded => CONDITION_FAILED,
+            Failure::AfterWrites | Failure::Other => INVALID_ARGUMENT,
+        }
+    }
+
+    fn from_error(error: &CommandError) -> Failure {
+        match error {
+            CommandError::WrongType | CommandError::NotAnInteger | CommandError::NotAFloat => {
+                Failure::WrongValue
+            }
+            CommandError::ReplyTooLarge { .. } | CommandError::SortWeightsTooLarge { .. } => {
+                Failure::TooLarge
+            }
+            CommandError::Transaction(error) => match error {
+                TransactionError::PermissionDenied { key, .. } => {
+                    let bytes = key.as_bytes();
+                    Failure::Denied(Key::new(&bytes[..bytes.len().min(MAX_RECORDED_KEY_BYTES)]))
+                }
+                TransactionError::KeyspacePermissionDenied(_) => Failure::Denied(Key::default()),
+                TransactionError::InvalidKeyLength { bytes: 1.., .. }
+                | TransactionError::ValueTooLarge { .. }
+                | TransactionError::WritesTooLarge { .. }
+                | TransactionError::UndoLogTooLarge { .. } => Failure::TooLarge,
+                TransactionError::DiskFull => Failure::DiskFull,
+                _ => Failure::Other,
+            },
+            _ => Failure::Other,
+        }
+    }
+
+    fn size_bytes(&self) -> usize {
+        if let Failure::Denied(key) = self { key.as_bytes().len() } else { 0 }
+    }
+}
+
+impl UnitReport {
+    /// Executes the unit's command at `position`, and adds its report.
+    pub(crate) fn run(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        position: usize,
+        arguments: &[Argument],
+    ) -> CommandResult {
+        let savepoint = context.transaction.savepoint();
+        let result = context.run(arguments);
+        let has_written = context.transaction.savepoint() != savepoint;
+        let failure = match &result {
+            Err(error) => Some(Failure::from_error(error)),
+            Ok(RespValue::Error(_)) if has_written => Some(Failure::AfterWrites),
+            Ok(RespValue::Error(_)) => Some(Failure::Other),
+            Ok(_) => None,
+        };
+        if failure.is_some() {
+            self.commands.push(CommandReport { position, failure });
+        }
+        result
+    }
+
+    /// Records that the unit was rolled back because of `error`.
+    pub(crate) fn set_error(&mut self, error: &CommandError) {
+        let failure = Some(Failure::from_error(error));
+        let is_command_error = self.commands.last().is_some_and(|last| last.failure == failure);
+        self.failure = if is_command_error { Some(Failure::Discarded) } else { failure };
+        for command in &mut self.commands {
+            command.failure.take_if(|failure| *failure == Failure::AfterWrites);
+        }
+    }
+
+    /// Returns whether there is nothing to report.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.failure.is_none() && self.commands.is_empty()
+    }
+
+    /// Returns an upper bound on the size of the encoded report.
+    pub(crate) fn size_bytes(&self) -> usize {
+        const OVERHEAD_BYTES: usize = 32;
+        let bytes = |failure: &Option<Failure>| {
+            OVERHEAD_BYTES + failure.as_ref().map_or(0, Failure::size_bytes)
+        };
+        let commands = self.commands.iter().map(|command| bytes(&command.failure));
+        if self.is_empty() { 0 } else { bytes(&self.failure) + commands.sum::<usize>() }
+    }
+
+    /// Returns the report on the command at `position`, if it has one.
+    pub fn command(&self, position: usize) -> Option<&CommandReport> {
+        let index = self.commands.binary_search_by_key(&position, |command| command.position);
+        self.commands.get(index.ok()?)
+    }
+
+    /// Returns the failure of the command at `position`, or `None` if it succeeded.
+    pub fn failure_of(&self, position: usize) -> Option<&Failure> {
+        let own = self.command(position).and_then(|command| command.failure.as_ref());
+        own.or(self.failure.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests;
