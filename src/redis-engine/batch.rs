@@ -20,6 +20,8 @@ pub struct Batch {
     pub units: Vec<Unit>,
     /// The limits of scripts, or `None` if scripting is disabled.
     pub script_limits: Option<ScriptLimits>,
+    /// Whether the reports must list the keys that scripts access.
+    pub is_audited: bool,
 }
 
 /// A part of a batch that has one reply.

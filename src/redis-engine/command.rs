@@ -122,6 +122,8 @@ pub struct Command {
     pub quorum: Option<QuorumOperation>,
     /// Whether the command only adds elements, and so takes nothing away from a blocked client.
     pub(crate) only_adds_elements: bool,
+    /// Whether the command derives keys from patterns, as `SORT` does.
+    has_key_patterns: bool,
     /// Executes the command at the leader of a shard, unless only the client's node can execute it.
     handler: Option<Handler>,
 }
@@ -149,6 +151,7 @@ impl Command {
             cross_shard: None,
             quorum: None,
             only_adds_elements: false,
+            has_key_patterns: false,
             handler: None,
         }
     }
@@ -175,6 +178,15 @@ impl Command {
 
     pub(crate) const fn only_adding_elements(self) -> Command {
         Command { only_adds_elements: true, ..self }
+    }
+
+    pub(crate) const fn with_key_patterns(self) -> Command {
+        Command { has_key_patterns: true, ..self }
+    }
+
+    /// Returns whether the command can access keys that are not among its arguments.
+    pub fn accesses_undeclared_keys(&self) -> bool {
+        self.has_key_patterns || self.route == Route::Script
     }
 
     /// Returns whether a script can call the command.
@@ -367,6 +379,8 @@ pub struct Context<'a, 'b> {
     pub transaction: &'a mut ShardTransaction<'b>,
     /// The limits of scripts, or `None` if scripting is disabled.
     pub script_limits: Option<ScriptLimits>,
+    /// Whether the reports must list the keys that scripts access.
+    pub(crate) is_audited: bool,
     /// The messages to publish after the commit.
     pub publications: Vec<Publication>,
     /// Set by a blocking command that found nothing to do.

@@ -67,6 +67,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
     let mut context = Context {
         transaction,
         script_limits: batch.script_limits,
+        is_audited: batch.is_audited,
         publications: Vec::new(),
         blocked: None,
         resolve: table::resolve,
@@ -88,7 +89,8 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         let result = result.inspect_err(|error| report.set_error(error));
         reply_bytes += report.size_bytes();
         let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
-        let is_out_of_space = result.as_ref().is_err_and(exceeds_call_limit);
+        let is_out_of_space =
+            result.as_ref().is_err_and(exceeds_call_limit) || report.is_incomplete();
         let reply = result.unwrap_or_else(RespValue::from);
         reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
 

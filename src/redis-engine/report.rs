@@ -5,14 +5,12 @@
 //! nothing to report are omitted.
 
 use coterie_core::kv::error::{CONDITION_FAILED, INVALID_ARGUMENT, TOO_LARGE};
+use coterie_core::shard::procedure::accesses::{KeyAccesses, shorten_for_audit};
 use coterie_core::shard::procedure::transaction::TransactionError;
 use coterie_core::types::Key;
 
-use crate::command::{Argument, CommandError, CommandResult, Context};
+use crate::command::{Argument, Command, CommandError, CommandResult, Context};
 use crate::reply::RespValue;
-
-/// The maximum length of a key in a report.
-const MAX_RECORDED_KEY_BYTES: usize = 1025;
 
 /// The report on a command or transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +30,9 @@ pub struct CommandReport {
     pub position: usize,
     /// Set if the reply is an error.
     pub failure: Option<Failure>,
+    /// The keys that the command accessed. They are recorded only if the batch is audited and the
+    /// command can [access undeclared keys](Command::accesses_undeclared_keys).
+    pub accesses: KeyAccesses,
 }
 
 /// The reason that a command failed. Only [`Failure::AfterWrites`] can have changed keys.
@@ -76,8 +77,7 @@ impl Failure {
             }
             CommandError::Transaction(error) => match error {
                 TransactionError::PermissionDenied { key, .. } => {
-                    let bytes = key.as_bytes();
-                    Failure::Denied(Key::new(&bytes[..bytes.len().min(MAX_RECORDED_KEY_BYTES)]))
+                    Failure::Denied(shorten_for_audit(key))
                 }
                 TransactionError::KeyspacePermissionDenied(_) => Failure::Denied(Key::default()),
                 TransactionError::InvalidKeyLength { bytes: 1.., .. }
@@ -104,6 +104,11 @@ impl UnitReport {
         position: usize,
         arguments: &[Argument],
     ) -> CommandResult {
+        if context.is_audited
+            && (context.resolve)(arguments).is_ok_and(Command::accesses_undeclared_keys)
+        {
+            context.transaction.record_accesses();
+        }
         let savepoint = context.transaction.savepoint();
         let result = context.run(arguments);
         let has_written = context.transaction.savepoint() != savepoint;
@@ -113,8 +118,9 @@ impl UnitReport {
             Ok(RespValue::Error(_)) => Some(Failure::Other),
             Ok(_) => None,
         };
-        if failure.is_some() {
-            self.commands.push(CommandReport { position, failure });
+        let accesses = context.transaction.take_accesses();
+        if failure.is_some() || accesses != KeyAccesses::default() {
+            self.commands.push(CommandReport { position, failure, accesses });
         }
         result
     }
@@ -134,13 +140,21 @@ impl UnitReport {
         self.failure.is_none() && self.commands.is_empty()
     }
 
+    /// Returns whether a command has accessed more keys than the call could record.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.commands.iter().any(|command| command.accesses.is_incomplete())
+    }
+
     /// Returns an upper bound on the size of the encoded report.
     pub(crate) fn size_bytes(&self) -> usize {
         const OVERHEAD_BYTES: usize = 32;
         let bytes = |failure: &Option<Failure>| {
             OVERHEAD_BYTES + failure.as_ref().map_or(0, Failure::size_bytes)
         };
-        let commands = self.commands.iter().map(|command| bytes(&command.failure));
+        let commands = self
+            .commands
+            .iter()
+            .map(|command| bytes(&command.failure) + command.accesses.size_bytes());
         if self.is_empty() { 0 } else { bytes(&self.failure) + commands.sum::<usize>() }
     }
 

@@ -8,7 +8,7 @@ use crate::command::{Blocked, Publication, ScriptLimits};
 use crate::reply::RespValue;
 use crate::report::{CommandReport, Failure, UnitReport};
 
-const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 2 };
+const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 3 };
 const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
@@ -21,9 +21,14 @@ impl Batch {
     }
 
     /// Encodes a batch of borrowed units, which the sender needs again if the leader stops early.
-    pub fn encode_units(units: &[Unit], script_limits: Option<ScriptLimits>) -> Bytes {
+    pub fn encode_units(
+        units: &[Unit],
+        script_limits: Option<ScriptLimits>,
+        is_audited: bool,
+    ) -> Bytes {
         BATCH_FORMAT.encode_with(&|writer| {
             script_limits.write(writer);
+            is_audited.write(writer);
             writer.write_list(units);
         })
     }
@@ -47,13 +52,13 @@ impl BatchReply {
 }
 
 codec_structs! {
-    Batch { script_limits, units }
+    Batch { script_limits, is_audited, units }
     ScriptLimits { max_time_ms, max_memory_bytes }
     WatchedKey { key, existed, revision }
 
     BatchReply { replies, blocked, publications, reports }
     UnitReport { position, failure, commands }
-    CommandReport { position, failure }
+    CommandReport { position, failure, accesses }
     Blocked { keys, timeout_ms }
     Publication { channel, message }
 }
@@ -106,7 +111,7 @@ mod tests {
         let watched = vec![WatchedKey { key: "k".into(), existed: true, revision: Revision(7) }];
         let transaction = Unit::Transaction { watched, commands: vec![command.clone()] };
         let units = vec![Unit::Command(command), transaction];
-        Batch { units, script_limits: Some(ScriptLimits::default()) }
+        Batch { units, script_limits: Some(ScriptLimits::default()), is_audited: true }
     }
 
     fn example_reply() -> BatchReply {
@@ -126,7 +131,9 @@ mod tests {
         ];
         let blocked = Some(Blocked { keys: vec!["k".into()], timeout_ms: Some(5) });
         let publications = vec![Publication { channel: "c".into(), message: "m".into() }];
-        let denied = CommandReport { position: 1, failure: Some(Failure::Denied("k".into())) };
+        let mut denied = CommandReport { position: 1, ..CommandReport::default() };
+        denied.failure = Some(Failure::Denied("k".into()));
+        denied.accesses.read.keys.insert("r".into());
         let failure = Some(Failure::Discarded);
         let reports = vec![UnitReport { position: 2, failure, commands: vec![denied] }];
         BatchReply { replies, blocked, publications, reports }
@@ -141,7 +148,7 @@ mod tests {
     #[test]
     fn borrowed_units_are_encoded_like_a_batch() {
         let batch = example_batch();
-        assert_eq!(Batch::encode_units(&batch.units, batch.script_limits), batch.encode());
+        assert_eq!(Batch::encode_units(&batch.units, batch.script_limits, true), batch.encode());
     }
 
     #[test]

@@ -50,6 +50,11 @@ impl Recorder<'_> {
                 if needs_keys {
                     part.keys = command.key_arguments(arguments).map(to_key).collect();
                 }
+                if needs_keys && reply.is_some() && command.accesses_undeclared_keys() {
+                    let own = report.and_then(|report| report.command(position));
+                    let accesses = own.map(|own| own.accesses.clone()).unwrap_or_default();
+                    part.accesses = Some(Box::new(accesses));
+                }
                 parts.push(part);
             }
         }

@@ -202,10 +202,11 @@ fn build_call(
     let node = database.client.node;
     let settings = &node.config.redis;
     let script_limits = settings.scripts.then(|| script_limits(&node.config));
+    let is_audited = node.audit().is_keyspace_audited(database.options.keyspace_name());
     let mut call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard,
-        input: Batch::encode_units(units, script_limits),
+        input: Batch::encode_units(units, script_limits, is_audited),
         mode: CallMode::ReadOnly,
         keys: Vec::with_capacity(units.len()),
         operations: 0,

@@ -101,9 +101,10 @@ pub struct AuditEvent {
     /// The keys that the request accessed. One log line is written per key. If access was denied,
     /// only the first key is logged.
     pub(crate) keys: Vec<Key>,
-    /// The total number of keys in a request that was denied. It is stored separately because
-    /// `keys` then holds only the first key. 0 for other requests.
+    /// The total number of keys, if `keys` holds only some of them.
     pub(crate) key_count: usize,
+    /// Whether a script read or wrote `keys`.
+    pub(crate) access: Option<&'static str>,
     /// The request message, as JSON.
     pub request: Option<Value>,
     /// The outcome to log, or `None` if the event should not be logged. A permission or
@@ -132,6 +133,7 @@ impl AuditEvent {
             keyspace: None,
             keys: Vec::new(),
             key_count: 0,
+            access: None,
             request: None,
             outcome: Some(OUTCOME_UNKNOWN),
             error: None,
@@ -187,6 +189,7 @@ impl AuditEvent {
             ("keyspace", keyspace.map(Value::from)),
             (key_field.unwrap_or_default(), key.map(Value::from)),
             ("keys", (self.key_count > 1).then(|| self.key_count.into())),
+            ("access", self.access.map(Value::from)),
             ("request", self.request.clone()),
             ("outcome", self.outcome.map(Value::from)),
             ("error", self.error.map(Value::from)),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::shard::procedure::accesses::{KeyAccesses, RecordedKeys};
 use coterie_core::types::Key;
 
 use crate::config::Config;
@@ -41,6 +42,8 @@ pub struct CallPart {
     /// The keys that the command names. They may be omitted if the call has a reply and its keyspace
     /// is not [audited](AuditService::is_keyspace_audited).
     pub keys: Vec<Key>,
+    /// The keys that the command accessed, if they can differ from `keys`.
+    pub accesses: Option<Box<KeyAccesses>>,
     /// The error code, if the command failed at the leader.
     pub error: Option<&'static str>,
     /// Whether the command changed keys before it failed.
@@ -99,17 +102,43 @@ impl AuditService {
             event.keys = part.keys;
             event.outcome = call.outcome.filter(|_| is_audited);
             event.set_outcome(Some(error));
-        } else if let Some(key) = part.denied_key {
+            return;
+        }
+        let outcome = match part.error {
+            None => OUTCOME_DONE,
+            Some(_) if part.is_partial => OUTCOME_PARTIAL,
+            Some(_) => OUTCOME_FAILED,
+        };
+        let log_keys = |keys: Vec<Key>, omitted: usize, access: Option<&'static str>| {
             let mut event = new_event();
-            event.user =
-                call.user.clone().or_else(|| self.access.caller_name(options.caller.as_deref()));
+            event.key_count = keys.len() + omitted;
+            event.keys = keys;
+            event.access = access;
+            event.outcome = Some(outcome);
+            event.error = part.error;
+        };
+        // A script that is denied can still reveal the keys that it has read, in its error.
+        let mut has_logged = false;
+        if let Some(accesses) = part.accesses.as_deref().filter(|_| is_audited) {
+            for (access, recorded) in [("read", &accesses.read), ("write", &accesses.written)] {
+                if *recorded != RecordedKeys::default() {
+                    log_keys(
+                        recorded.keys.iter().cloned().collect(),
+                        recorded.omitted,
+                        Some(access),
+                    );
+                    has_logged = true;
+                }
+            }
+        }
+        if let Some(key) = part.denied_key {
+            let mut event = new_event();
+            let caller = options.caller.as_deref();
+            event.user = call.user.clone().or_else(|| self.access.caller_name(caller));
             event.keys = vec![key];
             event.outcome = Some(OUTCOME_DENIED);
-        } else if is_audited {
-            let mut event = new_event();
-            event.keys = part.keys;
-            event.outcome = Some(part_outcome(part.error, part.is_partial));
-            event.error = part.error;
+        } else if is_audited && !has_logged {
+            log_keys(if part.accesses.is_some() { Vec::new() } else { part.keys }, 0, None);
         }
     }
 
@@ -154,13 +183,5 @@ impl AuditService {
             audit_event.outcome = None;
         }
         Some(Box::new(audit_event))
-    }
-}
-
-fn part_outcome(error: Option<&str>, is_partial: bool) -> &'static str {
-    match error {
-        None => OUTCOME_DONE,
-        Some(_) if is_partial => OUTCOME_PARTIAL,
-        Some(_) => OUTCOME_FAILED,
     }
 }

@@ -25,8 +25,10 @@ use crate::reply::RespValue;
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("sort", -2, Effect::Write, KeySpec::Custom(key_positions), |c, a| {
         sort(c, a, true)
-    }),
-    Command::new("sort_ro", -2, Effect::Read, KeySpec::FIRST, |c, a| sort(c, a, false)),
+    })
+    .with_key_patterns(),
+    Command::new("sort_ro", -2, Effect::Read, KeySpec::FIRST, |c, a| sort(c, a, false))
+        .with_key_patterns(),
 ];
 
 /// Returns the positions of the sorted key and of the destination.

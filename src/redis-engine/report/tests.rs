@@ -46,3 +46,33 @@ fn full_disk_fails_every_command_of_a_transaction() {
     let report = report(&mut database, &["GET k", "SET k v"]);
     assert_eq!([0, 1].map(|position| report.failure_of(position)), [Some(&Failure::DiskFull); 2]);
 }
+
+/// Returns a script that reads `count` keys and then writes one.
+fn reading_script(count: usize) -> Unit {
+    let script = "for i = 1, ARGV[1] do redis.call('get', i) end redis.call('set', 'target', 1)";
+    let arguments = ["EVAL", script, "0", &count.to_string()];
+    Unit::Command(arguments.iter().map(|argument| Argument::new(argument.as_bytes())).collect())
+}
+
+#[test]
+fn reads_beyond_the_limit_are_counted_and_do_not_hide_a_write() {
+    let reply = TestDatabase::default().execute(vec![reading_script(3000)]);
+    let KeyAccesses { read, written, .. } = &reply.reports[0].commands[0].accesses;
+    assert!(read.omitted > 0);
+    assert_eq!(read.keys.len() + read.omitted, 3000);
+    assert_eq!(Vec::from_iter(&written.keys), [&Key::from("target")]);
+}
+
+#[test]
+fn script_does_not_share_its_limit_with_earlier_scripts() {
+    let reply = TestDatabase::default().execute(vec![reading_script(1500); 2]);
+    assert_eq!(reply.replies.len(), 1, "the second script must be sent again");
+    assert!(!reply.reports[0].is_incomplete());
+}
+
+#[test]
+fn long_keys_are_shortened() {
+    let commands = ["EVAL redis.call('get',string.rep('k',1e5)) 0"];
+    let report = report(&mut TestDatabase::default(), &commands);
+    assert!((1024..2048).contains(&report.size_bytes()), "{}", report.size_bytes());
+}

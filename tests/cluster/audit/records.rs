@@ -150,3 +150,22 @@ fn each_command_of_a_pipeline_or_transaction_has_its_own_outcome() {
     ];
     assert_eq!(summarize(&audited.stop(), "command key outcome error"), expected);
 }
+
+#[test]
+fn scripts_and_sort_are_audited_with_the_keys_that_they_access() {
+    let audited = AuditedNode::start();
+    let replies = audited.redis().pipeline(
+        "EVAL return(redis.call('get','salary')) 0; EVAL redis.call('set','real','v') 1 declared; \
+         EVAL return(1) 1 unused; RPUSH list 1; SORT_RO list GET weight:*",
+    );
+    assert_eq!(replies, "nil; nil; 1; 1; [nil]");
+    let expected = [
+        "eval read salary done",
+        "eval write real done",
+        "eval done",
+        "rpush list done",
+        "sort_ro read list done",
+        "sort_ro read weight:1 done",
+    ];
+    assert_eq!(summarize(&audited.stop(), "command access key outcome"), expected);
+}

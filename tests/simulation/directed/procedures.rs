@@ -109,7 +109,7 @@ impl Fixture {
             true => vec![Unit::Transaction { watched: Vec::new(), commands: parsed.collect() }],
             false => parsed.map(Unit::Command).collect(),
         };
-        let batch = Batch { units, script_limits: None };
+        let batch = Batch { units, script_limits: None, is_audited: false };
         let call = ProcedureCall {
             procedure: ProcedureId::REDIS,
             shard: self.group.shard,

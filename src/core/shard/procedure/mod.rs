@@ -7,13 +7,14 @@
 //!
 //! * [`rows`] defines the rows that a procedure reads and writes.
 //! * [`transaction`] is the interface that a procedure uses. It checks permissions and limits, and
-//!   buffers the writes.
+//!   buffers the writes. [`accesses`] records its keys for the audit log.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
 //!   parks those that wait for a key, and [`turn`] executes them.
 //! * [`working_memory`] limits the memory that calls allocate.
 //! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
 //! * `memory` is an in-memory shard for tests.
 
+pub mod accesses;
 pub mod call;
 mod growth;
 #[cfg(any(test, feature = "testing"))]

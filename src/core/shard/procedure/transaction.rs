@@ -1,6 +1,6 @@
 //! The interface through which a procedure reads and writes a shard.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange, Page};
 use crate::load::disk_space::DiskSpace;
 use crate::rng::SplitMix64;
+use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses};
 use crate::shard::procedure::growth::{RowChange, required_disk_space};
 use crate::shard::procedure::rows::{
     MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
@@ -252,6 +253,7 @@ pub struct ShardTransaction<'a> {
     admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
+    recorder: RefCell<AccessRecorder>,
     deadline_ms: u64,
     cpu_deadline_ms: Option<u64>,
     /// The work since the deadline was last checked, in rows.
@@ -276,6 +278,7 @@ impl<'a> ShardTransaction<'a> {
             admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
+            recorder: RefCell::default(),
             deadline_ms: u64::MAX,
             cpu_deadline_ms: None,
             unchecked_rows: Cell::new(0),
@@ -560,7 +563,20 @@ impl<'a> ShardTransaction<'a> {
         if self.environment.is_locked(key, permission == Permission::Write) {
             return Err(self.abort(AbortReason::Locked(key.clone())));
         }
+        self.recorder.borrow_mut().record(permission, key);
         Ok(())
+    }
+
+    /// Records the keys that pass [`Self::check_access`], until [`Self::take_accesses`] is called.
+    pub fn record_accesses(&mut self) {
+        self.recorder.get_mut().is_enabled = true;
+    }
+
+    /// Stops recording keys, and returns the accesses since the previous call.
+    pub fn take_accesses(&mut self) -> KeyAccesses {
+        let recorder = self.recorder.get_mut();
+        recorder.is_enabled = false;
+        std::mem::take(&mut recorder.accesses)
     }
 
     /// Checks that the caller has `permission` on all keys of the keyspace.
@@ -568,6 +584,7 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if it does not.
     pub fn check_keyspace_access(&self, permission: Permission) -> Result<(), TransactionError> {
+        self.recorder.borrow_mut().accesses.writes_all_keys |= permission == Permission::Write;
         if !self.environment.is_allowed(permission, &Key::default()) {
             return Err(TransactionError::KeyspacePermissionDenied(permission));
         }
