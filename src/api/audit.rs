@@ -110,12 +110,18 @@ pub(crate) async fn audit_middleware(
     };
     // Buffer the body, because both the audit log and the handler need it.
     let (parts, body) = request.into_parts();
+    let caller = auth::caller_from_extensions(&parts.extensions);
     let bytes = match to_bytes(body, MESSAGE_PREFIX_BYTES + MAX_MESSAGE_BYTES).await {
         Ok(bytes) => bytes,
-        Err(error) => return Status::from_error(error.into()).into_http(),
+        Err(error) => {
+            let mut rejection =
+                AuditEvent::new(log, event, caller.as_ref().and_then(|caller| caller.address));
+            rejection.user = node.access().caller_name(caller.as_deref());
+            rejection.outcome = Some(OUTCOME_REJECTED);
+            return Status::from_error(error.into()).into_http();
+        }
     };
     let message = first_grpc_message(&bytes).unwrap_or_default();
-    let caller = auth::caller_from_extensions(&parts.extensions);
     // An audit event is written to the log when it is dropped, so the call is logged even if the
     // client cancels it.
     let mut audit_event =

@@ -6,6 +6,7 @@
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
 //!   them.
+//! * Every field that a client controls has a size limit, and so has the number of lines per event.
 //! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
 //! The log contains no secrets: a [`Caller`](coterie_core::cluster::access::Caller) holds only the
@@ -28,6 +29,7 @@ use coterie_core::cluster::access::AccessError;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::rejection::MAX_NAME_BYTES;
 use coterie_core::kv::RequestError;
+use coterie_core::shard::procedure::accesses::MAX_AUDITED_KEY_BYTES;
 use coterie_core::types::{Key, hex};
 use coterie_proto::v1::Activity;
 use futures_util::future::OptionFuture;
@@ -40,6 +42,15 @@ use crate::context::env::Env;
 
 /// Maximum total size of the lines waiting to be written.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
+
+/// Maximum number of keys, and therefore of lines, that one event logs.
+const MAX_KEYS_PER_EVENT: usize = 1000;
+
+/// Maximum size of the `request` field before its control characters are escaped.
+const MAX_REQUEST_BYTES: usize = 8 << 10;
+
+/// Maximum length of a user name, and of each string in a `request` field that is too large.
+const MAX_TEXT_BYTES: usize = 256;
 
 /// Maximum number of rejections logged per second for one user, or for all unauthenticated clients
 /// together. Admin calls and other requests are counted separately.
@@ -171,26 +182,30 @@ impl AuditEvent {
     fn format_line(&self, wall_ms: u64, key: Option<&Key>) -> String {
         // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
         // fill the disk by sending huge names.
-        let keyspace = self.keyspace.as_deref().filter(|name| name.len() <= MAX_NAME_BYTES);
+        let keyspace = self.keyspace.as_deref();
         let keyspace = keyspace.or((!self.keys.is_empty()).then_some(DEFAULT_KEYSPACE_NAME));
+        let keyspace = keyspace.filter(|name| name.len() <= MAX_NAME_BYTES);
         // For a scan, `key` is the key prefix. Omit the field if the prefix is empty, which means a
         // scan of all keys.
         let key = key.filter(|key| !key.0.is_empty());
-        let key = key.map(|key| match std::str::from_utf8(&key.0) {
-            Ok(text) => ("key", text.to_owned()),
-            Err(_) => ("key_hex", hex(&key.0)),
-        });
+        let shortened_request = self.request.as_ref().and_then(shorten_request);
+        let is_truncated = shortened_request.is_some()
+            || key.is_some_and(|key| key.0.len() > MAX_AUDITED_KEY_BYTES);
+        let key = key.map(|key| format_key(key.as_bytes()));
+        let key_count = self.key_count.max(self.keys.len());
+        let has_omitted_keys = key_count > self.keys.len().min(MAX_KEYS_PER_EVENT);
         let (key_field, key) = key.unzip();
         let fields = [
             ("event", Some(self.event.into())),
             ("command", self.command.map(Value::from)),
-            ("user", self.user.as_deref().map(Value::from)),
+            ("user", self.user.as_deref().map(|user| text_prefix(user, MAX_TEXT_BYTES).into())),
             ("address", self.address.map(|address| address.to_string().into())),
             ("keyspace", keyspace.map(Value::from)),
             (key_field.unwrap_or_default(), key.map(Value::from)),
-            ("keys", (self.key_count > 1).then(|| self.key_count.into())),
+            ("keys", has_omitted_keys.then(|| key_count.into())),
             ("access", self.access.map(Value::from)),
-            ("request", self.request.clone()),
+            ("request", shortened_request.or_else(|| self.request.clone())),
+            ("truncated", is_truncated.then_some(Value::Bool(true))),
             ("outcome", self.outcome.map(Value::from)),
             ("error", self.error.map(Value::from)),
         ];
@@ -211,7 +226,7 @@ impl AuditEvent {
                 return;
             }
         }
-        match self.keys.as_slice() {
+        match &self.keys[..self.keys.len().min(MAX_KEYS_PER_EVENT)] {
             [] => self.log.push(&self.format_line(wall_ms, None)),
             keys => {
                 keys.iter().for_each(|key| self.log.push(&self.format_line(wall_ms, Some(key))))
@@ -223,6 +238,52 @@ impl AuditEvent {
 impl Drop for AuditEvent {
     fn drop(&mut self) {
         self.push_lines();
+    }
+}
+
+/// Returns the name of the field for a key, and the key's first bytes.
+fn format_key(key: &[u8]) -> (&'static str, String) {
+    let prefix = &key[..key.len().min(MAX_AUDITED_KEY_BYTES)];
+    let text_bytes = match std::str::from_utf8(prefix) {
+        Ok(_) => prefix.len(),
+        // The prefix ends within a character.
+        Err(error) if error.error_len().is_none() && prefix.len() < key.len() => {
+            error.valid_up_to()
+        }
+        Err(_) => return ("key_hex", hex(prefix)),
+    };
+    ("key", String::from_utf8_lossy(&prefix[..text_bytes]).into_owned())
+}
+
+/// Returns the longest prefix of `text` that has at most `max_bytes` bytes.
+fn text_prefix(text: &str, max_bytes: usize) -> &str {
+    let mut ends = (0..=max_bytes.min(text.len())).rev();
+    &text[..ends.find(|end| text.is_char_boundary(*end)).unwrap_or(0)]
+}
+
+/// Returns a shorter form of a request message, or `None` if the message is within its limit.
+///
+/// The strings are shortened first, so that padding one field does not hide the others. If that is
+/// not enough, the result is a string with the start of the JSON text.
+fn shorten_request(request: &Value) -> Option<Value> {
+    if request.to_string().len() <= MAX_REQUEST_BYTES {
+        return None;
+    }
+    let shortened = shorten_strings(request);
+    let text = shortened.to_string();
+    let fits = text.len() <= MAX_REQUEST_BYTES;
+    Some(if fits { shortened } else { text_prefix(&text, MAX_REQUEST_BYTES).into() })
+}
+
+fn shorten_strings(value: &Value) -> Value {
+    match value {
+        Value::String(text) => text_prefix(text, MAX_TEXT_BYTES).into(),
+        Value::Array(items) => items.iter().map(shorten_strings).collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| (text_prefix(name, MAX_TEXT_BYTES), shorten_strings(value)))
+            .collect(),
+        other => other.clone(),
     }
 }
 

@@ -169,3 +169,26 @@ fn scripts_and_sort_are_audited_with_the_keys_that_they_access() {
     ];
     assert_eq!(summarize(&audited.stop(), "command access key outcome"), expected);
 }
+
+#[test]
+fn lines_and_their_number_are_bounded() {
+    let audited = AuditedNode::start();
+    let long = "x".repeat(1 << 20);
+    let keys: Vec<String> = (0..2000).map(|number| number.to_string()).collect();
+    let commands =
+        format!("GET {long}; EVAL redis.call('get',ARGV[1]) 0 {long}; DEL {}", keys.join(" "));
+    assert_eq!(audited.redis().pipeline(&commands), "ERR; nil; 0");
+    let grpc = audited.node().grpc_clients();
+    let request = v1::DropKeyspaceRequest { name: long };
+    let _unknown_keyspace = grpc.block_on(grpc.admin().drop_keyspace(request));
+    drop(grpc);
+
+    let events = audited.stop();
+    assert!(events.iter().all(|event| event.to_string().len() < 2048));
+    let truncated: Vec<Value> =
+        events.iter().filter(|event| event["truncated"] == true).cloned().collect();
+    assert_eq!(summarize(&truncated, "event"), ["read_call", "write_call", "DropKeyspace"]);
+    let deletes: Vec<&Value> = events.iter().filter(|event| event["command"] == "del").collect();
+    assert_eq!(deletes.len(), 1000);
+    assert_eq!(deletes[0]["keys"], 2000);
+}

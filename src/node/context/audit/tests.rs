@@ -124,6 +124,35 @@ fn transaction_logs_one_line_per_key() {
 }
 
 #[test]
+fn every_field_that_a_client_controls_is_bounded() {
+    // This character has the longest escape sequence for its size.
+    let long = "\u{7f}".repeat(100_000);
+    for request in [json!({ "name": long }), json!({ "names": vec!["\u{7f}".repeat(200); 1000] })] {
+        let line = format_modified_event(|event| {
+            event.user = Some(long.clone());
+            event.keyspace = Some(long.as_str().into());
+            event.keys = vec![Key::from(long.as_str())];
+            event.request = Some(request);
+        });
+        assert!(line.len() < 64 << 10, "{}", line.len());
+        let read: Value = serde_json::from_str(&line).expect("valid JSON");
+        assert_eq!((&read["truncated"], &read["keyspace"]), (&json!(true), &Value::Null));
+    }
+}
+
+#[test]
+fn padding_one_field_does_not_hide_the_others() {
+    let request = json!({ "a": "x".repeat(100_000), "user": "root" });
+    assert_eq!(shorten_request(&request).expect("too large")["user"], "root");
+}
+
+#[test]
+fn text_key_is_truncated_at_a_character_boundary() {
+    let key = format!("x{}", "ö".repeat(1000));
+    assert_eq!(format_key(key.as_bytes()), ("key", key[..MAX_AUDITED_KEY_BYTES - 1].to_owned()));
+}
+
+#[test]
 fn denied_request_logs_a_single_line() {
     let log = new_audit_log_without_writer();
     let mut event = AuditEvent::new(&log, "transact", None);
@@ -140,9 +169,9 @@ fn denied_request_logs_a_single_line() {
 #[test]
 fn dropped_lines_are_counted_and_reported() {
     let log = new_audit_log_without_writer();
-    let long = "x".repeat(MAX_QUEUE_BYTES / 2);
+    let long = format!("\"{}\"\n", "x".repeat(MAX_QUEUE_BYTES / 2));
     for _ in 0..4 {
-        AuditEvent::new(&log, "put", None).user = Some(long.clone());
+        log.push(&long);
     }
     assert_eq!(log.queued_and_dropped_line_counts(), (1, 3));
     let logged = take_json_lines(&log);
