@@ -11,6 +11,9 @@ use coterie_redis_engine::reply::RespValue;
 pub(crate) const UNKNOWN_OUTCOME: &str =
     "the outcome is unknown and the command may still take effect";
 
+/// The start of the error message for a flush that has deleted only some keys.
+pub(crate) const INCOMPLETE_FLUSH: &str = "ERR the flush is incomplete";
+
 /// The prefix of errors after which a client should retry on another node.
 pub(crate) const LOADING: &str = "LOADING";
 

@@ -22,9 +22,11 @@
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
 //! `clients`, `info`, `command_info` and `server_info`. `state` holds what they share between
 //! connections.
-//! `records` describes commands for the metrics and the audit log.
+//! `records` describes commands for the metrics and the audit log, and `admin_events` logs the
+//! administrative ones.
 
 mod abandonment;
+mod admin_events;
 mod clients;
 mod command_info;
 mod compiler;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coterie_core::cluster::access::Caller;
+use coterie_node::context::audit::{OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL};
 use coterie_node::service::Node;
 use coterie_node::service::audit::CallPart;
 use coterie_node::service::requests::rejections::RejectedRequest;
@@ -12,8 +13,10 @@ use coterie_redis_engine::batch::{BatchReply, Unit};
 use coterie_redis_engine::command::{Argument, Effect, KeySpec};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::report::Failure;
+use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 
+use crate::admin_events::{AdminEvent, FLUSHDB};
 use crate::errors::error_code;
 
 /// Describes and records the commands of one caller in one keyspace.
@@ -59,6 +62,28 @@ impl Recorder<'_> {
             }
         }
         parts
+    }
+
+    /// Logs an event for each `FLUSHDB` that a transaction or script has run.
+    pub(crate) fn log_nested_flushes(self, units: &[Unit], reply: &BatchReply) {
+        for report in &reply.reports {
+            // The session logs a `FLUSHDB` that is a command of its own.
+            if let Some(Unit::Command(arguments)) = units.get(report.position)
+                && table::find(&arguments[0]).is_some_and(|command| command.route != Route::Script)
+            {
+                continue;
+            }
+            for flush in report.commands.iter().filter(|command| command.accesses.writes_all_keys) {
+                let event = AdminEvent::new(self.node, self.caller, self.keyspace, FLUSHDB);
+                let Some(event) = event else { return };
+                event.finish(match report.failure_of(flush.position) {
+                    None => OUTCOME_DONE,
+                    Some(Failure::AfterWrites) => OUTCOME_PARTIAL,
+                    Some(Failure::Denied(_)) => OUTCOME_DENIED,
+                    Some(_) => OUTCOME_FAILED,
+                });
+            }
+        }
     }
 
     /// Records that this node has rejected a command, if the command accesses keys.

@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 
 use crate::cursors::{CursorCache, cursor_after};
 use crate::database::{Database, DatabaseClient, DatabaseName};
-use crate::errors::{combine_parts, error_reply, read_error_reply};
+use crate::errors::{INCOMPLETE_FLUSH, combine_parts, error_reply, read_error_reply};
 use crate::shard;
 
 /// Matching lets other tasks run after it may have made this many comparisons.
@@ -259,7 +259,7 @@ pub(crate) async fn flush(
         // The error may state that the request had no effect, which holds only for the last one.
         return Err(match reply.error_text().filter(|_| has_deleted) {
             Some(cause) => RespValue::error(format!(
-                "ERR the flush is incomplete, and must be repeated; its last step failed with: {cause}"
+                "{INCOMPLETE_FLUSH}, and must be repeated; its last step failed with: {cause}"
             )),
             None => reply,
         });

@@ -14,7 +14,7 @@ use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Key;
 use coterie_node::broadcast::Listener;
-use coterie_node::frontend::callers::{log_denied_request, memory_share};
+use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::batch::CommandArguments;
@@ -114,10 +114,7 @@ impl ScriptCache {
         if subcommand.eq_ignore_ascii_case(b"flush") || subcommand.eq_ignore_ascii_case(b"kill") {
             // These affect the scripts of all databases.
             let required = RequiredAccess::Cluster(Permission::Write);
-            if let Err(denial) = self.node.access().authorize(Some(caller), required) {
-                log_denied_request(&self.node, "redis", caller, &denial);
-                return Err(error_reply(denial));
-            }
+            self.node.access().authorize(Some(caller), required).map_err(error_reply)?;
         }
         Ok(())
     }

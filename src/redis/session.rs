@@ -25,6 +25,7 @@ use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, Session
 use coterie_redis_engine::table;
 
 use crate::abandonment::Abandonment;
+use crate::admin_events::AdminEvent;
 use crate::clients::{Client, ClientActivity, ClientLabels, has_subscriptions};
 use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::error_reply;
@@ -187,6 +188,11 @@ impl<'a> Session<'a> {
         }
     }
 
+    fn start_admin_event(&self, arguments: &[Argument]) -> Option<AdminEvent> {
+        let Recorder { node, caller, keyspace } = self.recorder()?;
+        AdminEvent::for_command(node, caller, keyspace, arguments)
+    }
+
     /// Returns `None` if the client may not send commands. `validate` logs its denials.
     fn recorder(&self) -> Option<Recorder<'_>> {
         let keyspace = &*self.database.keyspace;
@@ -271,7 +277,12 @@ impl<'a> Session<'a> {
             && !self.must_close()
             && let Some(arguments) = commands.next()
         {
-            match self.dispatch(arguments, &mut pipeline).await {
+            let event = self.start_admin_event(&arguments);
+            let step = self.dispatch(arguments, &mut pipeline).await;
+            if let (Some(event), Ok(Step::Reply(reply)) | Err(reply)) = (event, &step) {
+                event.finish_with_reply(reply);
+            }
+            match step {
                 Ok(Step::Reply(reply)) | Err(reply) => pipeline.push_reply(reply, self.is_resp3),
                 Ok(Step::Blocked(command)) => blocked = Some(command),
                 Ok(Step::Publish(first)) => {
@@ -824,7 +835,13 @@ impl<'a> Session<'a> {
             replies.push(match source {
                 ReplySource::Leader => results.next().unwrap_or_default(),
                 ReplySource::Server(command, arguments) => {
-                    self.run_server_command(command, &arguments).await.unwrap_or_else(|error| error)
+                    let event = self.start_admin_event(&arguments);
+                    let result = self.run_server_command(command, &arguments).await;
+                    let reply = result.unwrap_or_else(|error| error);
+                    if let Some(event) = event {
+                        event.finish_with_reply(&reply);
+                    }
+                    reply
                 }
                 ReplySource::Failed(error) => error,
             });

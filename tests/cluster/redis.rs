@@ -9,7 +9,7 @@ mod databases;
 mod differential;
 mod failures;
 mod order;
-mod pubsub;
+pub(crate) mod pubsub;
 mod retries;
 mod scripts;
 mod rejections;

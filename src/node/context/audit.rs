@@ -87,7 +87,7 @@ pub const OUTCOME_REJECTED: &str = "rejected";
 pub const OUTCOME_DENIED: &str = "permission_denied";
 /// The logged outcome of a request that was canceled before it finished, for example because its
 /// client disconnected.
-const OUTCOME_UNKNOWN: &str = "unknown";
+pub const OUTCOME_UNKNOWN: &str = "unknown";
 /// The outcomes that count as rejections and are rate limited.
 const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", OUTCOME_DENIED];
 
@@ -118,6 +118,8 @@ pub struct AuditEvent {
     pub(crate) access: Option<&'static str>,
     /// The request message, as JSON.
     pub request: Option<Value>,
+    /// The number of objects that an administrative command affected, if its reply is one.
+    pub count: Option<i64>,
     /// The outcome to log, or `None` if the event should not be logged. A permission or
     /// authentication failure is always logged: `AuditEvent::set_outcome` then sets the outcome
     /// even if it was `None`.
@@ -146,6 +148,7 @@ impl AuditEvent {
             key_count: 0,
             access: None,
             request: None,
+            count: None,
             outcome: Some(OUTCOME_UNKNOWN),
             error: None,
         }
@@ -206,6 +209,7 @@ impl AuditEvent {
             ("access", self.access.map(Value::from)),
             ("request", shortened_request.or_else(|| self.request.clone())),
             ("truncated", is_truncated.then_some(Value::Bool(true))),
+            ("count", self.count.map(Value::from)),
             ("outcome", self.outcome.map(Value::from)),
             ("error", self.error.map(Value::from)),
         ];
@@ -218,7 +222,7 @@ impl AuditEvent {
         let wall_ms = self.log.env.wall_ms();
         if REJECTION_OUTCOMES.contains(&outcome) {
             let user = self.user.as_deref().unwrap_or_default();
-            // Admin calls are logged under their RPC name, which starts with an uppercase letter.
+            // Admin calls are logged under their RPC or command name, which starts in uppercase.
             // All other event names are lowercase.
             let is_admin_call = self.event.starts_with(char::is_uppercase);
             let is_admin_call = is_admin_call && !UNAUTHENTICATED_CALLS.contains(&self.event);

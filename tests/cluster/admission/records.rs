@@ -60,8 +60,10 @@ pub(super) fn send_and_check_records(
         for (round, cell) in cells.iter().enumerate().filter(|(round, _)| outcomes[*round].is_ok())
         {
             let events = events[round].iter().filter(|event| is_audit_event_of(event, cell));
+            // A flush also has an administrative event, which is not an operation.
+            let names = events.filter_map(|event| event["event"].as_str());
             let operations: BTreeSet<&str> =
-                events.filter_map(|event| event["event"].as_str()).collect();
+                names.filter(|name| !name.starts_with("FLUSH")).collect();
             if operations.is_empty() {
                 let problem = "is not logged as done, with its user and key";
                 report.add("The audit log records every request", cell, problem, "");

@@ -8,8 +8,10 @@ use coterie_test_support::harness::{
 };
 use serde_json::Value;
 
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
 use crate::grpc::put_text_request;
 use crate::redis::RespConnection;
+use crate::redis::pubsub::start_tls_proxy;
 
 const MAX_VALUE_BYTES: usize = 48 << 10;
 
@@ -191,4 +193,64 @@ fn lines_and_their_number_are_bounded() {
     let deletes: Vec<&Value> = events.iter().filter(|event| event["command"] == "del").collect();
     assert_eq!(deletes.len(), 1000);
     assert_eq!(deletes[0]["keys"], 2000);
+}
+
+#[test]
+fn administrative_commands_and_denials_are_logged_without_an_audited_keyspace() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
+    let log = cluster.root.path().join("audit");
+    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
+    let mut cluster = start_prepared_cluster_securely(cluster);
+    let node = &cluster.nodes[0];
+    let run = |command: &str| {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
+        assert_eq!(code, 0, "{command}: {error}");
+        output.trim().to_owned()
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let proxy = start_tls_proxy(&runtime, node);
+    let log_in = |user: &str| {
+        let mut connection = RespConnection::open(proxy);
+        let token = run(&format!("token create {user}"));
+        assert_eq!(connection.call(format!("AUTH {token}")), "+OK");
+        connection
+    };
+    let mut admin = log_in("admin");
+    wait_until("the database is created", WAIT_TIMEOUT, || match admin.pipeline("SET k v") {
+        reply if reply == "OK" => Ok(()),
+        reply => Err(reply),
+    });
+    run("role create app");
+    run("role grant app read,write --keyspace redis-0 --prefix app:");
+    run("user create app --role app");
+    let mut app = log_in("app");
+
+    let mut expected = Vec::new();
+    for (user, commands, events) in [
+        ("app", "SET a v; SET app:1 v; SET b v; GET c", "write_call a; write_call b; read_call c"),
+        ("app", "EVAL redis.call('get','salary') 1 app:1", "write_call salary"),
+        ("app", "FLUSHDB", "write_call; FLUSHDB"),
+        ("app", "SCRIPT FLUSH", "SCRIPT FLUSH"),
+        ("admin", "FLUSHDB; FLUSHALL", "FLUSHDB; FLUSHALL"),
+        ("admin", "MULTI; FLUSHDB; SCRIPT FLUSH; EXEC", "FLUSHDB; SCRIPT FLUSH"),
+        ("admin", "EVAL redis.call('flushdb') 0", "FLUSHDB"),
+        ("admin", "SCRIPT LOAD return(1); CONFIG RESETSTAT", "SCRIPT LOAD; CONFIG RESETSTAT"),
+        ("admin", "CLIENT LIST; CLIENT KILL USER app", "CLIENT KILL"),
+    ] {
+        let connection = if user == "app" { &mut app } else { &mut admin };
+        connection.pipeline(commands);
+        let outcome = if user == "app" { "permission_denied" } else { "done" };
+        expected.extend(events.split("; ").map(|event| format!("{user} {event} {outcome}")));
+    }
+    drop(admin);
+    assert!(cluster.nodes[0].terminate().success());
+
+    let text = fs::read_to_string(log).expect("a log");
+    let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let events: Vec<Value> = lines.skip_while(|event| event["user"] != "app").collect();
+    assert_eq!(summarize(&events, "user event key outcome"), expected, "{text}");
+    let kill = events.last().expect("an event");
+    assert_eq!(kill["request"]["arguments"], serde_json::json!(["USER", "app"]));
+    assert_eq!(kill["count"], 1);
 }

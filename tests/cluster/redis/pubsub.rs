@@ -218,7 +218,7 @@ fn subscriber_that_does_not_read_is_disconnected() {
 }
 
 /// Accepts plaintext connections, and forwards them to `node` over TLS.
-fn start_tls_proxy(runtime: &Runtime, node: &NodeProcess) -> SocketAddr {
+pub(crate) fn start_tls_proxy(runtime: &Runtime, node: &NodeProcess) -> SocketAddr {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
     let address = listener.local_addr().expect("a bound socket");
     let target = node.spec.client_address;

@@ -1,0 +1,204 @@
+//! Audit events for administrative commands: those that delete whole databases, or change state
+//! that other connections share. They are logged even if no keyspace is audited.
+
+use std::sync::Arc;
+
+use coterie_core::cluster::access::Caller;
+use coterie_node::context::audit::{
+    AuditEvent, OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL, OUTCOME_UNKNOWN,
+};
+use coterie_node::service::Node;
+use coterie_redis_engine::command::Argument;
+use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand};
+use coterie_redis_engine::table;
+
+use crate::errors::{INCOMPLETE_FLUSH, UNKNOWN_OUTCOME, error_code};
+
+/// The event for `FLUSHDB`, which transactions and scripts can run too.
+pub(crate) const FLUSHDB: &str = "FLUSHDB";
+
+/// The maximum number of arguments that an event lists.
+const MAX_ARGUMENTS: usize = 32;
+
+/// The maximum length of an argument in an event.
+const MAX_ARGUMENT_BYTES: usize = 128;
+
+/// The events for subcommands. Those that this server does not implement are logged as failed.
+const SUBCOMMAND_EVENTS: [&str; 9] = [
+    "CLIENT KILL",
+    "CLIENT PAUSE",
+    "CLIENT UNBLOCK",
+    "CONFIG RESETSTAT",
+    "CONFIG REWRITE",
+    "CONFIG SET",
+    "SCRIPT FLUSH",
+    "SCRIPT KILL",
+    "SCRIPT LOAD",
+];
+
+/// Returns the name of a command's event, or `None` if the command is not administrative.
+fn event_name(arguments: &[Argument]) -> Option<&'static str> {
+    let command = table::find(&arguments[0])?;
+    match command.route {
+        Route::Database(DatabaseCommand::Flushall) => Some("FLUSHALL"),
+        Route::Database(DatabaseCommand::Flushdb) => Some(FLUSHDB),
+        Route::Server(ServerCommand::Client | ServerCommand::Config | ServerCommand::Script) => {
+            let subcommand = arguments.get(1)?;
+            SUBCOMMAND_EVENTS.into_iter().find(|event| {
+                event.split_once(' ').is_some_and(|(first, second)| {
+                    first.eq_ignore_ascii_case(command.name)
+                        && second.as_bytes().eq_ignore_ascii_case(subcommand)
+                })
+            })
+        }
+        _ => None,
+    }
+}
+
+/// Returns the arguments that may be logged. A script or the value of a setting may be a secret.
+fn logged_arguments(event: &str, arguments: &[Argument]) -> Vec<String> {
+    let rest = arguments.iter().skip(event.split(' ').count()).take(MAX_ARGUMENTS);
+    let text = |argument: &Argument| {
+        String::from_utf8_lossy(&argument[..argument.len().min(MAX_ARGUMENT_BYTES)]).into_owned()
+    };
+    match event {
+        "SCRIPT LOAD" => Vec::new(),
+        "CONFIG SET" => rest.step_by(2).map(text).collect(),
+        _ => rest.map(text).collect(),
+    }
+}
+
+/// The event of an administrative command. If it is dropped before the command has finished, it is
+/// logged with the outcome `unknown`.
+pub(crate) struct AdminEvent {
+    name: &'static str,
+    event: Box<AuditEvent>,
+}
+
+impl AdminEvent {
+    /// Starts an event, if the node has an audit log.
+    pub(crate) fn new(
+        node: &Node,
+        caller: &Caller,
+        keyspace: &str,
+        name: &'static str,
+    ) -> Option<AdminEvent> {
+        let mut event = Box::new(AuditEvent::new(node.audit().log()?, name, caller.address));
+        event.user = node.access().caller_name(Some(caller));
+        event.keyspace = name.starts_with("FLUSH").then(|| Arc::from(keyspace));
+        Some(AdminEvent { name, event })
+    }
+
+    /// Starts the event for a command, if the command is administrative. `keyspace` is the selected
+    /// one.
+    pub(crate) fn for_command(
+        node: &Node,
+        caller: &Caller,
+        keyspace: &str,
+        arguments: &[Argument],
+    ) -> Option<AdminEvent> {
+        node.audit().log()?;
+        let mut started = AdminEvent::new(node, caller, keyspace, event_name(arguments)?)?;
+        let logged = logged_arguments(started.name, arguments);
+        if !logged.is_empty() {
+            started.event.request = Some([("arguments", logged)].into_iter().collect());
+        }
+        Some(started)
+    }
+
+    /// Logs the event with `outcome`.
+    pub(crate) fn finish(mut self, outcome: &'static str) {
+        self.event.outcome = Some(outcome);
+    }
+
+    /// Logs the event with the outcome of the command's reply. A command that a transaction has
+    /// queued is not logged until it runs.
+    pub(crate) fn finish_with_reply(mut self, reply: &RespValue) {
+        match reply {
+            RespValue::Integer(count) => self.event.count = Some(*count),
+            RespValue::Bulk(digest) if self.name == "SCRIPT LOAD" => {
+                let digest = String::from_utf8_lossy(digest).into_owned();
+                self.event.request = Some([("sha1", digest)].into_iter().collect());
+            }
+            _ => {}
+        }
+        self.event.outcome = match reply.error_text() {
+            None if *reply == RespValue::simple("QUEUED") => None,
+            None => Some(OUTCOME_DONE),
+            Some(text) if text.starts_with(INCOMPLETE_FLUSH) => Some(OUTCOME_PARTIAL),
+            Some(text) if self.name.starts_with("FLUSH") && text.ends_with(UNKNOWN_OUTCOME) => {
+                Some(OUTCOME_UNKNOWN)
+            }
+            Some(_) if error_code(reply) == OUTCOME_DENIED => Some(OUTCOME_DENIED),
+            Some(_) => Some(OUTCOME_FAILED),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The commands without keys, and their subcommands, that only read or affect only their own
+    /// connection, or that access channels.
+    const NOT_ADMINISTRATIVE: &str = "\
+        ASKING, AUTH, DBSIZE, DISCARD, ECHO, EXEC, HELLO, INFO, KEYS, MULTI, PING, PSUBSCRIBE, \
+        PUBLISH, PUBSUB, PUNSUBSCRIBE, QUIT, RANDOMKEY, READONLY, READWRITE, RESET, SCAN, SELECT, \
+        SPUBLISH, SSUBSCRIBE, SUBSCRIBE, SUNSUBSCRIBE, TIME, UNSUBSCRIBE, UNWATCH, WAIT, WATCH, \
+        COMMAND, CLIENT GETNAME, CLIENT ID, CLIENT INFO, CLIENT LIST, CLIENT NO-EVICT, \
+        CLIENT NO-TOUCH, CLIENT SETINFO, CLIENT SETNAME, CLUSTER INFO, CLUSTER KEYSLOT, \
+        CLUSTER MYID, CLUSTER NODES, CLUSTER SHARDS, CLUSTER SLOTS, CONFIG GET, SCRIPT EXISTS, \
+        SCRIPT HELP";
+
+    /// For each command with subcommands, its source file and the function that dispatches them.
+    const DISPATCHERS: [[&str; 3]; 4] = [
+        ["CLIENT", include_str!("clients.rs"), "fn run_command("],
+        ["CLUSTER", include_str!("server_info.rs"), "fn cluster_command_reply("],
+        ["CONFIG", include_str!("server_info.rs"), "fn config_reply("],
+        ["SCRIPT", include_str!("scripts.rs"), "fn run_script_command("],
+    ];
+
+    fn parse(line: &str) -> Vec<Argument> {
+        line.split(' ').map(|word| Argument::new(word.as_bytes())).collect()
+    }
+
+    /// Returns a command, or all of its subcommands. Those are the strings in match arms such as
+    /// `("KILL", _)` that precede the arm for unknown subcommands.
+    fn with_subcommands(name: String) -> Vec<String> {
+        let Some([_, source, function]) = DISPATCHERS.iter().find(|entry| entry[0] == name) else {
+            return vec![name];
+        };
+        let (_, body) = source.split_once(function).expect("the function");
+        let (body, _) = body.split_once("unknown_subcommand(").expect("the last arm");
+        let arms = body.lines().filter(|line| line.trim_start().starts_with("(\""));
+        let patterns = arms.filter_map(|arm| Some(arm.split_once(',')?.0));
+        let words = patterns.flat_map(|pattern| pattern.split('"').skip(1).step_by(2));
+        let subcommands = words.filter(|word| !word.contains(char::is_lowercase));
+        let lines: Vec<String> = subcommands.map(|word| format!("{name} {word}")).collect();
+        assert!(!lines.is_empty(), "{name} has no subcommands");
+        lines
+    }
+
+    #[test]
+    fn every_command_without_keys_is_audited_or_listed_as_not_administrative() {
+        let commands =
+            table::all().filter(|command| !matches!(command.route, Route::Keys | Route::Script));
+        for line in commands.flat_map(|command| with_subcommands(command.name.to_uppercase())) {
+            let is_listed = NOT_ADMINISTRATIVE.split(", ").any(|listed| listed == line);
+            let expected = (!is_listed).then_some(line.as_str());
+            assert_eq!(event_name(&parse(&line.to_lowercase())), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn scripts_and_values_of_settings_are_not_logged() {
+        let logged = |line| {
+            let arguments = parse(line);
+            logged_arguments(event_name(&arguments).expect("an event"), &arguments).join(" ")
+        };
+        assert_eq!(logged("CONFIG SET requirepass secret save secret"), "requirepass save");
+        assert_eq!(logged("SCRIPT LOAD secret"), "");
+        assert_eq!(logged("CLIENT KILL USER app"), "USER app");
+    }
+}
