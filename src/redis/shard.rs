@@ -9,7 +9,7 @@ use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::procedures::ProcedureCall;
-use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
+use coterie_redis_engine::batch::{Batch, BatchReply, CommandArguments, Unit};
 use coterie_redis_engine::command::Effect;
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
@@ -179,7 +179,15 @@ async fn call(
         let reply = reply.map(|reply| decoded.get_or_init(|| reply));
         database.recorder().describe_call(units, reply)
     };
-    client.unless_abandoned(|| client.node.procedures().call(call, &parts)).await?;
+    let must_finish = call.mode == CallMode::Write && has_audited_script(database, units);
+    let execute = || client.node.procedures().call(call, &parts);
+    if must_finish {
+        // Only the reply has the script's keys, so a client could hide them by disconnecting.
+        client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
+        Box::pin(execute()).await?;
+    } else {
+        client.unless_abandoned(execute).await?;
+    }
     let mut reply = decoded.into_inner().ok_or_else(|| RequestError::Unfinished {
         reason: "the leader's reply cannot be decoded".to_owned(),
     })?;
@@ -230,6 +238,14 @@ fn build_call(
     let extra_time = script_time + TIMEOUT_PER_ARGUMENT * argument_count;
     call.options.timeout = Some(database.timeout() + extra_time);
     call
+}
+
+fn has_audited_script(database: &Database<'_>, units: &[Unit]) -> bool {
+    let is_script = |arguments: &CommandArguments| {
+        table::find(&arguments[0]).is_some_and(|command| command.route == Route::Script)
+    };
+    database.client.node.audit().is_keyspace_audited(database.options.keyspace_name())
+        && units.iter().flat_map(Unit::commands).any(is_script)
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

@@ -10,9 +10,9 @@ mod differential;
 mod failures;
 mod order;
 pub(crate) mod pubsub;
+mod rejections;
 mod retries;
 mod scripts;
-mod rejections;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -49,7 +49,8 @@ fn full_disk_fails_every_command_of_a_transaction() {
 
 /// Returns a script that reads `count` keys and then writes one.
 fn reading_script(count: usize) -> Unit {
-    let script = "for i = 1, ARGV[1] do redis.call('get', i) end redis.call('set', 'target', 1)";
+    let script = "local keys = {} for i = 1, ARGV[1] do keys[i] = i end \
+                  redis.call('mget', unpack(keys)) redis.call('set', 'target', 1)";
     let arguments = ["EVAL", script, "0", &count.to_string()];
     Unit::Command(arguments.iter().map(|argument| Argument::new(argument.as_bytes())).collect())
 }
