@@ -83,7 +83,12 @@ async fn send_each_kind_of_write(
     let call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard: group_of(cluster, key).shard,
-        input: Batch { units: vec![Unit::Command(command)], script_limits: None }.encode(),
+        input: Batch {
+            units: vec![Unit::Command(command)],
+            script_limits: None,
+            is_audited: false,
+        }
+        .encode(),
         mode: CallMode::Write,
         keys: Vec::new(),
         operations: 1,
