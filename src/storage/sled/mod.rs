@@ -306,9 +306,8 @@ const MIN_RESERVE_BYTES: u64 = 32 << 20;
 /// occupy twice their size. Pending garbage comes from rewriting live rows, so a nearly empty file
 /// has little of it. A fixed margin would hide all the space that a drop frees in a small file.
 fn reusable_bytes(disk_bytes: u64, stored_bytes: u64) -> u64 {
-    let live_bytes = stored_bytes.saturating_mul(2);
-    let margin = LOG_TAIL_BYTES + live_bytes.min(MAX_PENDING_GARBAGE_BYTES);
-    disk_bytes.saturating_sub(live_bytes).saturating_sub(margin)
+    let margin = LOG_TAIL_BYTES + stored_bytes.min(MAX_PENDING_GARBAGE_BYTES);
+    disk_bytes.saturating_sub(stored_bytes.saturating_mul(2)).saturating_sub(margin)
 }
 
 fn row_change_sort_key(change: &RowChange) -> (KeyspacePartition, &Key) {
