@@ -96,6 +96,18 @@ impl RequestFingerprint {
 }
 
 impl SessionTag {
+    /// Assigns the session to `user` without hashing its requests. This is for the sessions that a
+    /// node opens itself, because a node never reuses a sequence number.
+    pub fn with_user(self, user: UserId) -> SessionTag {
+        let fingerprint = RequestFingerprint { user: user.0, operation: 0 };
+        SessionTag { request: (user != UserId::ANONYMOUS).then_some(fingerprint), ..self }
+    }
+
+    /// Returns the user that owns the session.
+    pub fn user(&self) -> UserId {
+        UserId(self.id().user)
+    }
+
     /// Returns the ID of the session.
     pub(crate) fn id(&self) -> SessionId {
         SessionId { client: self.client, user: self.request.map_or(0, |request| request.user) }

@@ -15,7 +15,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::listing::KeyRange;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::shard::command::{RequestFingerprint, SessionTag};
+use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::cross_shard::ReservedKeys;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
@@ -91,8 +91,7 @@ impl SessionPool {
     }
 
     fn put_back(&mut self, group: GroupId, session: Session) {
-        let user = UserId(session.tag.request.map_or(0, |request| request.user));
-        let sessions = self.idle.entry((group, user)).or_default();
+        let sessions = self.idle.entry((group, session.tag.user())).or_default();
         if sessions.len() >= MAX_IDLE_SESSIONS {
             sessions.pop_front();
         }
@@ -159,16 +158,14 @@ impl ProcedureClient {
 
     /// Creates a session with the start time that the shard has suggested, or else the current time.
     fn new_session(&self, user: UserId, usable_start_ms: Option<u64>, now: Moment) -> Session {
-        // Only this node uses the session, so its calls need no hashes of their own.
-        let fingerprint = RequestFingerprint { user: user.0, operation: 0 };
         let tag = SessionTag {
             client: ClientId(self.client.env.random()),
             started_ms: usable_start_ms.unwrap_or_else(|| self.clock.expiry_check_ms()),
             sequence: 1,
             acknowledged: 0,
-            request: (user != UserId::ANONYMOUS).then_some(fingerprint),
+            request: None,
         };
-        Session { tag, refreshed: now }
+        Session { tag: tag.with_user(user), refreshed: now }
     }
 }
 
