@@ -83,7 +83,7 @@ impl Failure {
                 TransactionError::InvalidKeyLength { bytes: 1.., .. }
                 | TransactionError::ValueTooLarge { .. }
                 | TransactionError::WritesTooLarge { .. }
-                | TransactionError::UndoLogTooLarge { .. } => Failure::TooLarge,
+                | TransactionError::MemoryLimitExceeded { .. } => Failure::TooLarge,
                 TransactionError::DiskFull => Failure::DiskFull,
                 _ => Failure::Other,
             },

@@ -345,7 +345,7 @@ async fn send_step(
             Err(error) if error.outcome() != Outcome::Unknown && env.now() < deadline => {
                 env.sleep_until(env.now() + RETRY_BACKOFF).await;
             }
-            reply => break reply?.reply,
+            reply => break reply?,
         }
     };
     match StagingOutcome::decode(&reply) {

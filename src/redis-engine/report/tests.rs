@@ -1,4 +1,5 @@
 use coterie_core::cluster::access::Permission;
+use coterie_core::load::disk_space::DiskSpace;
 
 use super::*;
 use crate::batch::Unit;
@@ -42,7 +43,7 @@ fn each_command_has_its_own_failure() {
 #[test]
 fn full_disk_fails_every_command_of_a_transaction() {
     let mut database = TestDatabase::default();
-    database.shard.is_disk_full = true;
+    database.shard.disk_space = DiskSpace::ReserveOnly;
     let report = report(&mut database, &["GET k", "SET k v"]);
     assert_eq!([0, 1].map(|position| report.failure_of(position)), [Some(&Failure::DiskFull); 2]);
 }
