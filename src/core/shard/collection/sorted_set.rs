@@ -403,6 +403,7 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+    use crate::load::disk_space::DiskSpace;
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::Table;
 
@@ -685,7 +686,7 @@ mod tests {
         // Removing a short member can put the entry of a long one into a branch.
         let member = |number: u32| short_member(number).repeat(1 + number as usize % 2 * 20);
         let mut shard = shard_with_set(1200, member);
-        shard.is_disk_full = true;
+        shard.disk_space = DiskSpace::DeletesOnly;
         for number in (0..600).chain((0..600).map(|step| 600 + step * 7 % 600)) {
             let removed =
                 with_set(&mut shard, |set, transaction| set.remove(transaction, &member(number)));
