@@ -8,11 +8,9 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coterie_core::kv::RequestError;
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE};
 use coterie_node::context::slots::Slots;
