@@ -195,7 +195,7 @@ fn grpc_requests() -> Vec<(String, Bytes)> {
     for (method, message) in protobuf::methods() {
         for mut encoded in [encode_many_elements(message), encode_long_strings(message)] {
             if DISRUPTIVE_METHODS.contains(&method.as_str()) {
-                encode_key(1000, WireType::Fixed64, &mut encoded);
+                encode_key(1000, WireType::SixtyFourBit, &mut encoded);
             }
             requests.push((method.clone(), Bytes::from(encoded)));
         }
