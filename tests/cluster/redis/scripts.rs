@@ -42,9 +42,10 @@ fn assert_error(reply: &RespReply, expected: &str) {
 }
 
 fn peak_resident_bytes(node: &NodeProcess) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
+    let status =
+        std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("a process");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
+    line.trim_end_matches("kB").trim().parse::<u64>().expect("a number") << 10
 }
 
 #[test]
