@@ -46,7 +46,7 @@ const MAX_HEIGHT: u8 = 64;
 /// The stored size of a count.
 const COUNT_BYTES: usize = 6;
 
-/// The number of changed nodes at which they are written without waiting for a flush.
+/// The tree flushes automatically once it has this many changed nodes.
 const MAX_CHANGED_NODES: usize = 4096;
 
 /// The estimated memory of a changed node: its slots, and the row that they refer to.
@@ -325,7 +325,7 @@ impl CountedTree {
             node.slots[index] = self.put(number, child);
             index += 1;
         }
-        // A merge shifts the later slots, so the last child goes first.
+        // A merge shifts the later slots, so the children are merged from right to left.
         for index in sparse_children.into_iter().rev() {
             if !self.try_merge(transaction, node, index + 1)? {
                 self.try_merge(transaction, node, index)?;

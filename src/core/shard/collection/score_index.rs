@@ -1,4 +1,4 @@
-//! The order of a sorted set: its members by score, and by their bytes if the scores are equal.
+//! The index that orders the members of a sorted set by score, and then by their bytes.
 //!
 //! The index is a [`CountedTree`]. A member's *sort key* is its encoded score followed by its
 //! bytes. The entry of a short member is its sort key. The entry of a long member is a prefix of
@@ -72,8 +72,10 @@ impl IndexedMember<'_> {
     }
 }
 
-/// A handle to the index of a sorted set. Every other indexed member must be in the set's map while
-/// one member is inserted or removed.
+/// A handle to the index of a sorted set.
+///
+/// Searches read long members from the set's map. While a member is inserted or removed, the map
+/// must therefore contain all other members of the index.
 #[derive(Debug)]
 pub(super) struct ScoreIndex {
     id: CollectionId,

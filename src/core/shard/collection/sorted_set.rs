@@ -208,8 +208,9 @@ impl SortedSet {
         Ok(count)
     }
 
-    /// Copies the members outside `removed` to a new ID, unless they are so large that deleting the
-    /// others writes less. Returns whether it did. The old rows are reclaimed in the background.
+    /// Copies the members outside `removed` to a new ID. The old rows become garbage.
+    ///
+    /// Returns false without a change if deleting the members in `removed` writes fewer bytes.
     fn try_rebuild_without(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -623,8 +624,7 @@ mod tests {
         }
     }
 
-    /// Returns a shard whose set has the members that `member` returns for `0..len`, with that
-    /// number as the score.
+    /// Returns a shard with a set that contains `member(n)` with score `n`, for `n` in `0..len`.
     fn shard_with_set(len: u32, member: impl Fn(u32) -> Vec<u8>) -> MemoryShard {
         let mut shard = MemoryShard::default();
         with_set(&mut shard, |set, transaction| {

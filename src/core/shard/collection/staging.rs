@@ -45,7 +45,8 @@ pub enum StagingStep {
     },
     /// Marks a batch of the shard's unpublished collections as garbage.
     DiscardAll,
-    /// Like `Write`, for the rows of [old sorted sets](crate::shard::collection::backup_format_3).
+    /// Writes the rows of [old sorted sets](crate::shard::collection::backup_format_3), and
+    /// rebuilds their indexes.
     Convert(Vec<(Key, Option<Bytes>)>),
 }
 

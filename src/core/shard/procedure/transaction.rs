@@ -669,7 +669,7 @@ impl<'a> ShardTransaction<'a> {
         if self.undo_bytes <= MIN_COMPACTED_UNDO_BYTES.max(2 * self.compacted_undo_bytes) {
             return;
         }
-        // The check for disk space also needs the first record of each row since its last run.
+        // `check_disk_space` also needs the first record of each row after `self.admitted`.
         let start = savepoint.0.max(self.admitted.0).min(self.undo_log.len());
         let mut seen = BTreeSet::new();
         let mut index = 0;
