@@ -199,6 +199,7 @@ impl GroupHost {
         let mut responses = group.pending.fail_all();
         let calls = group.calls.take().into_iter();
         responses.extend(calls.flat_map(|calls| calls.fail_all(ForwardRejection::NotReplica)));
+        responses.extend(group.reservations.fail_all(ForwardRejection::NotReplica));
         responses.extend(self.watches.remove_group(id));
         Some((group, responses))
     }

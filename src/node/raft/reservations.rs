@@ -41,6 +41,15 @@ impl Reservations {
         let conflict = CommandReply::Rejected(WriteRejection::Conflict);
         self.queue.holds_back(*priority, ops).then(|| GroupResponse::Proposed(conflict.encode()))
     }
+
+    /// Discards all reservations, and returns a rejection for each request that is still waiting.
+    pub(super) fn fail_all(
+        &mut self,
+        rejection: ForwardRejection,
+    ) -> Vec<(Requester, GroupResult)> {
+        let requesters = std::mem::take(&mut self.queue).into_requesters();
+        requesters.into_iter().map(|requester| (requester, Err(rejection))).collect()
+    }
 }
 
 impl GroupReplica {
@@ -89,8 +98,7 @@ impl GroupReplica {
             responses.extend(woken.into_iter().map(|to| (to, Ok(GroupResponse::Done))));
         } else {
             let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
-            let requesters = std::mem::take(&mut self.reservations.queue).into_requesters();
-            responses.extend(requesters.into_iter().map(|to| (to, Err(rejection))));
+            responses.extend(self.reservations.fail_all(rejection));
         }
     }
 }
