@@ -179,7 +179,7 @@ struct CallInFlight<'a> {
     /// The number of times that the shard has rejected the call's session.
     renewals: usize,
     waiter: LockWaiter<'a>,
-    /// The keys that earlier attempts found locked, in the form of [`ReservedKeys::Keys`].
+    /// The keys that earlier attempts found locked, each with whether the call may write it.
     locked_keys: BTreeMap<Key, bool>,
 }
 
@@ -197,8 +197,10 @@ impl CallInFlight<'_> {
                 Ok(Attempt::Done(reply))
             }
             CallResponse::Locked(key) => {
-                // The call was aborted at its first access to the key, and may write it later.
-                self.locked_keys.insert(key, true);
+                // Even if the call was aborted at a read of the key, it may write the key later.
+                // Only a read-only call, which has no session, can ignore shared locks.
+                let may_write = self.call.has_session;
+                self.locked_keys.insert(key, may_write);
                 Ok(Attempt::Conflict)
             }
             CallResponse::SessionRejected(error) => {
