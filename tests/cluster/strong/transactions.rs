@@ -11,7 +11,10 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{NAME, key_path, start_cluster_with_strong_keyspace};
+use super::{
+    NAME, key_path, start_cluster_with_strong_keyspace, start_strong_cluster_with_arguments,
+};
+use crate::redis::RespConnection;
 
 /// Enough keys without a hash tag that they span several of the 8 shards.
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -39,21 +42,28 @@ fn transactions_across_shards_work_through_every_interface() {
 
 #[test]
 fn steady_transactions_do_not_starve_other_writes() {
-    let cluster = start_cluster_with_strong_keyspace();
+    let cluster = start_strong_cluster_with_arguments(&[&format!("--redis-databases=0={NAME}")]);
     let nodes = &cluster.nodes;
-
-    let read_all = |_| KEYS.map(|key| json!({ "key": key, "read": true })).to_vec();
-    let statuses = with_competing_transactions(nodes, 12, read_all, || {
+    let put_each_key = || {
         KEYS.map(|key| {
             let path = format!("{}?timeout={CONTENDED_TIMEOUT}", key_path(key));
             nodes[0].put(&path, "1").status
         })
-    });
+    };
+
+    let read_all = |_: usize| KEYS.map(|key| json!({ "key": key, "read": true })).to_vec();
+    let readers = nodes.iter().cycle().take(12).map(|node| transaction_client(node, read_all));
+    let statuses = with_competing_clients(readers.collect(), put_each_key);
     assert_eq!(statuses, [200; KEYS.len()], "puts beside read-only transactions");
+
+    let readers = nodes.iter().cycle().take(12).map(mget_client);
+    let statuses = with_competing_clients(readers.collect(), put_each_key);
+    assert_eq!(statuses, [200; KEYS.len()], "puts beside MGET");
 
     let add = |account: usize| json!({ "key": format!("account-{}", account % 100), "add": 1 });
     let transfer = |number: usize| vec![add(number * 7), add(number * 13 + 1)];
-    let statuses = with_competing_transactions(nodes, 24, transfer, || {
+    let writers = nodes.iter().cycle().take(24).map(|node| transaction_client(node, transfer));
+    let statuses = with_competing_clients(writers.collect(), || {
         [0, 1, 2].map(|node| post_transaction(&nodes[node], (0..100).map(add).collect()))
     });
     assert_eq!(statuses, [200; 3], "transactions on 100 keys beside small ones");
@@ -69,32 +79,46 @@ fn post_transaction(node: &NodeProcess, operations: Vec<Value>) -> u16 {
     node.http_request("POST", &path, &[], body.as_bytes()).status
 }
 
-/// Runs `body` while `clients` threads send transactions without a pause, and checks that those
-/// succeed too. `operations` receives a different number for each transaction.
-fn with_competing_transactions<T: Send>(
-    nodes: &[NodeProcess],
-    clients: usize,
-    operations: impl Fn(usize) -> Vec<Value> + Sync,
+/// Returns a client that sends one transaction per call, and checks that it commits.
+fn transaction_client(
+    node: &NodeProcess,
+    operations: impl Fn(usize) -> Vec<Value> + Send,
+) -> impl FnMut(usize) + Send {
+    move |number| {
+        assert_eq!(post_transaction(node, operations(number)), 200, "a competing transaction");
+    }
+}
+
+/// Returns a client that sends one `MGET` of all keys per call, and checks that each value is 1.
+fn mget_client(node: &NodeProcess) -> impl FnMut(usize) + Send {
+    let mut connection = RespConnection::open(node.spec.client_address);
+    let command = format!("MGET {}", KEYS.join(" "));
+    move |_number| assert_eq!(connection.pipeline(&command), "[1 1 1 1 1 1]", "a competing MGET")
+}
+
+/// Runs `body` while each client is called in a loop on its own thread. Each call receives a
+/// different number.
+fn with_competing_clients<T: Send>(
+    clients: Vec<impl FnMut(usize) + Send>,
     body: impl FnOnce() -> T + Send,
 ) -> T {
-    let sent = AtomicUsize::new(0);
-    let is_done = AtomicBool::new(false);
-    let compete = |node: &NodeProcess| {
-        while !is_done.load(Ordering::Relaxed) {
-            let number = sent.fetch_add(1, Ordering::Relaxed);
-            assert_eq!(post_transaction(node, operations(number)), 200, "a competing transaction");
-        }
-    };
+    let sent = &AtomicUsize::new(0);
+    let is_done = &AtomicBool::new(false);
+    let warm_up_requests = 3 * clients.len();
     let run_body = || {
-        wait_until("the competing transactions have started", WAIT_TIMEOUT, || {
+        wait_until("the competing clients have started", WAIT_TIMEOUT, || {
             let sent = sent.load(Ordering::Relaxed);
-            if sent >= 3 * clients { Ok(()) } else { Err(format!("{sent} were sent")) }
+            if sent >= warm_up_requests { Ok(()) } else { Err(format!("{sent} were sent")) }
         });
         body()
     };
     thread::scope(|scope| {
-        for node in nodes.iter().cycle().take(clients) {
-            scope.spawn(move || compete(node));
+        for mut client in clients {
+            scope.spawn(move || {
+                while !is_done.load(Ordering::Relaxed) {
+                    client(sent.fetch_add(1, Ordering::Relaxed));
+                }
+            });
         }
         // The body has its own thread, so that the clients also stop if it panics.
         let result = scope.spawn(run_body).join();
