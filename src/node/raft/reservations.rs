@@ -79,8 +79,10 @@ impl GroupReplica {
         Ok(GroupResponse::Done)
     }
 
-    /// Responds to the requests that need not wait any longer. A replica that has lost its
-    /// leadership redirects all of them, so that they reserve their keys at the new leader.
+    /// Responds to the requests that no longer need to wait for locks.
+    ///
+    /// A replica that has lost its leadership redirects all waiting requests, so that they reserve
+    /// their keys at the new leader.
     pub(super) fn wake_lock_waiters(
         &mut self,
         now: u64,

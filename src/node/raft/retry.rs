@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use crate::raft::client::{GroupClient, LeaderSearch, RequestBuilder};
 
 /// The minimum delay before a request that met a conflict is attempted again. It paces the retries
-/// if the conflict has another cause than a lock, such as a backup.
+/// if the conflict is not caused by a lock, for example during a backup.
 const CONFLICT_BACKOFF: BackoffPolicy =
     BackoffPolicy::new(Duration::from_millis(2), Duration::from_millis(100));
 
@@ -37,8 +37,9 @@ pub(crate) trait RetriedRequest {
         retries: &mut RetryState<'_>,
     ) -> impl Future<Output = AttemptResult<Self::Output>> + Send;
 
-    /// After a conflict, reserves the request's keys and waits until they are available, or at most
-    /// until `until`. Returns `None` if the request has no keys.
+    /// Reserves the request's keys after a conflict, and waits until they are available.
+    ///
+    /// The wait ends at `until` at the latest. Returns `None` if the request has no keys.
     fn wait_for_locks(&mut self, _until: Moment) -> Option<BoxFuture<'_, ()>> {
         None
     }

@@ -1,6 +1,7 @@
 //! Reserves the keys of a request that has met a lock, and waits until they are available.
 //!
-//! [`coterie_core::shard::cross_shard::LockQueue`] is the leader's side.
+//! Each shard's leader keeps the reservations in a
+//! [`LockQueue`](coterie_core::shard::cross_shard::LockQueue).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +57,9 @@ impl<'a> LockWaiter<'a> {
         !self.groups.is_empty()
     }
 
-    /// Reserves keys, and waits until they are available in all shards, or at most until `until`.
-    /// Every call must name the same shards.
+    /// Reserves keys, and waits until they are available in all shards.
+    ///
+    /// The wait ends at `until` at the latest. Every call must name the same shards.
     pub(crate) fn wait(&mut self, shards: Vec<ShardKeys>, until: Moment) -> BoxFuture<'a, ()> {
         let priority = self.priority();
         self.groups = shards.iter().map(|shard| shard.group).collect();

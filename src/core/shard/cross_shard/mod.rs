@@ -12,8 +12,9 @@
 //! 3. **Resolve.** Each participant applies or discards the stored writes, and releases the locks.
 //! 4. **Forget.** Once all participants have resolved the transaction, the decision is removed.
 //!
-//! All locks are held at the commit point, which makes transactions strictly serializable. A request
-//! that meets a lock waits in a [`LockQueue`], without holding any lock, and is then retried.
+//! All locks are held at the commit point, which makes transactions strictly serializable. A
+//! request that meets a lock waits in a [`LockQueue`], without holding any lock, and is then
+//! retried.
 //!
 //! The node that receives the request performs steps 1 to 3. It stores nothing, so if it fails, the
 //! leader of each participant asks the home shard for the decision ([`CrossShardCommand::Recover`]).

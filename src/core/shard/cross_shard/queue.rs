@@ -37,7 +37,8 @@ const KEY_OVERHEAD_BYTES: usize = 512;
 /// All attempts of a request have the same priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Priority {
-    /// When the request first needed a priority, in Unix milliseconds.
+    /// The start of a transaction across shards, or the first conflict of any other request, in
+    /// Unix milliseconds.
     pub since_ms: u64,
     /// A random number that distinguishes requests of the same age.
     pub nonce: u64,
@@ -123,7 +124,7 @@ pub struct LockQueue<R> {
     /// The requesters that wait for their keys. A reservation outlasts the wait, because it must
     /// also protect the request's next attempt.
     waiting: BTreeMap<Priority, R>,
-    /// The requesters whose wait has ended, and that the driver has not taken yet.
+    /// The requesters whose wait has ended, until [`Self::take_woken`] returns them.
     woken: Vec<R>,
 }
 
@@ -200,8 +201,10 @@ impl<R> LockQueue<R> {
         ops.iter().any(|op| self.is_reserved_before(priority, &op.key, !op.action.is_read_only()))
     }
 
-    /// Returns the requesters whose wait has ended, because their keys are available or their
-    /// reservation was removed. `time_ms` is the group's time.
+    /// Removes and returns the requesters whose wait has ended.
+    ///
+    /// A wait ends when the keys are available or the reservation is removed. `time_ms` is the
+    /// group's time.
     pub fn take_woken(&mut self, table: &TransactionTable, time_ms: u64) -> Vec<R> {
         let can_proceed = |priority: &Priority| {
             let reservation = &self.entries[priority].reservation;
@@ -214,7 +217,7 @@ impl<R> LockQueue<R> {
         std::mem::take(&mut self.woken)
     }
 
-    /// Discards the queue, and returns all requesters that have had no response.
+    /// Discards the queue, and returns the requesters that still need a response.
     pub fn into_requesters(self) -> Vec<R> {
         self.woken.into_iter().chain(self.waiting.into_values()).collect()
     }

@@ -1,4 +1,4 @@
-//! Tests of the lock queue. A requester is the age of its request.
+//! Tests of the lock queue. Each requester is identified by the start time of its request.
 
 use super::*;
 use crate::shard::apply_batch::EntryRows;
