@@ -324,7 +324,8 @@ fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> Strin
 
 fn format_degraded_shards(degraded: &DegradedShards) -> String {
     let DegradedShards { missing, count, examples, available } = degraded;
-    let missing = if missing.is_empty() { "a leader".to_owned() } else { join_names(missing) };
+    let missing =
+        if missing.is_empty() { "a responsive leader".to_owned() } else { join_names(missing) };
     let effect = if *available { "still available" } else { "unavailable" };
     let more = if *count as usize > examples.len() { ", …" } else { "" };
     let shards = output::format_count(*count as usize, "shard");

@@ -82,7 +82,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings
 }
 
-/// Returns whether `finding` reports a fault that keeps replicas from counting toward quorums.
+/// Returns whether `finding` reports a fault that can make partitions or shards unavailable.
 fn can_cause_outage(finding: &Finding) -> bool {
     matches!(
         Condition::named(&finding.kind),
@@ -96,6 +96,7 @@ fn can_cause_outage(finding: &Finding) -> bool {
                 | Condition::DiskStalled
                 | Condition::CatchingUp
                 | Condition::ReplicaDiverged
+                | Condition::ShardStuck
         )
     )
 }

@@ -25,6 +25,8 @@ pub(crate) struct GroupHealth {
     pub(crate) non_voters: BTreeSet<NodeId>,
     /// Whether no replica knows a leader, and one of them has known none for too long.
     pub(crate) is_leaderless: bool,
+    /// Whether the leader is blocked by a long-running script or command.
+    pub(crate) is_stuck: bool,
 }
 
 /// Returns the group that a report describes.
@@ -74,6 +76,7 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
         voters: voters.into_iter().filter(|nodes| !nodes.is_empty()).collect(),
         behind: behind.map(|member| (NodeId(member.node), member.lag_ms)).collect(),
         is_stable: leader.stable,
+        is_stuck: leader.stuck,
         ..GroupHealth::default()
     }
 }
@@ -122,6 +125,15 @@ mod tests {
             inject(&mut reports);
             assert_eq!(assess(&reports).behind, BTreeMap::from([(NodeId(3), 0)]), "fault {index}");
         }
+    }
+
+    #[test]
+    fn group_is_stuck_only_if_its_leader_is() {
+        let mut reports = healthy_reports();
+        reports[1].stuck = true;
+        assert!(!assess(&reports).is_stuck, "a former leader may still be running its turn");
+        reports[0].stuck = true;
+        assert!(assess(&reports).is_stuck);
     }
 
     #[test]

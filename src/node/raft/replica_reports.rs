@@ -104,6 +104,8 @@ impl ReplicaReporter {
                 && !log.membership().is_joint(),
             non_voter: !log.membership().is_voter(group.replica),
             election_overdue: lag.is_none() && self.leaderless.is_overdue(host.now, group.id),
+            // Turns run outside the driver, so the report service sets this.
+            stuck: false,
         }
     }
 

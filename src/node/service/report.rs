@@ -41,6 +41,7 @@ use crate::config::Config;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
 use crate::overview::events::{EventLog, Severity, merge_events, new_event};
+use crate::overview::replicas::group_of;
 use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
 use crate::replica::LocalNode;
 use crate::replica::sizes::SizeEstimator;
@@ -158,7 +159,7 @@ impl ReportService {
     pub fn status(&self) -> NodeReport {
         let attached = self.cluster.require_cluster_components().ok();
         let mut report = self.node_report(ReportScope::Summary);
-        report.quorums = self.partition_availability();
+        report.quorums = attached.map(|attached| quorums::status_availability(self, attached));
         report.activities = activities::activity_statuses(self, attached);
         report.hot_keys = self.hot_keys();
         let mut warnings = warnings::fault_warnings(self, attached, report.quorums.as_ref());
@@ -254,8 +255,8 @@ impl ReportService {
         }
     }
 
-    /// Returns how many partitions and shards are available, or `None` until the node belongs to a
-    /// cluster.
+    /// Returns how many partitions and shards have a quorum, or `None` until the node belongs to a
+    /// cluster. Stuck shards count, so that a client's script cannot make the node unready.
     pub fn partition_availability(&self) -> Option<Quorums> {
         let attached = self.cluster.require_cluster_components().ok()?;
         Some(quorums::quorum_availability(self, attached))
@@ -280,13 +281,17 @@ impl ReportService {
     /// Like [`Self::node_report`], with the current state of this node's Raft replicas.
     async fn report_with_replicas(&self, scope: ReportScope) -> NodeReport {
         let env = &self.local.env;
-        let replicas = match self.cluster.require_cluster_components() {
+        let mut replicas = match self.cluster.require_cluster_components() {
             Ok(attached) if scope != ReportScope::Events => tokio::select! { biased;
                 replicas = attached.groups.gateway.replica_reports() => replicas,
                 () = env.sleep_until(env.now() + REPLICA_REPORT_TIMEOUT) => Vec::new(),
             },
             _ => Vec::new(),
         };
+        let stuck = self.local.turns.stuck_groups(env.now());
+        for replica in &mut replicas {
+            replica.stuck = stuck.contains(&group_of(replica));
+        }
         NodeReport { replicas, ..self.node_report(scope) }
     }
 

@@ -97,8 +97,11 @@ fn stuck_shard_is_reported_and_its_script_can_be_killed_from_any_node() {
         assert_error(&operator.call("SCRIPT KILL"), "-NOTBUSY");
         victim.send(&spin);
         wait_until("status reports the shard", WAIT_TIMEOUT, || {
-            let (_, output, _) = run_coterie_cli(node, &["status", "--verbose"]);
-            if output.contains("shards are stuck") { Ok(()) } else { Err(output) }
+            let (code, output, _) = run_coterie_cli(node, &["status"]);
+            let is_reported = code != 0
+                && output.contains("shards are stuck")
+                && output.contains("unavailable (redis-0/0)");
+            if is_reported { Ok(()) } else { Err(output) }
         });
         // On a busy machine, the leader's node may respond too late for its kill to be counted.
         let reply = operator.call("SCRIPT KILL");

@@ -43,7 +43,7 @@ function degradedLine({ missing, partitions, readable, writable }) {
 
 function degradedShardsLine({ missing, count, available }) {
   const effect = available ? "served by the other replicas" : "unavailable";
-  return h("p", {}, `${plural(count, "shard")} without ${missing.join(", ") || "a leader"}: ${effect}.`);
+  return h("p", {}, `${plural(count, "shard")} without ${missing.join(", ") || "a responsive leader"}: ${effect}.`);
 }
 
 function healthBanner({ health, findings, nodes, quorums, degraded, degraded_shards }) {

@@ -54,6 +54,19 @@ pub(super) fn quorum_availability(
     describe_availability(attached, &available).quorums
 }
 
+/// Like [`quorum_availability`], but the shards that are stuck on this node are unavailable.
+pub(super) fn status_availability(
+    service: &ReportService,
+    attached: &ClusterComponents,
+) -> Quorums {
+    let reachable = reachable_members(attached);
+    let mut available = AvailableNodes::new(service, attached, reachable.clone(), reachable);
+    for group in service.local.turns.stuck_groups(service.local.env.now()) {
+        available.groups.entry(group).or_default().is_stuck = true;
+    }
+    describe_availability(attached, &available).quorums
+}
+
 /// Returns the followers that are behind in the groups that this node leads.
 pub(super) fn locally_known_group_health(
     attached: &ClusterComponents,
@@ -520,7 +533,8 @@ impl AvailableNodes {
             };
             let is_leaderless =
                 self.leaderless.contains(id) || health.is_some_and(|it| it.is_leaderless);
-            let available = has_majority && !is_leaderless;
+            let is_stuck = health.is_some_and(|it| it.is_stuck);
+            let available = has_majority && !is_leaderless && !is_stuck;
             if !(available && missing.is_empty()) {
                 degraded.entry(ShardDegradation { available, missing }).or_default().push(*id);
             }
@@ -818,6 +832,7 @@ mod tests {
         let non_voters = fixtures::node_id_set([2]);
         assert!(!is_available(GroupHealth { non_voters, ..GroupHealth::default() }));
         assert!(!is_available(GroupHealth { is_leaderless: true, ..GroupHealth::default() }));
+        assert!(!is_available(GroupHealth { is_stuck: true, ..GroupHealth::default() }));
     }
 
     #[test]
