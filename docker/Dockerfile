@@ -11,6 +11,8 @@ RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /src/target/dist/coterie /usr/local/bin/coterie
+COPY LICENSE /usr/share/doc/coterie/LICENSE
+COPY src/redis-engine/lua/LICENSE /usr/share/doc/coterie/LICENSE.lua
 # A new volume inherits the owner of the directory that it is mounted on.
 COPY --from=build --chown=65532:65532 /data /data
 COPY --from=build --chown=65532:65532 /join /join
