@@ -3,11 +3,13 @@
 //! A simulated connection to an unresponsive peer closes after a random time of up to four seconds.
 //! Each test uses several seeds, so that it fails if requests wait for that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::SystemCommand;
 use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::types::{ClientId, GroupId, Key};
 use coterie_test_support::rng::SimRng;
@@ -16,6 +18,7 @@ use futures_util::future::join_all;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::{leader_seen_by, strong_options};
+use crate::directed::system_group_voter_machines;
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong::KEYSPACE;
@@ -217,6 +220,81 @@ fn write_whose_response_is_lost_is_resent_only_with_a_session() {
         for key in [&unprotected, &protected] {
             assert_eq!(count_appends(cluster, coordinator, key).await, 1);
         }
+        cluster.shut_down();
+    });
+}
+
+/// The home shard commits a transaction without a session, but its response does not arrive. The
+/// resent commit must not lead to a second attempt.
+#[test]
+fn commit_whose_response_is_lost_is_applied_once() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 4).await;
+        let mut keys_by_leader = BTreeMap::new();
+        for key in (0..32).map(|number| Key::from(format!("key-{number}"))) {
+            let leader = find_leader(cluster, group_of(cluster, &key), &[0, 1, 2]).await;
+            keys_by_leader.insert(leader.expect("the shard has a leader"), key);
+        }
+        let (home_leader, home_key) = keys_by_leader.pop_first().expect("there are keys");
+        let (_, other_key) = keys_by_leader.pop_first().expect("the leaders are balanced");
+        let coordinator = (home_leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        cluster.network.set_link_delay(home_leader, coordinator, Duration::from_secs(60));
+        let started = cluster.scheduler.now();
+        let result = node.transact(vec![append(&home_key), append(&other_key)], options()).await;
+        let took = cluster.scheduler.now().since(started);
+        assert!(took < Duration::from_secs(2), "the transaction took {took:?}");
+        assert_eq!(result.expect_err("the results are lost").outcome(), Outcome::Unknown);
+        for key in [&home_key, &other_key] {
+            assert_eq!(count_appends(cluster, (home_leader + 2) % 3, key).await, 1);
+        }
+        cluster.shut_down();
+    });
+}
+
+/// The leader of the system group appends a proposal, loses its leadership and is removed from the
+/// cluster. Its connections stay open, and its replies arrive until the removal.
+#[test]
+fn proposal_to_a_leader_that_is_removed_is_resent() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 5, 1).await;
+        while system_group_voter_machines(cluster).await.len() < 3 {
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        }
+        let mut others = cluster.running_machines();
+        let leader = find_leader(cluster, GroupId::SYSTEM, &others).await;
+        let leader = leader.expect("the system group has a leader");
+        others.retain(|machine| *machine != leader);
+        let propose = |machine: usize, command: SystemCommand| async move {
+            let node = cluster.session(machine).expect("node is running").node;
+            node.cluster().propose(command).await
+        };
+
+        // The leader receives no acknowledgements, so it never learns the proposal's outcome.
+        cluster.network.set_system_group_blocked(leader, true);
+        let no_op = SystemCommand::ReportConverged { groups: BTreeMap::new() };
+        let mut proposal = pin!(propose(others[0], no_op));
+        let removal = async {
+            let successor = loop {
+                if let Some(machine) = find_leader(cluster, GroupId::SYSTEM, &others).await {
+                    break machine;
+                }
+                cluster.scheduler.sleep(Duration::from_millis(10)).await;
+            };
+            let node = cluster.node_ids()[&leader];
+            let remove =
+                SystemCommand::Remove { node, expected_epoch: None, abandon_shards: false };
+            propose(successor, remove).await.expect("four nodes remain");
+        };
+        tokio::select! { biased;
+            () = removal => {}
+            result = &mut proposal => panic!("the proposal ended before the removal: {result:?}"),
+        }
+
+        let removed_at = cluster.scheduler.now();
+        proposal.await.expect("the proposal is resent to the new leader");
+        let took = cluster.scheduler.now().since(removed_at);
+        assert!(took < Duration::from_secs(2), "the proposal took {took:?} after the removal");
         cluster.shut_down();
     });
 }
