@@ -2,8 +2,8 @@
 //!
 //! A hung process or a broken link closes no connection, and the transport needs seconds to notice
 //! either. A node therefore pings a peer while one of its requests to that peer is slow. The peer
-//! is *silent* if neither a ping nor any other call gets a reply in time, and until the next reply
-//! arrives. Only replies count, because they show that messages flow in both directions.
+//! becomes *silent* if neither a ping nor any other call gets a reply in time, and stays silent
+//! until the next reply. Only replies count, because they show that both directions work.
 //!
 //! Silence affects only the routing of requests. It closes no connection and starts no election, so
 //! a false alarm is cheap, and the timeout can be short.

@@ -5,13 +5,13 @@
 //!
 //! A node that is not the leader responds with a leader hint, and the next attempt goes to the node
 //! named there. A request whose execution certainly did not start is retried until the deadline. A
-//! request that may have started is retried only if it is idempotent: a read, or a command that
-//! belongs to a client session, which lets the group detect duplicates.
+//! request that may have started is retried only if it is idempotent: a read, or a command whose
+//! duplicates the group detects, for example through a client session.
 //!
 //! An attempt stops waiting for a silent node once the group has served a read by another route.
-//! This one rule covers a hung leader, where the read reaches its successor, and a broken link,
-//! where the read is relayed. If no other route works, the attempt waits, because a retry could not
-//! succeed either.
+//! If the leader hangs or has been removed from the cluster, the read reaches the new leader. If a
+//! link is broken, the read is relayed. If no other route works, the attempt keeps waiting, because
+//! a retry could not succeed either.
 //!
 //! [`LeaderSearch`] makes the attempts, and [`crate::raft::retry`] has the loop.
 
@@ -93,10 +93,11 @@ pub(crate) struct GroupRoute {
 /// Determines when an attempt stops waiting for a silent node if another route to the group works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AbandonPolicy {
-    /// Only this node can serve the request.
+    /// The attempt waits until its deadline, because only its target can serve the request.
     Never,
+    /// The attempt is abandoned as soon as the node is silent.
     Immediately,
-    /// After [`SILENCE_GRACE_PERIOD`].
+    /// The attempt is abandoned once the node has been silent for [`SILENCE_GRACE_PERIOD`].
     AfterGracePeriod,
 }
 
@@ -326,7 +327,7 @@ impl GroupClient {
             let round_trip = self.topology.distances().max_round_trip();
             silence.wait_for_silence(node, PING_TIMEOUT + 2 * round_trip, grace_period).await;
             // The read may need a redirect, a relay and a heartbeat round. It is not marked as
-            // idempotent, so that it times out before it would start a search of its own.
+            // idempotent, so the grace period keeps it from sending further probes recursively.
             let deadline = self.env.now() + ROUTE_PROBE_TIMEOUT + 4 * round_trip;
             let is_served = self.send(group, &probe, deadline, false).await.is_ok();
             if is_served && silence.is_silent(node) {

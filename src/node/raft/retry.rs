@@ -59,9 +59,10 @@ pub(crate) enum Attempt<T> {
 
 /// Decides how a request continues after a shard has applied or rejected its command.
 ///
-/// Only a command with a session is resent while in doubt. The session caches every rejection
-/// except a conflict and a rejection of the session itself. A cached rejection is therefore the
-/// result of all attempts.
+/// A command that is in doubt is resent only if the shard detects duplicates. A session caches
+/// every rejection except a conflict and a rejection of the session itself, so a cached rejection
+/// is the result of all attempts. A transaction across shards without a session starts a new
+/// attempt only if the previous one is known not to have committed.
 pub(crate) fn classify_write<T>(
     result: Result<T, WriteRejection>,
 ) -> AttemptResult<Result<T, WriteRejection>> {

@@ -154,7 +154,7 @@ impl<'a> TransactionCoordinator<'a> {
             CommandReply::CrossShard(CrossShardReply::Fenced(fence)) => {
                 self.client.transaction_fence.fetch_max(fence.0, Ordering::Relaxed);
                 // An earlier copy of the commit may have succeeded, and its decision may have been
-                // forgotten since. Only a session would keep another attempt from repeating it.
+                // removed since. Without a session, a new attempt would apply the writes again.
                 if retries.is_in_doubt() && self.command.session.is_none() {
                     return Err(retries.unknown_outcome_error());
                 }
@@ -280,9 +280,10 @@ pub(crate) async fn send_step(
 
 /// Sends a command with [`RetryState::send`], and returns its reply.
 ///
-/// Every step may be resent. A duplicate prepare is rejected as a conflict, or is aborted later
-/// because the decision names the revision of another one. A duplicate commit finds the decision, or
-/// the fence that has replaced it.
+/// Every step is safe to resend. A duplicate prepare is rejected as a conflict while the
+/// transaction is prepared. If it arrives later, recovery discards it, because a decision commits
+/// only the prepare at one revision. A duplicate commit finds the decision, or is rejected by the
+/// fence once the decision has been removed.
 async fn propose(
     retries: &mut RetryState<'_>,
     command: &Command,
