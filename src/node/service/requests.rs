@@ -285,7 +285,7 @@ impl RequestService {
         let RejectedRequest { operation, command, keyspace, keys, caller } = request;
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
         let metrics = &self.local.metrics.requests;
-        metrics.record_code(keyspace.as_deref(), operation, Some(code), Duration::ZERO);
+        metrics.record_code(keyspace.as_deref(), operation, Some(code), Duration::ZERO, 1);
         let reads = !matches!(operation, OperationKind::Put | OperationKind::Delete);
         let access = DataAccess { reads, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
@@ -398,12 +398,28 @@ impl RequestService {
             }
             return;
         }
+        // All threads share the counters, so successful parts are added up first.
+        let mut successful_reads = 0;
+        let mut successful_writes = 0;
         for part in parts {
-            let code = error.map(RequestError::code).or(part.error);
-            metrics.record_code(keyspace, OperationKind::for_call(part.writes), code, latency);
+            match error.map(RequestError::code).or(part.error) {
+                None if part.writes => successful_writes += 1,
+                None => successful_reads += 1,
+                code => {
+                    let operation = OperationKind::for_call(part.writes);
+                    metrics.record_code(keyspace, operation, code, latency, 1);
+                }
+            }
             if let Some(call) = &audit_event {
                 self.audit.log_part(call, request.options, part, error);
             }
+        }
+        if successful_reads > 0 {
+            metrics.record_code(keyspace, OperationKind::ReadCall, None, latency, successful_reads);
+        }
+        if successful_writes > 0 {
+            let operation = OperationKind::WriteCall;
+            metrics.record_code(keyspace, operation, None, latency, successful_writes);
         }
         if let Some(call) = &mut audit_event {
             call.outcome = None;

@@ -35,6 +35,11 @@ struct HistogramCounts {
 impl Histogram {
     /// Records one duration.
     pub(crate) fn observe(&self, duration: Duration) {
+        self.observe_many(duration, 1);
+    }
+
+    /// Records the same duration `count` times.
+    pub(super) fn observe_many(&self, duration: Duration, count: u64) {
         let seconds = duration.as_secs_f64();
         let bucket = LATENCY_BUCKETS_S.partition_point(|bound| *bound < seconds);
         let micros = duration.as_micros() as u64;
@@ -42,8 +47,8 @@ impl Histogram {
         if micros > self.0.max_us.load(Relaxed) {
             self.0.max_us.fetch_max(micros, Relaxed);
         }
-        self.0.buckets[bucket].fetch_add(1, Relaxed);
-        self.0.sum_us.fetch_add(micros, Relaxed);
+        self.0.buckets[bucket].fetch_add(count, Relaxed);
+        self.0.sum_us.fetch_add(micros.saturating_mul(count), Relaxed);
     }
 
     /// Returns the longest duration since the previous call, in microseconds.

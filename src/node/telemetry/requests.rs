@@ -177,34 +177,36 @@ impl RequestMetrics {
         error: Option<&RequestError>,
         latency: Duration,
     ) {
-        self.record_code(keyspace, operation, error.map(RequestError::code), latency);
+        self.record_code(keyspace, operation, error.map(RequestError::code), latency, 1);
     }
 
-    /// Like [`Self::record`], but takes the error's code, which must be in [`ErrorKind::ALL`].
+    /// Records `count` requests with the same result and latency. An error's `code` must be in
+    /// [`ErrorKind::ALL`].
     pub(crate) fn record_code(
         &self,
         keyspace: Option<&str>,
         operation: OperationKind,
         code: Option<&str>,
         latency: Duration,
+        count: u64,
     ) {
-        let count = |keyspace: &KeyspaceCounts| {
+        let add = |keyspace: &KeyspaceCounts| {
             let counts = &keyspace[operation as usize];
-            counts.latency.observe(latency);
+            counts.latency.observe_many(latency, count);
             let kind = code.and_then(|code| {
                 ErrorKind::ALL.iter().position(|error_kind| error_kind.code == code)
             });
             debug_assert_eq!(kind.is_some(), code.is_some(), "unknown error code {code:?}");
-            kind.map_or(&counts.succeeded, |index| &counts.failed[index]).fetch_add(1, Relaxed);
+            kind.map_or(&counts.succeeded, |index| &counts.failed[index]).fetch_add(count, Relaxed);
         };
         match keyspace {
-            None | Some(DEFAULT_KEYSPACE_NAME) => count(&self.default),
-            Some(name) => count(self.labeled.read().get(name).map_or(&self.other, |counts| counts)),
+            None | Some(DEFAULT_KEYSPACE_NAME) => add(&self.default),
+            Some(name) => add(self.labeled.read().get(name).map_or(&self.other, |counts| counts)),
         }
         if let (None, OperationKind::Get | OperationKind::Put | OperationKind::Delete) =
             (code, operation)
         {
-            self.served.fetch_add(1, Relaxed);
+            self.served.fetch_add(count, Relaxed);
         }
     }
 
