@@ -4,7 +4,6 @@
 //! command such as `KEYS` has both a route and a handler: the client's node executes it, except in a
 //! transaction or script.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use crate::command::{Argument, Command, CommandError};
@@ -40,8 +39,24 @@ pub static FAMILIES: &[Family] = &[
 /// No command has a longer name.
 const MAX_NAME_BYTES: usize = 32;
 
-static BY_NAME: LazyLock<BTreeMap<&'static [u8], &'static Command>> =
-    LazyLock::new(|| all().map(|command| (command.name.as_bytes(), command)).collect());
+/// The number of buckets for each name length. The low five bits of a letter do not depend on its
+/// case.
+const INITIALS: usize = 32;
+
+/// The commands, grouped by [`bucket_of`]. Each command of a pipeline is looked up several times, so
+/// a lookup must compare only a few names.
+static BUCKETS: LazyLock<Vec<Vec<&'static Command>>> = LazyLock::new(|| {
+    let mut buckets = vec![Vec::new(); (MAX_NAME_BYTES + 1) * INITIALS];
+    for command in all() {
+        buckets[bucket_of(command.name.as_bytes())].push(command);
+    }
+    buckets
+});
+
+/// Combines the length of a name and its first letter into an index.
+fn bucket_of(name: &[u8]) -> usize {
+    name.len() * INITIALS + name.first().map_or(0, |initial| usize::from(*initial) % INITIALS)
+}
 
 /// Iterates over all commands.
 pub fn all() -> impl Iterator<Item = &'static Command> {
@@ -50,11 +65,8 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
 
 /// Looks up a command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    let mut buffer = [0; MAX_NAME_BYTES];
-    let lower = buffer.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    BY_NAME.get(&*lower).copied()
+    let bucket = BUCKETS.get(bucket_of(name))?;
+    bucket.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Looks up the command that the first argument names.
@@ -97,7 +109,10 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_sorted_within_each_family() {
-        assert_eq!(BY_NAME.len(), all().count());
+        for command in all() {
+            let found = find(command.name.to_uppercase().as_bytes());
+            assert!(found.is_some_and(|found| std::ptr::eq(found, command)), "{}", command.name);
+        }
         for Family { title, commands } in FAMILIES {
             assert!(commands.is_sorted_by_key(|command| command.name), "{title}");
         }
