@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use coterie_core::cluster::access::Caller;
-use coterie_node::context::audit::{OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL};
+use coterie_node::context::audit::{
+    OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL, OUTCOME_UNKNOWN,
+};
 use coterie_node::service::Node;
 use coterie_node::service::audit::CallPart;
 use coterie_node::service::requests::rejections::RejectedRequest;
@@ -82,6 +84,17 @@ impl Recorder<'_> {
                     Some(Failure::Denied(_)) => OUTCOME_DENIED,
                     Some(_) => OUTCOME_FAILED,
                 });
+            }
+        }
+    }
+
+    /// Logs an event for each `FLUSHDB` in the transactions of a call whose outcome is unknown.
+    pub(crate) fn log_unconfirmed_flushes(self, units: &[Unit]) {
+        let transactions = units.iter().filter(|unit| matches!(unit, Unit::Transaction { .. }));
+        for arguments in transactions.flat_map(Unit::commands) {
+            let event = AdminEvent::for_command(self.node, self.caller, self.keyspace, arguments);
+            if let Some(event) = event {
+                event.finish(OUTCOME_UNKNOWN);
             }
         }
     }

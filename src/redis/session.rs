@@ -356,8 +356,10 @@ impl<'a> Session<'a> {
         self.last_command = command.name;
         if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
-            queued
-                .map_err(|rejection| self.transaction.reject(command.name.as_bytes(), rejection))?;
+            if let Err(rejection) = queued {
+                self.record_rejected_input(&rejection);
+                return Err(self.transaction.reject(command.name.as_bytes(), rejection));
+            }
             return Ok(Step::Reply(RespValue::simple("QUEUED")));
         }
         let reply = match command.route {

@@ -181,13 +181,17 @@ async fn call(
     };
     let must_finish = call.mode == CallMode::Write && has_audited_script(database, units);
     let execute = || client.node.procedures().call(call, &parts);
-    if must_finish {
+    let result = if must_finish {
         // Only the reply has the script's keys, so a client could hide them by disconnecting.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
-        Box::pin(execute()).await?;
+        Box::pin(execute()).await
     } else {
-        client.unless_abandoned(execute).await?;
+        client.unless_abandoned(execute).await
+    };
+    if result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
+        database.recorder().log_unconfirmed_flushes(units);
     }
+    result?;
     let mut reply = decoded.into_inner().ok_or_else(|| RequestError::Unfinished {
         reason: "the leader's reply cannot be decoded".to_owned(),
     })?;
