@@ -258,6 +258,10 @@ fn redis_clients_authenticate_over_tls() {
         let forbidden = "GET w:a; MGET a w:a; TYPE w:a; SCAN 0; SCAN 0 MATCH w:*; DBSIZE; KEYS *; \
                          FLUSHDB; FLUSHALL; INCR w:a; BLPOP w:b 0; WATCH w:a";
         assert_eq!(client.run_pipeline(forbidden).await, ["NOPERM"; 12].join("; "));
+        // The replies to these writes would reveal whether the key or the member exists.
+        let revealing = "DEL w:a; EXPIRE w:a 9; SET w:a 3 NX; SADD w:set a; SREM w:set a";
+        assert_eq!(client.run_pipeline(revealing).await, ["NOPERM"; 5].join("; "));
+        assert_eq!(client.run_pipeline("RPUSH w:queue a; HSET w:hash f v").await, "1; 1");
         let transaction = "MULTI; SET w:b 1; SET b 1; EXEC";
         assert_eq!(client.run_pipeline(transaction).await, "OK; QUEUED; QUEUED; EXECABORT");
         assert_eq!(client.run_pipeline(transaction).await, "OK; QUEUED; QUEUED; NOPERM");
