@@ -100,7 +100,7 @@ fn grpc_error_code(headers: &HeaderMap) -> Option<&'static str> {
 /// reports that the client has cancelled the request or lost its connection.
 pub(crate) fn rejection_code(status: &Status) -> Option<&'static str> {
     let code = status.metadata().get(CODE_TRAILER).and_then(|code| known_code(code.as_bytes()));
-    // The gRPC library reports messages that it cannot decode without a code of ours.
+    // The gRPC library reports messages that it cannot decode without a Coterie error code.
     let is_malformed = matches!(
         status.code(),
         Code::InvalidArgument | Code::Internal | Code::OutOfRange | Code::Unimplemented

@@ -36,7 +36,7 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("disk_full", "OOM"),
 ];
 
-/// The starts of the errors for input that exceeds a size limit.
+/// The prefixes of the errors for input that exceeds a size limit.
 const TOO_LARGE_PREFIXES: [&str; 3] =
     ["ERR request too large", "ERR transaction exceeds", "ERR Protocol error: command exceeds"];
 

@@ -193,7 +193,8 @@ impl<'a> Session<'a> {
         AdminEvent::for_command(node, caller, keyspace, arguments)
     }
 
-    /// Returns `None` if the client may not send commands. `validate` logs its denials.
+    /// Returns the recorder for the selected database, or `None` if the client may not send
+    /// commands. `validate` logs the denials of such a client.
     fn recorder(&self) -> Option<Recorder<'_>> {
         let keyspace = &*self.database.keyspace;
         let recorder = Recorder { node: &self.server.node, caller: &self.caller, keyspace };

@@ -6,7 +6,7 @@
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
 //!   them.
-//! * Every field that a client controls has a size limit, and so has the number of lines per event.
+//! * Every field that a client controls has a size limit. The lines per event are limited too.
 //! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
 //! The log contains no secrets: a [`Caller`](coterie_core::cluster::access::Caller) holds only the
@@ -83,7 +83,7 @@ pub const OUTCOME_FAILED: &str = "failed";
 pub const OUTCOME_PARTIAL: &str = "partial";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub const OUTCOME_REJECTED: &str = "rejected";
-/// The outcome of a request that its caller has no permission for.
+/// The logged outcome of a request whose caller lacks a permission.
 pub const OUTCOME_DENIED: &str = "permission_denied";
 /// The logged outcome of a request that was canceled before it finished, for example because its
 /// client disconnected.
@@ -114,11 +114,11 @@ pub struct AuditEvent {
     pub(crate) keys: Vec<Key>,
     /// The total number of keys, if `keys` holds only some of them.
     pub(crate) key_count: usize,
-    /// Whether a script read or wrote `keys`.
+    /// `read` or `write`, if `keys` were accessed by a script or by `SORT`.
     pub(crate) access: Option<&'static str>,
     /// The request message, as JSON.
     pub request: Option<Value>,
-    /// The number of objects that an administrative command affected, if its reply is one.
+    /// The integer reply of an administrative command, such as the number of closed connections.
     pub count: Option<i64>,
     /// The outcome to log, or `None` if the event should not be logged. A permission or
     /// authentication failure is always logged: `AuditEvent::set_outcome` then sets the outcome

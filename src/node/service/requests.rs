@@ -99,8 +99,8 @@ impl RequestService {
         self.serve_in_parts(request, execute, |_| Vec::new())
     }
 
-    /// Like [`Self::serve`], but records the parts of the request in its place, if it has any.
-    /// `parts` derives them from the result, which is `None` after an error.
+    /// Like [`Self::serve`], but records each part of the request separately. `parts` receives the
+    /// result, or `None` after an error. If it returns no parts, the whole request is recorded.
     ///
     /// This is instantiated once for each service, so the rules are in non-generic methods.
     pub(super) async fn serve_in_parts<'r, T, F>(

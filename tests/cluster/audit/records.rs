@@ -1,4 +1,4 @@
-//! The audit log and the request metrics record what happened, and not what was requested.
+//! The audit log and the request metrics record the actual keys and outcomes of requests.
 
 use std::fs;
 

@@ -14,7 +14,7 @@ pub const MAX_AUDITED_KEY_BYTES: usize = 1024;
 /// reply](crate::shard::command::max_cached_call_reply_bytes).
 const MAX_RECORDED_BYTES: usize = 96 << 10;
 
-/// The size that a recorded key has in addition to its length.
+/// The per-key overhead that counts toward [`MAX_RECORDED_BYTES`].
 const KEY_OVERHEAD_BYTES: usize = 32;
 
 /// Shortens a key for the audit log. It keeps one more byte, so that the log can mark the key as
@@ -34,7 +34,7 @@ pub struct KeyAccesses {
     pub writes_all_keys: bool,
 }
 
-/// The first keys of one kind of access.
+/// The read or the written keys, up to a size limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordedKeys {
     /// The [shortened](shorten_for_audit) keys.

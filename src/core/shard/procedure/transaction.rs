@@ -379,8 +379,8 @@ impl<'a> ShardTransaction<'a> {
         Ok(self.read_live(key)?.value)
     }
 
-    /// Returns the value of a key whose state decides a write and its reply. Requires both
-    /// permissions, even if the key is then not written.
+    /// Reads a key for a conditional write. Requires the read and write permissions, even if the
+    /// key is then not written.
     ///
     /// # Errors
     /// Fails if the key is not accessible, or if the call is aborted.

@@ -41,7 +41,7 @@ impl RejectedRequest {
     }
 }
 
-/// The progress of a request's handler.
+/// The state that [`track_handler`] collects while a handler runs.
 #[derive(Debug, Default)]
 pub struct HandlerProgress {
     /// Whether the request has been recorded in the metrics and the audit log.
