@@ -76,5 +76,5 @@ fn script_does_not_share_its_limit_with_earlier_scripts() {
 fn long_keys_are_shortened() {
     let commands = ["EVAL redis.call('get',string.rep('k',1e5)) 0"];
     let report = report(&mut TestDatabase::default(), &commands);
-    assert!((1024..2048).contains(&report.size_bytes()), "{}", report.size_bytes());
+    assert!((2048..3072).contains(&report.size_bytes()), "{}", report.size_bytes());
 }

@@ -186,7 +186,7 @@ fn lines_and_their_number_are_bounded() {
     drop(grpc);
 
     let events = audited.stop();
-    assert!(events.iter().all(|event| event.to_string().len() < 2048));
+    assert!(events.iter().all(|event| event.to_string().len() < 3072));
     let truncated: Vec<Value> =
         events.iter().filter(|event| event["truncated"] == true).cloned().collect();
     assert_eq!(summarize(&truncated, "event"), ["read_call", "write_call", "DropKeyspace"]);

@@ -6,8 +6,8 @@ use crate::cluster::access::Permission;
 use crate::codec::codec_structs;
 use crate::types::Key;
 
-/// The maximum length of a key in the audit log.
-pub const MAX_AUDITED_KEY_BYTES: usize = 1024;
+/// The maximum length of a key in the audit log. It equals the default of `--max-key-size`.
+pub const MAX_AUDITED_KEY_BYTES: usize = 2048;
 
 /// The maximum size of the keys that one call records for each kind of access. Both together fit
 /// beside a value of the maximum size in a [cached
