@@ -57,8 +57,8 @@ const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// request then fails with an unknown outcome, and a brief stall should not cause that.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A call to a procedure fails once this many leaders have been lost while they had it. It may have
-/// crashed them, and would then crash every further leader too.
+/// The number of leaders that may disconnect while executing a call before the call fails. The call
+/// may have crashed them, and would then crash every further leader too.
 const MAX_LOST_LEADERS: usize = 2;
 
 /// Builds a request, once for each attempt.
@@ -378,9 +378,12 @@ pub(super) struct LeaderSearch<'a> {
     idempotent: bool,
     /// Whether the message is a stale read, which any replica can serve.
     is_stale_read: bool,
-    /// Whether the message is a call to a procedure, which only the leader executes.
-    is_call: bool,
-    /// The leaders that became unreachable or silent while they had the call.
+    /// Whether [`MAX_LOST_LEADERS`] applies. It applies to calls to procedures, except blocked calls:
+    /// a leader has already executed those, and they are parked during every restart.
+    may_crash_leader: bool,
+    /// The leaders that were silent or unreachable when an attempt ended without a response.
+    suspected_leaders: BTreeSet<NodeId>,
+    /// The suspected leaders that have disconnected. Silence alone may be a false alarm.
     lost_leaders: BTreeSet<NodeId>,
     /// The leader that the gateway knew of when the current attempt started.
     known_leader: Option<NodeId>,
@@ -415,7 +418,8 @@ impl<'a> LeaderSearch<'a> {
         let known_leader = client.gateway.known_leader_of(group);
         LeaderSearch {
             request,
-            is_call: matches!(first, GroupRequest::Call(_)),
+            may_crash_leader: matches!(&first, GroupRequest::Call(call) if call.max_wait.is_zero()),
+            suspected_leaders: BTreeSet::new(),
             lost_leaders: BTreeSet::new(),
             unsent: Some(first),
             idempotent,
@@ -498,10 +502,13 @@ impl RetriedRequest for LeaderSearch<'_> {
                 }
                 Err(rejection) => self.last_rejection = rejection,
             }
-            if self.is_call && self.last_rejection == ForwardRejection::Unknown {
-                self.lost_leaders.extend(self.leader_hint.filter(|id| !client.is_responsive(*id)));
+            if self.may_crash_leader && self.last_rejection == ForwardRejection::Unknown {
+                let suspect = self.leader_hint.filter(|id| !client.is_responsive(*id));
+                self.suspected_leaders.extend(suspect);
             }
         }
+        let suspects = self.suspected_leaders.iter().copied();
+        self.lost_leaders.extend(suspects.filter(|id| !client.is_reachable(*id)));
         let may_have_taken_effect = self.last_rejection.may_have_taken_effect();
         if may_have_taken_effect {
             retries.record_unknown_outcome();
