@@ -372,6 +372,10 @@ impl ConnectionHandler for RequestRouter {
         ResponseFuture::new(reply, connection, (Arc::clone(&limits.budget), overflow_error))
     }
 
+    fn reject_as_overloaded(&self, request: &Request<Incoming>) -> ServiceFuture {
+        error_reply(memory_budget_exhausted_error(self.node.clients.pending.max_bytes), request)
+    }
+
     fn on_connection_rejected(&self, address: Option<SocketAddr>) {
         self.node.audit().audit_rejected_connection("connect", address);
     }

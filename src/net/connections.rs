@@ -12,8 +12,8 @@
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
-//! * If the open HTTP requests of all connections use too much memory, the connection that uses the
-//!   most is closed.
+//! * When open HTTP requests approach their memory limit, connections with many of them have further
+//!   requests rejected. At the limit, the user with the most memory loses its largest connection.
 //!
 //! # Unauthenticated clients
 //!
@@ -83,8 +83,10 @@ const AUTHENTICATED_FAIR_SHARE_BYTES: usize = 16 * FAIR_SHARE_BYTES;
 const MAX_GRACEFUL_EVICTIONS: usize = 16;
 /// The limit on the memory of a port's open HTTP requests, as a multiple of its budget for bodies.
 const REQUEST_MEMORY_FACTOR: usize = 3;
-/// The lower bound of that limit. It fits about 4,000 requests.
+/// The lower bound of that limit. It fits about 3,000 requests and 5,000 unread rejections.
 const MIN_REQUEST_MEMORY_BYTES: usize = 48 << 20;
+/// The memory of open requests that a connection may always use. It fits about 90 requests.
+const REQUEST_FAIR_SHARE_BYTES: usize = 1 << 20;
 
 /// Tracks the open connections of one listening port, and enforces its connection limit and
 /// timeouts.
@@ -344,17 +346,21 @@ impl PortConnections {
         self.pending.max_bytes.saturating_mul(REQUEST_MEMORY_FACTOR).max(MIN_REQUEST_MEMORY_BYTES)
     }
 
-    /// Aborts the connection whose open requests use the most memory, if the limit is exceeded.
+    /// Aborts the largest connection of the largest user, if open requests exceed their memory limit.
     ///
-    /// Rejecting requests would not help, because a client can leave the rejections unread too.
+    /// Rejecting requests is not enough, because a client can leave the rejections unread too.
     fn reclaim_request_memory(&self) {
         let mut open = self.open.lock();
         let usage = |state: &Arc<ConnectionState>| state.request_bytes.load(Ordering::Relaxed);
         // Do not use the port's total, because evicted connections will soon release their part.
-        if open.values().map(usage).sum::<usize>() <= self.max_request_bytes() {
+        let mut shares = Shares::default();
+        open.values().for_each(|state| shares.add(state.user(), usage(state)));
+        if shares.total() <= self.max_request_bytes() {
             return;
         }
-        let largest = open.values().max_by_key(|state| usage(state)).map(|state| state.number);
+        let largest_user = shares.largest_user();
+        let candidates = open.values().filter(|state| Some(state.user()) == largest_user);
+        let largest = candidates.max_by_key(|state| usage(state)).map(|state| state.number);
         if let Some(state) = largest.and_then(|number| open.remove(&number)) {
             state.abort();
         }
@@ -444,6 +450,14 @@ impl ConnectionState {
     /// limits. Each request must still be authorized.
     pub fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a new HTTP request must be rejected for lack of memory. The last third of the
+    /// limit is kept for rejections and for connections within their fair share.
+    fn has_too_many_requests(&self) -> bool {
+        let port = &self.connections;
+        self.request_bytes.load(Ordering::Relaxed) > REQUEST_FAIR_SHARE_BYTES
+            && port.request_bytes.load(Ordering::Relaxed) > port.max_request_bytes() / 3 * 2
     }
 
     fn is_redis(&self) -> bool {

@@ -25,7 +25,7 @@ use tokio_util::either::Either;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
+use crate::bodies::{ResponseBody, ResponseFuture, ServiceFuture, is_grpc};
 use crate::connections::protocol::{ClientProtocol, RESP_FIRST_BYTE};
 use crate::connections::stream::MeteredStream;
 use crate::connections::{
@@ -52,6 +52,10 @@ const STREAM_OVERHEAD_BYTES: usize = 2 << 10;
 /// the buffers of the handler.
 const OPEN_REQUEST_BYTES: usize = 10 << 10;
 
+/// Estimated memory of a request that was rejected before it reached a handler: the stream, the task
+/// and the response.
+const REJECTED_REQUEST_BYTES: usize = 3 << 10;
+
 /// Estimated memory of a decoded header field, excluding its name and value. HPACK can encode a
 /// whole field in one byte.
 const HEADER_FIELD_BYTES: usize = 128;
@@ -77,6 +81,13 @@ pub trait ConnectionHandler: Send + Sync {
         request: Request<Incoming>,
         connection: &Arc<ConnectionState>,
     ) -> ResponseFuture;
+
+    /// Returns the response to a request that is rejected because too many requests are open.
+    fn reject_as_overloaded(&self, request: &Request<Incoming>) -> ServiceFuture {
+        let status = Status::resource_exhausted("too many open requests; retry later");
+        let response = error_response(request.headers(), status, StatusCode::SERVICE_UNAVAILABLE);
+        Box::pin(std::future::ready(Ok(response)))
+    }
 
     /// Returns the port's current connection limit, if the handler determines it. Called at least
     /// once per second.
@@ -389,6 +400,11 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         let connection = &self.guard.0;
         let head_bytes = decoded_head_bytes(&request);
         connection.charge_buffers(STREAM_OVERHEAD_BYTES + head_bytes);
+        if connection.has_too_many_requests() {
+            let charge = RequestCharge::new(connection, REJECTED_REQUEST_BYTES);
+            let reply = self.handler.reject_as_overloaded(&request);
+            return ResponseFuture::rejection(reply, connection).with_charge(charge);
+        }
         let charge = RequestCharge::new(connection, OPEN_REQUEST_BYTES + head_bytes);
         let (rejection, http_status) = if connection.is_aborted() {
             // The connection is about to be dropped, so do not start work that allocates memory.

@@ -291,6 +291,29 @@ fn busy_connections_of_one_user_do_not_lock_out_others() {
 }
 
 #[test]
+fn requests_are_rejected_before_the_largest_user_loses_a_connection() {
+    const MIB: usize = 1 << 20;
+    let port = PortConnections::new(100, ByteBudget::new(BUDGET_BYTES));
+    let connect = |user, bytes| {
+        let guard = port.register();
+        guard.0.set_user(UserId(user));
+        let charge = RequestCharge::new(&guard.0, bytes);
+        (guard, charge)
+    };
+    let (busy, _busy_charge) = connect(1, 10 * MIB);
+    let (quiet, _quiet_charge) = connect(1, MIB);
+    assert!(!busy.0.has_too_many_requests());
+    let greedy: Vec<_> = (0..9).map(|_| connect(2, 4 * MIB)).collect();
+    assert!(busy.0.has_too_many_requests());
+    assert!(!quiet.0.has_too_many_requests());
+    assert_eq!(port.closed_connection_count(), 0);
+
+    let _above_limit = connect(2, 2 * MIB);
+    assert!(greedy.iter().any(|(guard, _)| guard.0.is_aborted()));
+    assert_eq!(port.closed_connection_count(), 1);
+}
+
+#[test]
 fn only_new_and_silent_connections_may_exceed_the_unauthenticated_limit() {
     let port = PortConnections::new(1000, ByteBudget::unlimited());
     let guards: Vec<_> = (0..500).map(|_| port.register()).collect();
