@@ -21,7 +21,7 @@ use hyper::body::Body as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_types::DescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::codegen::Service;
 
 use crate::admission::protobuf;
@@ -219,6 +219,33 @@ fn grpc_requests() -> Vec<(String, Bytes)> {
     requests
 }
 
+/// An HTTP request whose response is much larger than the request.
+struct HttpRequest {
+    method: &'static str,
+    path: String,
+    body: String,
+}
+
+/// Returns HTTP requests that read much stored data from a quorum keyspace and a strong keyspace.
+fn http_requests() -> Vec<HttpRequest> {
+    let get = |path: String| HttpRequest { method: "GET", path, body: String::new() };
+    let post = |path: String, operations: Vec<Value>| HttpRequest {
+        method: "POST",
+        path,
+        body: json!({ "operations": operations }).to_string(),
+    };
+    let read = json!({ "key": "string", "read": true });
+    let mut requests =
+        vec![get("/v1/redis-0/list".to_owned()), post("/v1/redis-0".to_owned(), vec![read; 25])];
+    for keyspace in ["default", "redis-0"] {
+        let batch = vec![json!({ "op": "get", "key": "string" }); 1000];
+        requests.push(get(format!("/v1/{keyspace}")));
+        requests.push(get(format!("/v1/{keyspace}/string")));
+        requests.push(post(format!("/v1/{keyspace}?op=batch"), batch));
+    }
+    requests
+}
+
 /// Calls a method and discards its response. Any outcome is acceptable.
 async fn call_grpc(grpc: &GrpcClients, method: &str, message: &[u8]) {
     let length = u32::try_from(message.len()).expect("a small message").to_be_bytes();
@@ -252,6 +279,7 @@ fn every_command_and_method_stays_within_the_memory_limit() {
     assert!(differences.is_empty(), "commands.txt must list every command: {differences:?}");
 
     (0..DATABASES).for_each(|database| fill_database(node, database));
+    node.put("/kv/string", &"x".repeat(LARGE_VALUE_BYTES)).expect_status(200);
     let loaded = call_until_accepted(&mut connection, &format!("SCRIPT LOAD {SCRIPT}"));
     let RespReply::Bulk(sha) = loaded else { panic!("{loaded:?}") };
     let next_row = AtomicUsize::new(0);
@@ -264,6 +292,12 @@ fn every_command_and_method_stays_within_the_memory_limit() {
                 }
             };
             scope.spawn(move || run_rows(client % DATABASES));
+        }
+        for HttpRequest { method, path, body } in http_requests() {
+            scope.spawn(move || {
+                let headers = [("content-type", "application/json")];
+                let _any_outcome = node.try_http_request(method, &path, &headers, body.as_bytes());
+            });
         }
         let grpc = node.grpc_clients();
         let requests = grpc_requests();
