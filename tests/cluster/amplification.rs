@@ -332,15 +332,14 @@ fn transactions_in_all_databases_share_the_working_memory() {
     });
     assert_survived(&mut cluster.nodes[0]);
 
-    // A transaction that needs more than the shared pool of 16 MiB succeeds once it is alone. Each
-    // written value is reserved twice.
+    // A transaction that needs more than the shared pool succeeds once it is alone.
     let mut connection = connect_to_database(&cluster.nodes[0], 0);
     assert_eq!(connection.call("MULTI"), "+OK");
-    for key in 0..9 {
-        assert_eq!(connection.call(&format!("SETRANGE {key} 1048575 x")), "+QUEUED");
+    for _ in 0..40 {
+        assert_eq!(connection.call("SETRANGE a 1048575 x"), "+QUEUED");
     }
     let reply = connection.call("EXEC");
-    assert!(matches!(&reply, RespReply::Aggregate(_, all) if all.len() == 9), "{reply:?}");
+    assert!(matches!(&reply, RespReply::Aggregate(_, all) if all.len() == 40), "{reply:?}");
 }
 
 #[test]
