@@ -12,8 +12,8 @@
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
-//! * When open HTTP requests approach their memory limit, connections with many of them have further
-//!   requests rejected. At the limit, the user with the most memory loses its largest connection.
+//! * When open HTTP requests approach their memory limit, further requests on busy connections are
+//!   rejected. At the limit, the user with the most memory loses its largest connection.
 //!
 //! # Unauthenticated clients
 //!
@@ -346,7 +346,7 @@ impl PortConnections {
         self.pending.max_bytes.saturating_mul(REQUEST_MEMORY_FACTOR).max(MIN_REQUEST_MEMORY_BYTES)
     }
 
-    /// Aborts the largest connection of the largest user, if open requests exceed their memory limit.
+    /// Aborts the largest connection of the largest user, if open requests exceed their limit.
     ///
     /// Rejecting requests is not enough, because a client can leave the rejections unread too.
     fn reclaim_request_memory(&self) {
@@ -452,8 +452,8 @@ impl ConnectionState {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a new HTTP request must be rejected for lack of memory. The last third of the
-    /// limit is kept for rejections and for connections within their fair share.
+    /// Returns whether a new HTTP request must be rejected for lack of memory. The last third of
+    /// the limit is kept for rejections and for connections within their fair share.
     fn has_too_many_requests(&self) -> bool {
         let port = &self.connections;
         self.request_bytes.load(Ordering::Relaxed) > REQUEST_FAIR_SHARE_BYTES

@@ -52,8 +52,8 @@ const STREAM_OVERHEAD_BYTES: usize = 2 << 10;
 /// the buffers of the handler.
 const OPEN_REQUEST_BYTES: usize = 10 << 10;
 
-/// Estimated memory of a request that was rejected before it reached a handler: the stream, the task
-/// and the response.
+/// Estimated memory of a request that was rejected before it reached a handler: the stream, the
+/// task and the response.
 const REJECTED_REQUEST_BYTES: usize = 3 << 10;
 
 /// Estimated memory of a decoded header field, excluding its name and value. HPACK can encode a

@@ -378,8 +378,8 @@ pub(super) struct LeaderSearch<'a> {
     idempotent: bool,
     /// Whether the message is a stale read, which any replica can serve.
     is_stale_read: bool,
-    /// Whether [`MAX_LOST_LEADERS`] applies. It applies to calls to procedures, except blocked calls:
-    /// a leader has already executed those, and they are parked during every restart.
+    /// Whether [`MAX_LOST_LEADERS`] applies. It applies to calls to procedures, except blocked
+    /// calls: a leader has already executed those, and they are parked during every restart.
     may_crash_leader: bool,
     /// The leaders that were silent or unreachable when an attempt ended without a response.
     suspected_leaders: BTreeSet<NodeId>,
