@@ -186,7 +186,10 @@ impl LeaderCalls {
 
     /// Stops a peer's call or held proposal, unless it is already in the log.
     pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
-        let is_cancelled = |requester: &Requester| matches!(requester, Requester::Peer(from, id) if *from == node && *id == request);
+        let is_cancelled = |requester: &Requester| match requester {
+            Requester::Peer(from, id) => *from == node && *id == request,
+            _ => false,
+        };
         self.scheduler.cancel(|pending| pending.requester.requester().is_some_and(is_cancelled));
         for proposal in self.scheduler.take_held_proposals() {
             if !matches!(&proposal, HeldProposal::Request(_, requester) if is_cancelled(requester))
@@ -337,7 +340,7 @@ impl GroupReplica {
                 .map_or_else(|| clock.corrected_wall_ms(), |time| time.ttl_start_ms),
         };
         let preempt = |pending: &PendingCall<CallOrigin>| {
-            if pending.requester.requester().is_some_and(Requester::has_stopped_waiting) {
+            if has_stopped_waiting(pending) {
                 return Some(Err(ForwardRejection::Expired));
             }
             plant!(CallRetryExecutedAgain if pending.call.is_retry, return None);
@@ -383,6 +386,7 @@ impl GroupReplica {
         let calls = self.calls.as_mut();
         let calls = calls.filter(|calls| calls.term == term && calls.is_current(&self.raft))?;
         let output = if self.installing { Default::default() } else { output };
+        calls.scheduler.cancel_running(has_stopped_waiting);
         let executed = calls.scheduler.finish_turn(self.raft.log().last_position(), output);
         let mut appended = None;
         if let Some(executed) = executed {
@@ -490,6 +494,11 @@ impl GroupReplica {
             }
         }
     }
+}
+
+/// Returns whether the call comes from this node, and its caller has dropped it.
+fn has_stopped_waiting(pending: &PendingCall<CallOrigin>) -> bool {
+    pending.requester.requester().is_some_and(Requester::has_stopped_waiting)
 }
 
 /// Converts the reply from the session table, for a call that must not be executed.

@@ -197,8 +197,8 @@ impl<R, P> CallScheduler<R, P> {
         self.queue.push_back(scheduled);
     }
 
-    /// Rejects the queued and parked calls that `is_abandoned` selects. Those in the running turn
-    /// are not parked, and their writes are discarded unless the previous turn was discarded.
+    /// Rejects the queued and parked calls that `is_abandoned` selects, and
+    /// [cancels the running ones](Self::cancel_running).
     pub fn cancel(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for ticket in self.parked.find(|scheduled| is_abandoned(&scheduled.pending)) {
             self.reject_parked(ticket);
@@ -212,6 +212,13 @@ impl<R, P> CallScheduler<R, P> {
                 self.queue.push_back(scheduled);
             }
         }
+        self.cancel_running(is_abandoned);
+    }
+
+    /// Cancels the calls of the running turn that `is_abandoned` selects.
+    ///
+    /// They are not parked. Their writes are discarded, unless the previous turn was discarded.
+    pub fn cancel_running(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for call in self.running.iter_mut().flat_map(|turn| &mut turn.calls) {
             call.is_cancelled |= is_abandoned(&call.scheduled.pending);
         }
@@ -351,8 +358,8 @@ impl<R, P> CallScheduler<R, P> {
         let RunningTurn { base, calls } = self.running.take()?;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
-        // The later calls have seen the writes of a cancelled call, so those can be discarded only
-        // with the whole turn. Never do that twice in a row, or cancellations could starve the shard.
+        // Later calls may have read the writes of a cancelled call, so the whole turn is discarded.
+        // This never happens twice in a row, because cancellations could then starve the shard.
         let has_cancelled_write = calls.iter().zip(&output.outcomes).any(|(call, outcome)| {
             call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
         });
