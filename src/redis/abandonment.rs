@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 /// A client whose input ends after this much silence is assumed to have given up.
 const MIN_CLIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long each request may take after a half-close. This is enough for its first attempt.
-const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long each request may take after a half-close. This equals the default request timeout.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cancellation state that the requests of one connection share.
 #[derive(Default)]
@@ -35,6 +35,16 @@ impl Abandonment {
         let max_time = if has_given_up { MIN_CLIENT_TIMEOUT } else { FIRST_ATTEMPT_TIMEOUT };
         self.max_request_time.get_or_init(|| max_time);
         self.input_ended.notify_waiters();
+    }
+
+    /// Cancels all later requests if the client has given up.
+    ///
+    /// Call this after a long wait outside of [`Self::run`]. Otherwise the next request would be
+    /// executed, although the client may have resent it.
+    pub(crate) fn cancel_if_given_up(&self) {
+        if self.max_request_time.get() == Some(&MIN_CLIENT_TIMEOUT) {
+            self.has_cancelled.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether a request has been cancelled. No further request is started after that.

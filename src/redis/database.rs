@@ -127,7 +127,11 @@ impl Databases {
     ) -> Result<Database<'a>, RespValue> {
         match Database::open(client, name).await? {
             Some(database) => Ok(database),
-            None => Box::pin(self.create(client, name)).await,
+            None => {
+                let database = Box::pin(self.create(client, name)).await;
+                client.abandonment.cancel_if_given_up();
+                database
+            }
         }
     }
 
