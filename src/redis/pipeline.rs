@@ -1,4 +1,4 @@
-//! Keeps clients from resending a pipeline that has partly taken effect.
+//! Prevents clients from resending a pipeline that has partly taken effect.
 //!
 //! Some clients resend a whole pipeline if one reply is `LOADING` or `TRYAGAIN`, or if the
 //! connection closes. Neither may happen once a command of the pipeline may have taken effect.
@@ -21,20 +21,23 @@ pub(crate) const MAX_PIPELINE_GAP: Duration = Duration::from_secs(1);
 /// A burst below this size was not split by the network or by the client's write buffer.
 const MIN_SPLIT_BYTES: usize = 512;
 
-/// How long a stopping node withholds the replies to a large burst, to see whether more follows.
-/// This exceeds the minimum retransmission timeout of TCP, and is below the default read timeouts of
+/// How long a stopping node withholds the replies to a large burst while it waits for more input.
+///
+/// This exceeds TCP's minimum retransmission timeout, and is below the default read timeouts of
 /// clients.
 const LARGE_BURST_HOLD: Duration = Duration::from_millis(500);
 
 /// Like [`LARGE_BURST_HOLD`], for any other burst.
 const SMALL_BURST_HOLD: Duration = Duration::from_millis(50);
 
-/// How long a stopping node withholds the replies to small bursts at all. A client that still sends
-/// them does not wait for replies, so it has no pipeline that could be finished.
+/// The time after which a stopping node no longer withholds the replies to small bursts.
+///
+/// A client that is still sending by then does not wait for replies, so its input has no end.
 const MAX_SMALL_BURST_TIME: Duration = Duration::from_secs(2);
 
-/// How long a stopping node keeps executing a pipeline. It then rejects the remaining commands. This
-/// is shorter than the ten seconds after which container runtimes kill the process.
+/// How long a stopping node keeps executing a pipeline before it rejects the remaining commands.
+///
+/// This is shorter than the ten seconds after which container runtimes kill the process.
 const MAX_FINISH_TIME: Duration = Duration::from_secs(7);
 
 /// The replies to a batch of commands.
@@ -129,8 +132,7 @@ pub(crate) struct EncodedReplies {
 pub(crate) struct PipelineTracker {
     /// Whether a command of the pipeline may have taken effect.
     has_effect: bool,
-    /// Whether the burst started so soon after a write that it may be part of the same pipeline,
-    /// whatever their sizes.
+    /// Whether the burst started within [`MAX_PIPELINE_GAP`] of the replies to a write.
     follows_effect: bool,
     /// Whether the burst contains a `MULTI`.
     has_transaction: bool,
@@ -184,8 +186,9 @@ impl PipelineTracker {
         self.has_effect
     }
 
-    /// Returns whether the node must finish the pipeline before it closes the connection. Doing so is
-    /// harmless, so this includes more doubtful cases than [`Self::has_effect`].
+    /// Returns whether the node must finish the pipeline before it closes the connection.
+    ///
+    /// Finishing is harmless, so this includes any burst that closely follows a write.
     pub(crate) fn must_finish(&self) -> bool {
         self.has_effect || self.follows_effect
     }
@@ -217,8 +220,9 @@ impl PipelineTracker {
         }
     }
 
-    /// Encodes replies so that a client cannot repeat a write because of them. `has_more` is whether
-    /// further commands have arrived.
+    /// Encodes replies, and replaces the errors that could make the client repeat a write.
+    ///
+    /// `has_more` is whether further commands have arrived.
     pub(crate) fn encode(&self, replies: ReplyBuffer, has_more: bool) -> EncodedReplies {
         let may_continue = has_more || self.is_large_burst();
         // The rest of the pipeline must not take effect after a retryable error either. `LOADING`
