@@ -1,6 +1,6 @@
-//! The rules that keep the automatic retries of clients from repeating writes.
+//! Tests that the automatic retries of clients do not repeat writes.
 //!
-//! `applications/client_retries.py` checks their combined effect with redis-py.
+//! `applications/client_retries.py` checks the same with redis-py.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Shutdown, TcpStream};
@@ -77,6 +77,7 @@ fn drain_and_shutdown_finish_a_pipeline_that_is_still_arriving() {
 fn error_is_not_retryable_if_another_command_of_the_pipeline_takes_effect() {
     let cluster = Cluster::start_with(1, &["--max-pending-bytes=1", "--partitions=8"]);
     let node = &cluster.nodes[0];
+    assert_eq!(connect(node, "0").pipeline("SET n 0"), "OK");
     // The memory budget is 2 MiB, so the node rejects this command.
     let rejected = format!("MSET{}", format!(" k {}", "x".repeat(1_000_000)).repeat(4));
     assert_eq!(connect(node, "0").pipeline(&rejected), "TRYAGAIN");
@@ -86,9 +87,13 @@ fn error_is_not_retryable_if_another_command_of_the_pipeline_takes_effect() {
 #[test]
 fn half_closed_connection_gets_all_replies() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
-    let mut client = connect(&cluster.nodes[0], "0");
+    let node = &cluster.nodes[0];
+    let mut client = connect(node, "0");
+    // The node must see no pause before the end of the input, however slow this thread is.
+    node.pause();
     client.send(&["RPUSH jobs a", "BLPOP jobs 0", "INCR n"].map(encode_command).concat());
     client.0.get_ref().shutdown(Shutdown::Write).expect("an open socket");
+    node.resume();
     for expected in ["1", "[jobs a]", "1", "closed"] {
         assert_eq!(client.read_reply().summary(), expected);
     }
@@ -111,13 +116,16 @@ fn abandoned_commands_are_not_retried_after_an_outage() {
 
 #[test]
 fn abandoned_requests_are_removed_from_the_queue_of_a_remote_leader() {
-    let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-script-timeout=3s"]);
+    let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-script-timeout=60s"]);
     assert_eq!(connect(&cluster.nodes[0], "0").pipeline("SET other 1"), "OK");
     let node = &cluster.nodes[(leader_of_database(&cluster) + 1) % 3];
-    // All other requests queue behind this script until it exceeds its time limit.
+    // All other requests queue behind this script until it is killed.
     let mut blocker = connect(node, "0");
     blocker.send(&encode_command("EVAL while(true)do\tend 0"));
-    expect_silence(blocker.0.get_ref(), CLIENT_TIMEOUT);
+    wait_until("the script is running", WAIT_TIMEOUT, || {
+        let (_, output, _) = run_coterie_cli(node, &["status", "--verbose"]);
+        if output.contains("shards are stuck") { Ok(()) } else { Err(output) }
+    });
 
     let mut http = TcpStream::connect(node.spec.client_address).expect("a server");
     let put = "PUT /v1/redis-0/http?timeout=20s HTTP/1.1\r\nhost: localhost\r\n\
@@ -127,6 +135,8 @@ fn abandoned_requests_are_removed_from_the_queue_of_a_remote_leader() {
     drop(http);
     abandon(&mut connect(node, "0"), "SET redis v");
 
+    // The reply is `NOTBUSY` if the leader's node kills the script but responds late.
+    connect(node, "0").call("SCRIPT KILL");
     assert_eq!(blocker.read_reply().summary(), "ERR");
     assert_eq!(blocker.pipeline("GET http; GET redis"), "nil; nil");
 }
