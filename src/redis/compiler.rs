@@ -2,7 +2,8 @@
 //!
 //! Some sources take quadratic time to compile, and their size does not show which. Every script
 //! therefore first gets a short attempt. The few that need longer wait in a second queue, where they
-//! cannot delay the others. Each queue runs one compilation at a time.
+//! cannot delay the others. Each queue runs one compilation at a time, and serves users in
+//! round-robin order.
 
 use std::sync::Arc;
 
@@ -11,12 +12,12 @@ use coterie_core::shard::procedure::working_memory::{MemorySource, WorkingMemory
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Config;
 use coterie_node::context::env::run_blocking;
+use coterie_node::context::fair_semaphore::FairSemaphore;
 use coterie_node::service::Node;
 use coterie_redis_engine::command::{Argument, CommandError, ScriptLimits};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::script::check_syntax;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use crate::errors::error_reply;
 
@@ -34,14 +35,17 @@ pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
 /// The two queues of scripts to compile.
 pub(crate) struct Compiler {
     node: Arc<Node>,
-    short_attempts: Arc<Semaphore>,
-    long_attempts: Arc<Semaphore>,
+    short_attempts: FairSemaphore,
+    long_attempts: FairSemaphore,
 }
 
 impl Compiler {
     pub(crate) fn new(node: Arc<Node>) -> Compiler {
-        let short_attempts = Arc::new(Semaphore::new(1));
-        Compiler { node, short_attempts, long_attempts: Arc::new(Semaphore::new(1)) }
+        Compiler {
+            node,
+            short_attempts: FairSemaphore::new(1),
+            long_attempts: FairSemaphore::new(1),
+        }
     }
 
     /// Checks that a script compiles within the limits of scripts, and within `budget`.
@@ -68,13 +72,12 @@ impl Compiler {
 
     async fn attempt(
         &self,
-        queue: &Arc<Semaphore>,
+        queue: &FairSemaphore,
         source: &Argument,
         limits: ScriptLimits,
         budget: &Arc<ByteBudget>,
     ) -> Result<(), CommandError> {
-        // Acquiring cannot fail, because the semaphore is never closed.
-        let permit = Arc::clone(queue).acquire_owned().await;
+        let permit = queue.acquire(budget.user()).await;
         let source = source.clone();
         let env = Arc::clone(&self.node.local.env);
         let heap = CompilerHeap(Mutex::new(budget.new_reservation()));

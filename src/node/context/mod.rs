@@ -4,6 +4,7 @@ pub mod audit;
 pub(crate) mod blocking_reads;
 pub(crate) mod clock;
 pub mod env;
+pub mod fair_semaphore;
 pub(crate) mod health;
 pub(crate) mod hot_keys;
 pub mod identity;

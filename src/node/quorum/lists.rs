@@ -12,6 +12,7 @@ use std::time::Duration;
 use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::listing::ListRange;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{List, ListPage, ListReply, Message, ReplicaRejection, RequestId};
 use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{
@@ -24,6 +25,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
 use crate::context::env::run_blocking;
+use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
@@ -46,7 +48,7 @@ pub(crate) struct ListService {
     calls: Arc<PeerCalls>,
     read_permits: Semaphore,
     queue_permits: Arc<Semaphore>,
-    listing_permits: Semaphore,
+    listings: Slots,
 }
 
 impl ListService {
@@ -59,20 +61,16 @@ impl ListService {
             calls: Arc::clone(calls),
             read_permits: Semaphore::new(MAX_CONCURRENT_READS),
             queue_permits: Arc::new(Semaphore::new(MAX_PENDING_PAGES)),
-            listing_permits: Semaphore::new(MAX_LISTINGS),
+            listings: Slots::default(),
         }
     }
 
     /// Admits a client list request.
     ///
     /// # Errors
-    /// Returns [`RequestError::Overloaded`] if too many list requests are in flight.
-    pub(crate) fn acquire_list_permit(
-        &self,
-    ) -> Result<tokio::sync::SemaphorePermit<'_>, RequestError> {
-        let limit = "the limit on concurrent scans";
-        let max = MAX_LISTINGS;
-        self.listing_permits.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
+    /// Fails if `user` has used its share of the list requests in flight.
+    pub(crate) fn acquire_list_permit(&self, user: UserId) -> Result<Slot, NoSlot> {
+        self.listings.acquire(user, MAX_LISTINGS)
     }
 
     /// Requests a page from a read quorum of each partition, and merges the pages into one. The

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
+use coterie_core::load::shares::UserId;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::procedure::ProcedureRegistry;
 use coterie_core::shard::procedure::rows::{
@@ -24,10 +25,10 @@ use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Moment, Record, ReplicaId, Revision, Term};
 use coterie_storage::store::Store;
-use tokio::sync::Semaphore;
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
+use crate::context::fair_semaphore::FairSemaphore;
 use crate::context::tasks::NodeTasks;
 use crate::context::turns::RunningTurn;
 use crate::raft::calls::ShardTombstoneRuns;
@@ -77,7 +78,7 @@ pub(crate) struct FinishedTurn {
 pub(crate) struct TurnRunner {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
-    running: Semaphore,
+    running: FairSemaphore,
     memory: TurnBudget,
     pub(super) procedures: ProcedureRegistry,
     pub(super) limits: CallLimits,
@@ -93,7 +94,7 @@ impl TurnRunner {
         TurnRunner {
             local: Arc::clone(local),
             tasks: Arc::clone(tasks),
-            running: Semaphore::new(MAX_CONCURRENT_TURNS),
+            running: FairSemaphore::new(MAX_CONCURRENT_TURNS),
             memory: TurnBudget::new(limits.effective_max_pending_bytes()),
             procedures,
             limits: CallLimits {
@@ -121,16 +122,17 @@ impl TurnRunner {
 
     /// Executes a turn. If its first call lacks memory, it is executed again with the large grant.
     async fn run(&self, job: TurnJob) -> FinishedTurn {
-        let (mut job, mut turn) = self.execute(job, self.memory.new_grant()).await;
+        let user = job.user();
+        let (mut job, mut turn) = self.execute(job, self.memory.new_grant(user)).await;
         if !turn.output.outcomes.is_empty() {
             return turn;
         }
         // Release the memory before waiting for more, so that turns cannot deadlock.
-        turn.grant = self.memory.new_grant();
+        turn.grant = self.memory.new_grant(user);
         let env = &self.local.env;
         let time_left = job.calls.first().map_or(Duration::ZERO, |first| first.call.time_left);
         let grant = tokio::select! { biased;
-            grant = self.memory.acquire_large_grant() => grant,
+            grant = self.memory.acquire_large_grant(user) => grant,
             () = env.sleep_until(env.now() + time_left.min(MAX_MEMORY_WAIT)) => {
                 turn.output.outcomes.push(CallOutcome::Rejected(Err(ForwardRejection::Overloaded)));
                 return turn;
@@ -141,8 +143,7 @@ impl TurnRunner {
     }
 
     async fn execute(&self, mut job: TurnJob, grant: Arc<TurnGrant>) -> (TurnJob, FinishedTurn) {
-        // Acquiring cannot fail, because the semaphore is never closed.
-        let _permit = self.running.acquire().await;
+        let _permit = self.running.acquire(job.user()).await;
         let local = Arc::clone(&self.local);
         run_blocking(&*self.local.env, move || {
             let turn = job.run(&local, grant);
@@ -153,6 +154,11 @@ impl TurnRunner {
 }
 
 impl TurnJob {
+    /// Returns the user whose shares the turn uses, which is the user of its first call.
+    fn user(&self) -> UserId {
+        self.calls.first().map_or(UserId::ANONYMOUS, |first| first.call.user)
+    }
+
     /// Executes the turn. Blocks on the disk and on the procedures.
     fn run(&mut self, local: &LocalNode, grant: Arc<TurnGrant>) -> FinishedTurn {
         let TurnJob { group, replica, term, .. } = *self;

@@ -3,13 +3,19 @@
 //! Turns share a pool. One turn at a time may also hold the *large grant*, which lets it exceed the
 //! pool up to the limit of a call. A turn that can get neither gives up all of its memory, and then
 //! queues for the large grant.
+//!
+//! A turn uses the share of the user of its first call. A later call that lacks memory becomes the
+//! first call of the next turn, so it never fails because of another user's share.
 
 use std::sync::Arc;
 
+use coterie_core::load::shares::UserId;
 use coterie_core::shard::procedure::working_memory::{GRANT_BYTES, MemorySource, WorkingMemory};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::context::fair_semaphore::FairSemaphore;
 
 /// The limit of a call, as a multiple of the pool's size.
 const CALL_LIMIT_FACTOR: usize = 4;
@@ -20,7 +26,7 @@ const MIN_CALL_LIMIT_BYTES: usize = 64 << 20;
 /// The working memory of all turns on a node.
 pub(super) struct TurnBudget {
     pool: Arc<ByteBudget>,
-    large_grant: Arc<Semaphore>,
+    large_grant: Arc<FairSemaphore>,
     max_call_bytes: usize,
 }
 
@@ -28,27 +34,30 @@ impl TurnBudget {
     pub(super) fn new(pool_bytes: usize) -> TurnBudget {
         TurnBudget {
             pool: ByteBudget::new(pool_bytes),
-            large_grant: Arc::new(Semaphore::new(1)),
+            large_grant: Arc::new(FairSemaphore::new(1)),
             max_call_bytes: pool_bytes.saturating_mul(CALL_LIMIT_FACTOR).max(MIN_CALL_LIMIT_BYTES),
         }
     }
 
-    /// Creates an empty grant, which grows on demand.
-    pub(super) fn new_grant(&self) -> Arc<TurnGrant> {
-        self.grant_with(None)
+    /// Creates an empty grant, which grows on demand within the share of `user`.
+    pub(super) fn new_grant(&self, user: UserId) -> Arc<TurnGrant> {
+        self.grant_with(user, None)
     }
 
-    /// Waits for the large grant, in order of arrival. The caller must hold no other grant.
-    pub(super) async fn acquire_large_grant(&self) -> Arc<TurnGrant> {
-        // Acquiring cannot fail, because the semaphore is never closed.
-        self.grant_with(Arc::clone(&self.large_grant).acquire_owned().await.ok())
+    /// Waits for the large grant on behalf of `user`. The caller must hold no other grant.
+    pub(super) async fn acquire_large_grant(&self, user: UserId) -> Arc<TurnGrant> {
+        let large = self.large_grant.acquire(user).await;
+        self.grant_with(user, Some(large))
     }
 
-    fn grant_with(&self, large: Option<OwnedSemaphorePermit>) -> Arc<TurnGrant> {
+    fn grant_with(&self, user: UserId, large: Option<OwnedSemaphorePermit>) -> Arc<TurnGrant> {
         Arc::new(TurnGrant {
             large_grant: Arc::clone(&self.large_grant),
             max_call_bytes: self.max_call_bytes,
-            held: Mutex::new(HeldMemory { pooled: self.pool.new_reservation(), large }),
+            held: Mutex::new(HeldMemory {
+                pooled: self.pool.for_user(user).new_reservation(),
+                large,
+            }),
         })
     }
 }
@@ -56,7 +65,7 @@ impl TurnBudget {
 /// The memory that has been granted to one turn. Dropping it returns the memory to the budget.
 #[derive(Debug)]
 pub(super) struct TurnGrant {
-    large_grant: Arc<Semaphore>,
+    large_grant: Arc<FairSemaphore>,
     max_call_bytes: usize,
     held: Mutex<HeldMemory>,
 }
@@ -83,7 +92,7 @@ impl MemorySource for TurnGrant {
         if missing_bytes == 0 || held.large.is_some() || held.pooled.try_grow(missing_bytes) {
             return true;
         }
-        held.large = Arc::clone(&self.large_grant).try_acquire_owned().ok();
+        held.large = self.large_grant.try_acquire();
         if held.large.is_some() {
             held.pooled.release_all();
         }
@@ -97,21 +106,29 @@ mod tests {
 
     const POOL_BYTES: usize = 1 << 20;
 
+    #[test]
+    fn turns_of_one_user_leave_part_of_the_pool_to_others() {
+        let budget = TurnBudget::new(POOL_BYTES);
+        let greedy: Vec<_> = (0..20).map(|_| budget.new_grant(UserId(1))).collect();
+        assert!(greedy.iter().any(|grant| !grant.try_grant(2 * GRANT_BYTES)));
+        assert!(budget.new_grant(UserId(2)).try_grant(2 * GRANT_BYTES));
+    }
+
     #[tokio::test]
     async fn one_turn_at_a_time_exceeds_the_pool() {
         let budget = TurnBudget::new(POOL_BYTES);
-        let large = budget.new_grant();
+        let large = budget.new_grant(UserId::ANONYMOUS);
         assert!(large.try_grant(POOL_BYTES));
         assert!(large.try_grant(MIN_CALL_LIMIT_BYTES));
 
-        let pooled = budget.new_grant();
+        let pooled = budget.new_grant(UserId::ANONYMOUS);
         assert!(pooled.try_grant(POOL_BYTES + GRANT_BYTES), "the large grant should free the pool");
-        let small = budget.new_grant();
+        let small = budget.new_grant(UserId::ANONYMOUS);
         assert!(small.try_grant(GRANT_BYTES));
         assert!(!small.try_grant(2 * GRANT_BYTES));
 
         drop(large);
-        let next = budget.acquire_large_grant().await;
+        let next = budget.acquire_large_grant(UserId::ANONYMOUS).await;
         assert!(next.try_grant(MIN_CALL_LIMIT_BYTES));
         assert!(!small.try_grant(2 * GRANT_BYTES));
     }

@@ -26,6 +26,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::context::slots::Slot;
 use crate::context::tasks::NodeTasks;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -108,7 +109,7 @@ pub(super) struct RangeContext<'r> {
     pub(super) partitions: Vec<PartitionId>,
     /// The time after which the request starts no further reads or writes, and returns a cursor.
     soft_deadline: Moment,
-    _permit: SemaphorePermit<'r>,
+    _permit: Slot,
 }
 
 impl<'r> RangeContext<'r> {
@@ -134,8 +135,11 @@ impl<'r> RangeContext<'r> {
                 merge,
             ));
         }
+        let permit = attached.lists.acquire_list_permit(admitted.user).map_err(|error| {
+            error.into_error("the limit on concurrent scans", admitted.user_name())
+        })?;
         Ok(RangeContext {
-            _permit: attached.lists.acquire_list_permit()?,
+            _permit: permit,
             partitions: keyspace.partitioning(attached).partitions_for_range(&bounds.to_range()),
             soft_deadline: admitted.now() + admitted.timeout / 2,
             admitted,
@@ -279,7 +283,7 @@ impl ListingService {
                 }
                 pending.push_back(source);
                 drop(page_memory.take());
-                page_memory = self.reserve_page_memory(builder.size_bytes())?;
+                page_memory = self.reserve_page_memory(context, builder.size_bytes())?;
             }
             if let Some(error) = failure {
                 return if builder.can_finish() { Ok(builder.finish()) } else { Err(error) };
@@ -307,8 +311,13 @@ impl ListingService {
         }
     }
 
-    fn reserve_page_memory(&self, bytes: usize) -> Result<Option<ByteReservation>, RequestError> {
-        self.local.admission.values.reserve(bytes).map_err(|_| self.overloaded())
+    fn reserve_page_memory(
+        &self,
+        context: &RangeContext<'_>,
+        bytes: usize,
+    ) -> Result<Option<ByteReservation>, RequestError> {
+        let values = &self.local.admission.values;
+        values.reserve_for_user(context.admitted.user, bytes, false).map_err(|_| self.overloaded())
     }
 
     fn overloaded(&self) -> RequestError {

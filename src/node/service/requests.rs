@@ -469,6 +469,11 @@ impl<'r> Admitted<'r> {
         self.service.local.env.now()
     }
 
+    /// Returns the name of the caller's user, for error messages.
+    pub(super) fn user_name(&self) -> Option<String> {
+        self.service.access.caller_name(self.options().caller.as_deref())
+    }
+
     /// Returns the coordinator for `keyspace`, which must be that of the request.
     pub(super) fn strong_coordinator<'a>(
         &'a self,
