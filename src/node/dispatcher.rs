@@ -360,7 +360,7 @@ impl ClusterComponents {
         let respond = |outcome| {
             self.send_reply(from, Message::ForwardReply(ForwardReply { request, outcome }));
         };
-        if let GroupRequest::Propose(command) = &forward.operation
+        if let GroupRequest::Propose(command, _) = &forward.operation
             && let Some(rejected) = validate_command(forward.group, command)
         {
             let description = format!("a command for group {}", forward.group);

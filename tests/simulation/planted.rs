@@ -346,10 +346,11 @@ fn forge_write_ack(write: &Write) -> Message {
 }
 
 fn strip_session(mut forward: Forward) -> Forward {
-    if let GroupRequest::Propose(bytes) = &forward.operation
+    if let GroupRequest::Propose(bytes, user) = &forward.operation
         && let Ok(command) = Command::decode(bytes)
     {
-        forward.operation = GroupRequest::Propose(Command { session: None, ..command }.encode());
+        forward.operation =
+            GroupRequest::Propose(Command { session: None, ..command }.encode(), *user);
     }
     forward
 }

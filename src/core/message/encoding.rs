@@ -226,7 +226,7 @@ codec_enum! { CallResponse {
 } }
 
 codec_enum! { GroupRequest {
-    0 => (GroupRequest::Propose(command)) command then copy_command;
+    0 => (GroupRequest::Propose(command, user)) command then copy_command, user;
     1 => (GroupRequest::Read { keyspace, key, consistency }) keyspace, key, consistency;
     2 => (GroupRequest::List { keyspace, range, consistency }) keyspace, range, consistency;
     3 => (GroupRequest::Watch(poll)) poll;

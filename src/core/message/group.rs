@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::listing::ListRange;
+use crate::load::shares::UserId;
 use crate::message::ListPage;
 use crate::message::replica::{PeerReply, RequestId};
 use crate::raft;
@@ -57,8 +58,9 @@ pub struct Forward {
 /// A client request to a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupRequest {
-    /// Proposes an encoded state machine command and returns its reply.
-    Propose(Bytes),
+    /// Proposes an encoded state machine command and returns its reply. The command counts toward
+    /// the user's share of the leader's pending proposals.
+    Propose(Bytes, UserId),
     /// Reads a key.
     Read {
         /// The keyspace of the key.

@@ -50,7 +50,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             _ => 0,
         },
         Message::Forward(forward) => match &forward.operation {
-            GroupRequest::Propose(command) => command.len(),
+            GroupRequest::Propose(command, _) => command.len(),
             GroupRequest::Read { key, .. } | GroupRequest::ReadSet { key, .. } => key.0.len(),
             GroupRequest::List { range, .. } => estimated_list_range_bytes(range),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),

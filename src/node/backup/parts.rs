@@ -27,6 +27,7 @@ use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::GroupRequest;
 use coterie_core::plant;
 use coterie_core::quorum::listing::MergedPage;
@@ -442,8 +443,12 @@ impl BackupWorker {
     async fn hold_tombstones(&self, group: GroupId, destination: &str, above: Revision) {
         let hash = Sha256::digest(destination.as_bytes()).0;
         let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
-        let request =
-            || GroupRequest::Propose(Command::new(HoldTombstones { holder, above }).encode());
+        let request = || {
+            GroupRequest::Propose(
+                Command::new(HoldTombstones { holder, above }).encode(),
+                UserId::ANONYMOUS,
+            )
+        };
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
         if let Err(error) = self.groups.client.send(group, &request, deadline, true).await {
             tracing::warn!(%group, %error,

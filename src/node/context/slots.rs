@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct Slots(Arc<Mutex<Shares>>);
 
-/// One slot. It is released on drop.
+/// One or more slots. They are released on drop.
 #[derive(Debug)]
 pub struct Slot {
     shares: Arc<Mutex<Shares>>,
     user: UserId,
+    count: usize,
 }
 
 /// The error returned when no slot is available to a user.
@@ -36,7 +37,18 @@ impl Slots {
             return Err(NoSlot { max, held: (shares.total() < max).then(|| shares.held_by(user)) });
         }
         shares.add(user, 1);
-        Ok(Slot { shares: Arc::clone(&self.0), user })
+        Ok(Slot { shares: Arc::clone(&self.0), user, count: 1 })
+    }
+
+    /// Takes `count` of `max` slots for `user`, unless that exceeds the user's share. A user that
+    /// holds no slots always succeeds, so that no count is too large.
+    pub(crate) fn acquire_many(&self, user: UserId, count: usize, max: usize) -> Option<Slot> {
+        let mut shares = self.0.lock();
+        if shares.held_by(user) > 0 && !shares.allows(user, count, max) {
+            return None;
+        }
+        shares.add(user, count);
+        Some(Slot { shares: Arc::clone(&self.0), user, count })
     }
 
     /// Returns the number of slots in use.
@@ -47,7 +59,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.shares.lock().remove(self.user, 1);
+        self.shares.lock().remove(self.user, self.count);
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn accept_policy_for_message(
     match message {
         Message::Forward(Forward {
             group: GroupId::SYSTEM,
-            operation: GroupRequest::Propose(command),
+            operation: GroupRequest::Propose(command, _),
             ..
         }) if is_self_registration(sender, command) => NonMemberAcceptPolicy::IfEnrolled,
         // A joining node pings the peer that it registers with if the response is slow.
@@ -82,6 +82,7 @@ impl RejectionLog {
 mod tests {
     use coterie_core::cluster::access::AccessCommand;
     use coterie_core::cluster::membership::Member;
+    use coterie_core::load::shares::UserId;
     use coterie_core::message::{GroupMessage, Read, ReadMode, RequestId, WriteAck, WriteReply};
     use coterie_core::raft::message::{Append, Body, Message as RaftMessage};
     use coterie_core::types::consistency::Consistency;
@@ -98,7 +99,10 @@ mod tests {
     }
 
     fn propose_request_for(command: SystemCommand) -> GroupRequest {
-        GroupRequest::Propose(SystemRequest { request_id: 1, command }.encode().into())
+        GroupRequest::Propose(
+            SystemRequest { request_id: 1, command }.encode().into(),
+            UserId::ANONYMOUS,
+        )
     }
 
     fn registration_command(node: u64) -> SystemCommand {

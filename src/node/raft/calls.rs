@@ -29,6 +29,7 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, Row, Term};
 
+use crate::context::slots::Slot;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::disk_reserve::shard_disk_space;
 use crate::raft::gateway::DriverEvent;
@@ -71,8 +72,8 @@ impl CallOrigin {
 /// A proposal that enters the log after the next turn.
 #[derive(Debug)]
 pub(super) enum HeldProposal {
-    /// A command whose requester waits for the reply.
-    Request(Bytes, Requester),
+    /// A command whose requester waits for the reply, with its part of the user's share.
+    Request(Bytes, Requester, Option<Slot>),
     /// A command from housekeeping.
     Maintenance(Bytes),
     /// The removal of the values that have expired by this confirmed time.
@@ -82,7 +83,7 @@ pub(super) enum HeldProposal {
 impl HeldProposal {
     fn into_requester(self) -> Option<Requester> {
         match self {
-            HeldProposal::Request(_, requester) => Some(requester),
+            HeldProposal::Request(_, requester, _) => Some(requester),
             HeldProposal::Maintenance(_) | HeldProposal::ExpiredValues { .. } => None,
         }
     }
@@ -177,7 +178,9 @@ impl LeaderCalls {
     /// are held. Housekeeping repeats its own proposals.
     pub(super) fn hold(&mut self, proposal: HeldProposal) -> Option<(Requester, GroupResult)> {
         let bytes = match &proposal {
-            HeldProposal::Request(command, _) | HeldProposal::Maintenance(command) => command.len(),
+            HeldProposal::Request(command, ..) | HeldProposal::Maintenance(command) => {
+                command.len()
+            }
             HeldProposal::ExpiredValues { .. } => 0,
         };
         let rejected = self.scheduler.hold(proposal, bytes).err()?;
@@ -192,7 +195,7 @@ impl LeaderCalls {
         };
         self.scheduler.cancel(|pending| pending.requester.requester().is_some_and(is_cancelled));
         for proposal in self.scheduler.take_held_proposals() {
-            if !matches!(&proposal, HeldProposal::Request(_, requester) if is_cancelled(requester))
+            if !matches!(&proposal, HeldProposal::Request(_, requester, _) if is_cancelled(requester))
             {
                 let rejection = self.hold(proposal);
                 debug_assert!(
@@ -482,9 +485,9 @@ impl GroupReplica {
     fn append_held_proposals(&mut self, responses: &mut Responses) {
         for proposal in self.leader_calls().scheduler.take_held_proposals() {
             match proposal {
-                HeldProposal::Request(_, requester) if requester.has_stopped_waiting() => {}
-                HeldProposal::Request(command, requester) => {
-                    responses.extend(self.append_proposal(command, requester));
+                HeldProposal::Request(_, requester, _) if requester.has_stopped_waiting() => {}
+                HeldProposal::Request(command, requester, share) => {
+                    responses.extend(self.append_proposal(command, requester, share));
                 }
                 // If this fails and the command is still needed, housekeeping proposes it again.
                 HeldProposal::Maintenance(command) => _ = self.raft.propose(command),

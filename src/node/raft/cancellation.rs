@@ -36,7 +36,7 @@ impl<'a> CancelOnDrop<'a> {
 
     /// Records that `operation` is sent with this ID. Only calls and proposals are cancelled.
     pub(super) fn arm(&mut self, request: RequestId, operation: &GroupRequest) {
-        let may_write = matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(_));
+        let may_write = matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(..));
         self.request = may_write.then_some(request);
     }
 

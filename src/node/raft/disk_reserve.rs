@@ -58,7 +58,7 @@ pub(super) fn check_disk_space(
     id: GroupId,
     request: &GroupRequest,
 ) -> Result<(), ForwardRejection> {
-    let GroupRequest::Propose(command) = request else { return Ok(()) };
+    let GroupRequest::Propose(command, _) = request else { return Ok(()) };
     let Some(group) = host.group(id) else { return Ok(()) };
     // The system group is exempt, so that keyspaces can be dropped and nodes can be added.
     let GroupStateMachine::Strong(machine) = &group.machine else { return Ok(()) };

@@ -349,12 +349,14 @@ impl RaftDriver {
         time: &OnceCell<Option<ConfirmedTime>>,
     ) -> Result<GroupRequest, ForwardRejection> {
         let leads = || self.host.group(id).is_some_and(|group| group.raft.is_leader());
-        let command = match request {
-            GroupRequest::Propose(command) if id != GroupId::SYSTEM && leads() => command,
+        let (command, user) = match request {
+            GroupRequest::Propose(command, user) if id != GroupId::SYSTEM && leads() => {
+                (command, user)
+            }
             other => return Ok(other),
         };
         match *time.get_or_init(|| self.deps.local.clock.confirmed_time()) {
-            Some(time) => Ok(GroupRequest::Propose(Command::stamp_encoded(command, time))),
+            Some(time) => Ok(GroupRequest::Propose(Command::stamp_encoded(command, time), user)),
             None if Command::decode(&command).is_ok_and(|command| command.needs_time()) => {
                 Err(ForwardRejection::TimeUnconfirmed)
             }
@@ -363,7 +365,7 @@ impl RaftDriver {
             None => {
                 let ttl_start_ms = self.deps.local.clock.corrected_wall_ms();
                 let time = ConfirmedTime { reached_ms: 0, ttl_start_ms };
-                Ok(GroupRequest::Propose(Command::stamp_encoded(command, time)))
+                Ok(GroupRequest::Propose(Command::stamp_encoded(command, time), user))
             }
         }
     }

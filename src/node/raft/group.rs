@@ -9,6 +9,7 @@ mod apply;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupMessage, SnapshotChunk, SnapshotRejection};
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
@@ -28,6 +29,7 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::context::observer::AppliedEntry;
+use crate::context::slots::Slot;
 use crate::raft::batch::{AppliedChanges, WalBatch};
 use crate::raft::calls::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::raft::fetch::{FetchTracker, RowFetch};
@@ -46,6 +48,10 @@ use crate::replica::value_budget::ValueBudget;
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.
 pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
+
+/// The minimum size with which a proposal counts toward its user's share. It keeps a user's small
+/// proposals below the limit on the number of held proposals.
+const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
 /// exceeds the size of any real group, and only guards against unbounded growth.
@@ -223,11 +229,22 @@ impl GroupReplica {
     pub(crate) fn propose(
         &mut self,
         command: Bytes,
+        user: UserId,
         requester: Requester,
     ) -> Option<(Requester, GroupResult)> {
+        let mut share = None;
+        // A former leader must redirect the request, even if it still has pending proposals.
+        if user != UserId::ANONYMOUS && self.raft.is_leader() {
+            let bytes = command.len().max(MIN_PROPOSAL_SHARE_BYTES);
+            let shares = self.pending.proposal_shares.get_or_insert_default();
+            share = shares.acquire_many(user, bytes, MAX_UNCOMMITTED_BYTES);
+            if share.is_none() {
+                return Some((requester, Err(ForwardRejection::Overloaded)));
+            }
+        }
         match self.calls_holding_proposals() {
-            Some(calls) => calls.hold(HeldProposal::Request(command, requester)),
-            None => self.append_proposal(command, requester),
+            Some(calls) => calls.hold(HeldProposal::Request(command, requester, share)),
+            None => self.append_proposal(command, requester, share),
         }
     }
 
@@ -282,13 +299,14 @@ impl GroupReplica {
         &mut self,
         command: Bytes,
         requester: Requester,
+        share: Option<Slot>,
     ) -> Option<(Requester, GroupResult)> {
         if self.backlog.is_full() {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         }
         match self.raft.propose(command) {
             Ok(position) => {
-                self.pending.add_proposal(position, requester);
+                self.pending.add_proposal(position, requester, share);
                 None
             }
             Err(error) => Some((requester, Err(self.to_forward_rejection(&error)))),

@@ -446,13 +446,13 @@ impl GroupHost {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         };
         let (keyspace, target, consistency) = match request {
-            GroupRequest::Propose(_) if is_behind && group.raft.is_leader() => {
+            GroupRequest::Propose(..) if is_behind && group.raft.is_leader() => {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
-            GroupRequest::Propose(command) => {
+            GroupRequest::Propose(command, user) => {
                 return match group.reservations.reject_prepare(&command, now) {
                     Some(conflict) => Some((requester, Ok(conflict))),
-                    None => group.propose(command, requester),
+                    None => group.propose(command, user, requester),
                 };
             }
             GroupRequest::Reserve(reservation) => {

@@ -14,6 +14,7 @@ use coterie_core::cluster::system::planner::is_in_leader_region;
 use coterie_core::cluster::system::voters::choose_voters;
 use coterie_core::cluster::system::{SystemCommand, SystemRequest, SystemState};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{Forward, GroupRequest, Message};
 use coterie_core::plant;
 use coterie_core::raft::ElectionHints;
@@ -174,7 +175,7 @@ fn propose_to_system_group(
         let requester = Requester::Local(oneshot::channel().0);
         return deps.gateway.push_event(DriverEvent::Request(
             group,
-            GroupRequest::Propose(command),
+            GroupRequest::Propose(command, UserId::ANONYMOUS),
             requester,
         ));
     }
@@ -186,7 +187,7 @@ fn propose_to_system_group(
     let Some(to) = leader.filter(is_connected).or(random_node) else { return };
     let request = RequestKind::Call.request_id(0);
     let time_left = PROPOSAL_TIMEOUT;
-    let proposal = GroupRequest::Propose(command);
+    let proposal = GroupRequest::Propose(command, UserId::ANONYMOUS);
     let forward = Forward { request, group, time_left, operation: proposal, relay: true };
     // No response is awaited. If the command is lost and still needed, the next housekeeping
     // round proposes it again.

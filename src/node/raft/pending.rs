@@ -15,6 +15,8 @@ use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
 use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
+use crate::context::slots::{Slot, Slots};
+
 /// The result of a request to a Raft group.
 pub(crate) type GroupResult = Result<GroupResponse, ForwardRejection>;
 
@@ -106,6 +108,7 @@ struct Proposer {
     requester: Requester,
     /// The response of a call, which is known in advance. Several calls can wait for one entry.
     call_response: Option<CallResponse>,
+    _share: Option<Slot>,
 }
 
 /// The proposals and reads of one replica that are waiting for a response.
@@ -130,6 +133,8 @@ pub(crate) struct PendingRequests {
     /// Reads that wait for prepared transactions, with the revision at which they were first ready.
     blocked: VecDeque<(Revision, PendingRead)>,
     next_token: u64,
+    /// The size of each user's held and unapplied proposals, in bytes. Created on first use.
+    pub(crate) proposal_shares: Option<Slots>,
 }
 
 impl PendingRequests {
@@ -144,9 +149,16 @@ impl PendingRequests {
         self.reads.len() + self.awaiting_apply.len() + fetches < MAX_PENDING_READS
     }
 
-    /// Queues the requester of a proposal that has been appended to the log at `position`.
-    pub(crate) fn add_proposal(&mut self, position: LogPosition, requester: Requester) {
-        insert_sorted(&mut self.proposals, position, Proposer { requester, call_response: None });
+    /// Queues the requester of a proposal that has been appended to the log at `position`. The
+    /// proposal keeps `share` until it is resolved.
+    pub(crate) fn add_proposal(
+        &mut self,
+        position: LogPosition,
+        requester: Requester,
+        share: Option<Slot>,
+    ) {
+        let proposer = Proposer { requester, call_response: None, _share: share };
+        insert_sorted(&mut self.proposals, position, proposer);
     }
 
     /// Holds the response to a call until the entry at `position` is applied.
@@ -156,7 +168,7 @@ impl PendingRequests {
         requester: Requester,
         response: CallResponse,
     ) {
-        let proposer = Proposer { requester, call_response: Some(response) };
+        let proposer = Proposer { requester, call_response: Some(response), _share: None };
         insert_sorted(&mut self.proposals, position, proposer);
     }
 
@@ -279,7 +291,7 @@ impl PendingRequests {
         responses: &mut Vec<(Requester, GroupResult)>,
     ) {
         let mut response = Some(response);
-        while let Some((proposed_at, Proposer { requester, call_response })) =
+        while let Some((proposed_at, Proposer { requester, call_response, .. })) =
             pop_front_if(&mut self.proposals, |proposed_at| proposed_at.index <= position.index)
         {
             let response = match call_response {
@@ -413,7 +425,7 @@ mod tests {
         let at = |index, term| LogPosition { index: LogIndex(index), term: Term(term) };
         let mut pending = PendingRequests::default();
         for (number, proposed_at) in (0..).zip([at(2, 1), at(3, 1), at(5, 1), at(4, 2), at(5, 2)]) {
-            pending.add_proposal(proposed_at, Requester::Peer(NodeId(1), RequestId(number)));
+            pending.add_proposal(proposed_at, Requester::Peer(NodeId(1), RequestId(number)), None);
         }
         let mut apply = |position| -> Vec<(u64, bool)> {
             let mut results = Vec::new();

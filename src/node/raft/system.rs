@@ -8,6 +8,7 @@ use coterie_core::cluster::system::{
     SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState,
 };
 use coterie_core::kv::RequestError;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId};
@@ -113,7 +114,8 @@ impl SystemClient {
     ) -> BoxFuture<'_, Result<Result<SystemReply, SystemRejection>, RequestError>> {
         Box::pin(async move {
             let request = SystemRequest { request_id: self.client.env.random(), command };
-            let group_request = || GroupRequest::Propose(request.encode().into());
+            let group_request =
+                || GroupRequest::Propose(request.encode().into(), UserId::ANONYMOUS);
             let deadline = self.client.env.now() + timeout;
             let mut retries = RetryState::new(&self.client, GroupId::SYSTEM, deadline);
             let response = retries.send(&group_request, true).await?;

@@ -344,7 +344,7 @@ impl LocalNode {
     }
 }
 
-/// Flushes one slice of the frozen memtable, given the free disk space in bytes.
+/// Flushes one slice of the frozen memtable. `free` is the free disk space, in bytes.
 ///
 /// Rows that the engine buffers do not count against the free space yet. Below the engine's minimum
 /// reserve, each slice is therefore written out at once, so that the flush can stop in time.

@@ -11,6 +11,7 @@ use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
 use coterie_core::shard::collection::header::CollectionHeader;
@@ -129,6 +130,7 @@ struct PreparedWrite {
     /// Whether other keys belong to other groups.
     spans_shards: bool,
     command: Command,
+    user: UserId,
     deadline: Moment,
     /// Whether the client sent exactly one operation. A request-level condition does not count.
     is_single: bool,
@@ -221,17 +223,16 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         let mut command = self.build_write_command(operations, session);
         // Bind the session to the user, so that no other user can use it.
-        match self.client.gateway.system_state_if_auth_enabled() {
-            Some(state) => {
-                let caller = options.caller.as_deref();
-                let user = state.access().authenticate(caller, self.client.env.wall_ms());
-                command.set_fingerprint(user.unwrap_or_default());
-            }
-            None => command.set_fingerprint(""),
-        }
+        let state = self.client.gateway.system_state_if_auth_enabled();
+        let user_name = state.as_ref().and_then(|state| {
+            state.access().authenticate(options.caller.as_deref(), self.client.env.wall_ms()).ok()
+        });
+        let user_name = user_name.unwrap_or_default();
+        command.set_fingerprint(user_name);
+        let user = UserId::from_name(user_name);
         command.set_seeds(&|| self.client.env.random());
         let deadline = self.request_deadline(options);
-        Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
+        Ok(PreparedWrite { group, spans_shards, command, user, deadline, is_single, is_single_key })
     }
 
     /// Proposes a write, whose operations are applied atomically, and builds the reply.
@@ -241,6 +242,7 @@ impl StrongKeyspaceCoordinator<'_> {
             return self.write_across_shards(write).await;
         }
         let mut proposal = self.new_proposal(group, command, command.session.is_some());
+        proposal.user = write.user;
         let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
@@ -267,7 +269,7 @@ impl StrongKeyspaceCoordinator<'_> {
         idempotent: bool,
     ) -> Proposal<'a> {
         let waiter = Some(LockWaiter::new(self.client, self.clock));
-        Proposal { group, command, idempotent, waiter }
+        Proposal { group, command, user: UserId::ANONYMOUS, idempotent, waiter }
     }
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
@@ -285,6 +287,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 self.clock,
                 group,
                 command,
+                write.user,
                 plan,
                 deadline,
             );
@@ -451,7 +454,7 @@ impl StrongKeyspaceCoordinator<'_> {
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
             let command = self.build_write_command(operations, None);
-            let request = || GroupRequest::Propose(command.encode());
+            let request = || GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
             let result = self.client.send(group, &request, deadline, true).await;
             result.map(drop).map_err(|error| self.explain_write_error(group, error))
         })
@@ -682,6 +685,8 @@ async fn propose_write(
 struct Proposal<'a> {
     group: GroupId,
     command: &'a Command,
+    /// The user whose share of the leader's pending proposals the command uses.
+    user: UserId,
     idempotent: bool,
     /// `None` if the command has no keys, and so cannot meet a lock.
     waiter: Option<LockWaiter<'a>>,
@@ -690,7 +695,7 @@ struct Proposal<'a> {
 impl<'a> Proposal<'a> {
     /// Returns a proposal of an idempotent command that accesses no keys.
     fn without_keys(group: GroupId, command: &'a Command) -> Self {
-        Proposal { group, command, idempotent: true, waiter: None }
+        Proposal { group, command, user: UserId::ANONYMOUS, idempotent: true, waiter: None }
     }
 }
 
@@ -698,7 +703,7 @@ impl RetriedRequest for Proposal<'_> {
     type Output = Result<GroupReply, WriteRejection>;
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Self::Output> {
-        let request = || GroupRequest::Propose(self.command.encode());
+        let request = || GroupRequest::Propose(self.command.encode(), self.user);
         let response = retries.send(&request, self.idempotent).await?;
         classify_write(decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?)
     }

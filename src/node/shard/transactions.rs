@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::{Command, Operation};
@@ -38,6 +39,8 @@ pub(crate) struct TransactionCoordinator<'a> {
     home: GroupId,
     /// The transaction as one command, with the client's session.
     command: &'a Command,
+    /// The user whose shares the prepares use. Later steps use none, so that they are not rejected.
+    user: UserId,
     plan: TransactionPlan<'a>,
     deadline: Moment,
     waiter: LockWaiter<'a>,
@@ -49,12 +52,13 @@ impl<'a> TransactionCoordinator<'a> {
         clock: &'a Clock,
         home: GroupId,
         command: &'a Command,
+        user: UserId,
         plan: TransactionPlan<'a>,
         deadline: Moment,
     ) -> Self {
         debug_assert_eq!(home.shard, plan.home(), "invariant: the first key's shard decides");
         let waiter = LockWaiter::new(client, clock);
-        TransactionCoordinator { client, clock, home, command, plan, deadline, waiter }
+        TransactionCoordinator { client, clock, home, command, user, plan, deadline, waiter }
     }
 
     /// Attempts the transaction until it meets no conflict or runs out of time.
@@ -119,7 +123,7 @@ impl<'a> TransactionCoordinator<'a> {
         let step = self.plan.prepare(id, priority, shard);
         let command = Command { session: None, ..self.command_for(step) };
         let mut retries = RetryState::new(self.client, group, self.deadline);
-        match propose(&mut retries, &command).await {
+        match propose(&mut retries, &command, self.user).await {
             Ok(reply) => Ok(reply),
             // The attempt will not commit, so it has no effect whether or not it was prepared.
             Err(error) if error.outcome() == Outcome::Unknown => Err(RequestError::NoLeader {
@@ -199,7 +203,7 @@ impl<'a> TransactionCoordinator<'a> {
         retries: &mut RetryState<'_>,
         step: CrossShardCommand,
     ) -> Result<CommandReply, RequestError> {
-        propose(retries, &self.command_for(step)).await
+        propose(retries, &self.command_for(step), UserId::ANONYMOUS).await
     }
 
     fn to_result(&self, reply: CommandReply) -> Result<TransactionResult, RequestError> {
@@ -272,7 +276,9 @@ pub(crate) async fn send_step(
 ) -> Result<CommandReply, RequestError> {
     let command = Command::new(Operation::CrossShard(Box::new(step)));
     let deadline = client.env.now() + BACKGROUND_TIMEOUT;
-    match propose(&mut RetryState::new(client, group, deadline), &command).await? {
+    match propose(&mut RetryState::new(client, group, deadline), &command, UserId::ANONYMOUS)
+        .await?
+    {
         CommandReply::Rejected(_) => Err(unexpected_reply_error(client, group)),
         reply => Ok(reply),
     }
@@ -287,8 +293,9 @@ pub(crate) async fn send_step(
 async fn propose(
     retries: &mut RetryState<'_>,
     command: &Command,
+    user: UserId,
 ) -> Result<CommandReply, RequestError> {
-    let request = || GroupRequest::Propose(command.encode());
+    let request = || GroupRequest::Propose(command.encode(), user);
     let reply = match retries.send(&request, true).await? {
         GroupResponse::Proposed(reply) => CommandReply::decode(&reply).ok(),
         _ => None,

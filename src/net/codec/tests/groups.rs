@@ -165,7 +165,8 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
         },
     );
     let request = prop_oneof![
-        bytes_strategy().prop_map(GroupRequest::Propose),
+        (bytes_strategy(), any::<u64>())
+            .prop_map(|(command, user)| GroupRequest::Propose(command, UserId(user))),
         Just(GroupRequest::Digests),
         call_strategy().prop_map(|call| GroupRequest::Call(Box::new(call))),
         any::<u64>().prop_map(|request| GroupRequest::Cancel(RequestId(request))),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coterie_core::load::shares::UserId;
 use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
@@ -87,7 +88,7 @@ impl TestNode {
         let timestamp = Timestamp(1);
         let max_value_bytes = u32::MAX;
         let command = Command { timestamp, max_value_bytes, ..Command::new(operation) };
-        let request = GroupRequest::Propose(command.encode());
+        let request = GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
         let requester = Requester::Local(sender);
         if let Some((Requester::Local(waiter), response)) =
             self.host.handle_request(group, request, requester)

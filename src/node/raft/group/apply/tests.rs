@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::load::shares::UserId;
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::collection::header::CollectionHeader;
@@ -139,7 +140,8 @@ impl TestReplica {
         let max_value_bytes = 1 << 20;
         let command = Command { timestamp, max_value_bytes, ..Command::new(operation) };
         let (sender, response) = oneshot::channel();
-        assert!(self.group.propose(command.encode(), Requester::Local(sender)).is_none());
+        let requester = Requester::Local(sender);
+        assert!(self.group.propose(command.encode(), UserId::ANONYMOUS, requester).is_none());
         response
     }
 
@@ -633,4 +635,18 @@ fn throttled_group_does_not_refetch_rows() {
     replica.step_and_write_changes();
     assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"12")));
     assert!(replica.fetches.is_empty() && replica.group.overlay.keys().is_empty());
+}
+
+#[test]
+fn held_proposals_of_one_user_leave_space_for_others() {
+    let mut replica = TestReplica::new();
+    // A queued call makes the leader hold all proposals.
+    replica.group.leader_calls().submit_garbage_batch(0);
+    let command = Bytes::from(vec![0; 1 << 20]);
+    let mut propose = |user| {
+        let requester = Requester::Local(oneshot::channel().0);
+        replica.group.propose(command.clone(), UserId(user), requester).is_none()
+    };
+    assert_eq!((0..20).filter(|_| propose(1)).count(), 12);
+    assert!(propose(2));
 }
