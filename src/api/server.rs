@@ -409,8 +409,8 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
 
 /// Returns a response that bypasses the router.
 ///
-/// Like the router, it removes the body of a response to `HEAD`. Hyper does so only for HTTP/1, and
-/// an HTTP/2 client treats such a body as a protocol error.
+/// Like the router, this function removes the body of a response to `HEAD`. Hyper removes it only
+/// for HTTP/1, and an HTTP/2 client treats such a body as a protocol error.
 fn immediate_reply<B>(mut response: Response<Body>, request: &Request<B>) -> ServiceFuture {
     if request.method() == Method::HEAD {
         *response.body_mut() = Body::empty();

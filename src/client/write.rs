@@ -504,7 +504,8 @@ impl Transaction {
     }
 
     /// Adds an operation that deletes a key. The deleted value is returned in that operation's
-    /// entry of [`TransactionResult::results`]. It fails if the key holds a set or another collection.
+    /// entry of [`TransactionResult::results`]. The operation fails if the key holds a set or
+    /// another collection.
     pub fn get_and_delete(self, key: impl AsRef<[u8]>) -> Self {
         self.push_operation(key, Action::GetAndDelete(true))
     }

@@ -19,9 +19,9 @@
 //! | List, set, map | The number of items as a varint, then the items, with keys in order |
 //! | Key, value, string | The length as a varint, then the bytes |
 //!
-//! There are no field names or defaults, so a decoder cannot skip what it does not know. To change
-//! a format, add a variant with a new tag or raise the version of its [`Format`]. Write the new
-//! form only when the cluster's active protocol version includes it.
+//! There are no field names or defaults, so a decoder cannot skip unknown fields. To change a
+//! format, add a variant with a new tag or raise the version of its [`Format`]. Write the new
+//! encoding only when the cluster's active protocol version supports it.
 //!
 //! # Guarantees
 //!
@@ -67,17 +67,17 @@ pub trait Codec: Sized {
     /// Writes the value.
     fn write(&self, writer: &mut Writer<'_>);
 
-    /// Reads a value. `field` is the name to use for it in errors.
+    /// Reads a value. `field` names the value in error messages.
     ///
     /// # Errors
-    /// Fails if the input does not continue with a valid encoding.
+    /// Fails if the remaining input does not start with a valid encoding.
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError>;
 }
 
-/// The reason why bytes cannot be decoded.
+/// An error that occurred while decoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The data starts with another version than that of its [`Format`].
+    /// The version byte does not match the version of the [`Format`].
     #[error("{format} has format version {version}, which this binary does not support")]
     UnknownVersion {
         /// The name of the format.
@@ -107,7 +107,7 @@ pub enum DecodeError {
         /// What is wrong with the field.
         problem: &'static str,
     },
-    /// The input continues after the last field.
+    /// The input has trailing bytes after the last field.
     #[error("{bytes} trailing bytes after the end of the data")]
     TrailingBytes {
         /// The number of bytes that were not read.
@@ -115,10 +115,10 @@ pub enum DecodeError {
     },
 }
 
-/// A kind of data whose encoding starts with a version byte.
+/// A data format whose encoding starts with a version byte.
 #[derive(Clone, Copy, Debug)]
 pub struct Format {
-    /// What errors call the data, such as "a command".
+    /// The name of the format in error messages, such as "a command".
     pub name: &'static str,
     /// The only version that this binary reads and writes.
     pub version: u8,
@@ -130,7 +130,8 @@ impl Format {
         self.encode_with(&|writer| value.write(writer))
     }
 
-    /// Like [`Format::encode`], for a value that `write` writes from borrowed parts.
+    /// Like [`Format::encode`], but calls `write` to encode the value, so that the caller does not
+    /// need an owned value.
     pub fn encode_with(self, write: &dyn Fn(&mut Writer<'_>)) -> Bytes {
         Bytes::from(encode_to_vec(&|writer| {
             writer.write_byte(self.version);
@@ -141,7 +142,7 @@ impl Format {
     /// Decodes the whole input of `reader`.
     ///
     /// # Errors
-    /// Fails if the input has another version, is malformed, or continues after the value.
+    /// Fails if the input has a different version, is malformed, or has trailing bytes.
     pub fn decode<T: Codec>(self, mut reader: Reader<'_>) -> Result<T, DecodeError> {
         self.read_version(&mut reader)?;
         let value = T::read(&mut reader, self.name)?;
@@ -163,9 +164,9 @@ impl Format {
 
 /// Implements [`crate::codec::Codec`] for structs.
 ///
-/// All fields must be listed, and are encoded in the listed order. A field that is followed by
-/// `then function` is passed through that function after it is read, which may change it or reject
-/// it.
+/// All fields must be listed, and are encoded in the listed order. If a field is followed by
+/// `then function`, the decoded field is passed to that function. The function may transform the
+/// field or return an error.
 #[macro_export]
 macro_rules! codec_structs {
     ($($name:ident { $($field:ident $(then $function:ident)?),* $(,)? })*) => {$(
@@ -273,7 +274,8 @@ macro_rules! codec_newtypes {
 }
 pub(crate) use codec_newtypes;
 
-/// Implements [`Codec`] for `u64` newtypes whose values are usually large, as 8 bytes.
+/// Implements [`Codec`] for `u64` newtypes with a fixed 8-byte encoding. Use this for values that
+/// are usually large.
 macro_rules! codec_fixed_newtypes {
     ($($name:ident)*) => {$(
         impl $crate::codec::Codec for $name {

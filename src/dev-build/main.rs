@@ -1,8 +1,8 @@
-//! The `coterie` command as `cargo coterie` builds it, from the same libraries as `cargo test`
-//! (decision 0107).
+//! The development build of the `coterie` command. `cargo coterie` builds it from the same
+//! libraries as `cargo test` (decision 0107).
 //!
-//! These libraries contain planted bugs and test hooks. Only a test in the same process can enable
-//! those, so they are inactive here. The exception is the test-only protocol version, which is
+//! These libraries contain planted bugs and test hooks. Both are inactive here, because only a test
+//! in the same process can enable them. The exception is the test-only protocol version: it is
 //! enabled by default.
 
 use std::env;

@@ -321,8 +321,8 @@ impl Topology {
         &self.drained | &self.nodes_with_disk_faults()
     }
 
-    /// Returns the nodes whose disk has stalled or is full. Full disks do not count if all nodes
-    /// have one, because no node is then a better choice than another.
+    /// Returns the nodes whose disk has stalled or is full. Full disks are ignored if every node's
+    /// disk is full, because no node is then a better choice than another.
     pub(crate) fn nodes_with_disk_faults(&self) -> BTreeSet<NodeId> {
         if self.up.is_subset(&self.full) {
             self.stalled.clone()

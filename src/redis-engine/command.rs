@@ -115,16 +115,19 @@ pub struct Command {
     pub keys: KeySpec,
     /// How the command is executed outside of a transaction or script.
     pub route: Route,
-    /// What the command does if its keys are in several shards, or `None` if it then fails.
+    /// The operation to perform if the keys are in several shards, or `None` if the command does
+    /// not support that.
     pub cross_shard: Option<CrossShardOperation>,
-    /// What the command does in a quorum keyspace, or `None` if it fails there. Only commands that
-    /// are routed by their keys have this.
+    /// The operation to perform in a quorum keyspace, or `None` if the command is not supported
+    /// there. Set only for commands that are routed by their keys.
     pub quorum: Option<QuorumOperation>,
-    /// Whether the command only adds elements, and so takes nothing away from a blocked client.
+    /// Whether the command only adds elements. Such a command cannot consume an element that a
+    /// blocked client is waiting for.
     pub(crate) only_adds_elements: bool,
     /// Whether the command derives keys from patterns, as `SORT` does.
     has_key_patterns: bool,
-    /// Executes the command at the leader of a shard, unless only the client's node can execute it.
+    /// The function that executes the command at the shard's leader, or `None` if only the client's
+    /// node can execute the command.
     handler: Option<Handler>,
 }
 
@@ -415,7 +418,7 @@ impl Context<'_, '_> {
         result
     }
 
-    /// Returns the Unix time in milliseconds from which a new TTL counts.
+    /// Returns the start time for new TTLs, in Unix milliseconds.
     pub(crate) fn ttl_start_ms(&self) -> u64 {
         self.transaction.environment().ttl_start_ms()
     }

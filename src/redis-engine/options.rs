@@ -1,9 +1,9 @@
 //! Parses the commands that do not always run at the leader of a shard.
 //!
 //! The client's node executes these commands in a quorum keyspace, across shards, or on a whole
-//! database. It uses the same functions as the leader, so a command has the same options and the same
-//! errors in every kind of keyspace. Unless noted, `arguments` includes the name of the command, and
-//! matches its arity.
+//! database. It uses the same functions as the leader, so a command has the same options and the
+//! same errors in every kind of keyspace. Unless noted, `arguments` includes the name of the
+//! command, and matches its arity.
 
 use std::slice::Chunks;
 
@@ -13,10 +13,10 @@ use crate::arguments::{parse_integer, to_upper};
 use crate::command::{Argument, Command, CommandError, KeySpec};
 use crate::time_unit::TimeUnit;
 
-/// A write of a string by `SET`, `SETEX` or `PSETEX`.
+/// A parsed `SET`, `SETEX` or `PSETEX` command.
 #[derive(Clone, Copy, Debug)]
 pub struct StringWrite<'a> {
-    /// The string.
+    /// The value to write.
     pub value: &'a Argument,
     /// The expiry time, which may be in the past.
     pub expires_at: Option<Expiry>,
@@ -148,7 +148,7 @@ pub(crate) fn invalid_time_error(command: &[u8]) -> CommandError {
     CommandError::invalid(format_args!("invalid expire time in '{command}' command"))
 }
 
-/// Returns the number that `INCR` or `INCRBY` adds.
+/// Parses the amount of `INCR` or `INCRBY`.
 ///
 /// # Errors
 /// Fails if the amount is not an integer.
@@ -156,7 +156,7 @@ pub fn parse_increment(arguments: &[Argument]) -> Result<i64, CommandError> {
     arguments.get(2).map_or(Ok(1), |amount| parse_integer(amount))
 }
 
-/// Returns the number that `DECR` or `DECRBY` adds, which is the negated amount.
+/// Parses the amount of `DECR` or `DECRBY`, and returns it negated.
 ///
 /// # Errors
 /// Fails if the amount is not an integer, or cannot be negated.
@@ -173,10 +173,10 @@ pub fn parse_offsets(arguments: &[Argument]) -> Result<[i64; 2], CommandError> {
     Ok([parse_integer(&arguments[2])?, parse_integer(&arguments[3])?])
 }
 
-/// Checks the option of `FLUSHDB` or `FLUSHALL`, which has no effect.
+/// Validates the mode argument of `FLUSHDB` or `FLUSHALL`. The mode is otherwise ignored.
 ///
 /// # Errors
-/// Fails if there is anything but `SYNC` or `ASYNC`.
+/// Fails if there is an argument other than `SYNC` or `ASYNC`.
 pub fn check_flush_mode(arguments: &[Argument]) -> Result<(), CommandError> {
     match &arguments[1..] {
         [] => Ok(()),

@@ -1,7 +1,6 @@
 //! The columns of the command table that determine where a command is executed.
 //!
-//! The node of the client's connection acts on them. It matches on these enums, and never on the name
-//! of a command.
+//! The client's node dispatches commands by matching on these enums, never on command names.
 
 use coterie_core::types::MergeStrategy;
 
@@ -47,7 +46,7 @@ pub enum SessionCommand {
     Auth, Discard, Exec, Hello, Multi, Quit, Reset, Select, Subscription, Watch,
 }
 
-/// What a command does with each of its keys if they are in several shards.
+/// The per-key operation of a command whose keys are in several shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrossShardOperation {
     /// Returns the value if it is a string.
@@ -62,23 +61,23 @@ pub enum CrossShardOperation {
     SetIfAllAbsent,
 }
 
-/// What a command does with each of its keys in a quorum keyspace.
+/// The per-key operation of a command in a quorum keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumOperation {
-    /// It derives its reply from one read.
+    /// Derives the reply from one read.
     Read(KeyRead),
-    /// It changes the key with one write.
+    /// Changes the key with one write.
     Write(KeyWrite),
 }
 
-/// What a read-only command returns about a key.
+/// The information that a read-only command returns about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyRead {
-    /// Whether it exists.
+    /// Whether the key exists.
     Exists,
-    /// The name of its type.
+    /// The name of the value's type.
     Type,
-    /// Its expiry time.
+    /// The key's expiry time.
     Expiry(TimeUnit),
     /// The string.
     String,

@@ -1,8 +1,8 @@
 //! The table of all commands.
 //!
 //! The client's node, the leader, scripts, `COMMAND` and the documentation all use this table. A
-//! command such as `KEYS` has both a route and a handler: the client's node executes it, except in a
-//! transaction or script.
+//! command such as `KEYS` has both a route and a handler: the client's node executes it, except in
+//! a transaction or script.
 
 use std::sync::LazyLock;
 

@@ -38,8 +38,8 @@ impl TimeUnit {
         }
     }
 
-    /// Converts a time in this unit to an expiry time. A TTL counts from `now_ms`. Returns `None` on
-    /// overflow.
+    /// Converts a time in this unit to an expiry time. A TTL counts from `now_ms`. Returns `None`
+    /// on overflow.
     pub(crate) fn to_expiry(self, time: i64, now_ms: u64) -> Option<Expiry> {
         let mut time_ms = time.checked_mul(self.milliseconds())?;
         if self.is_relative() && time_ms > 0 {

@@ -78,7 +78,7 @@ codec_enum! { Failure {
     6 => (Failure::Other);
 } }
 
-// A tag is the RESP3 type marker where there is one.
+// Variants that have a RESP3 type marker use it as their tag.
 codec_enum! { RespValue {
     b'+' => (RespValue::Simple(text)) text;
     b'-' => (RespValue::Error(text)) text;

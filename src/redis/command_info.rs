@@ -14,7 +14,7 @@ use crate::errors::unknown_subcommand;
 /// Maximum number of names in `COMMAND INFO` or `COMMAND DOCS`.
 const MAX_DESCRIBED_COMMANDS: usize = 1000;
 
-/// Returns what a call that contains `command` may do.
+/// Returns the mode of a procedure call that contains `command`.
 pub(crate) fn call_mode(command: &Command) -> CallMode {
     match command.effect {
         Effect::Read => CallMode::ReadOnly,

@@ -499,7 +499,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         tokio::time::timeout(max_time, read_commands).await.unwrap_or_else(|_| timed_out())
     }
 
-    /// Drops the partial command and reads to its end. Returns its name.
+    /// Discards the partial command, including its unread bytes, and returns the command's name.
     async fn discard_command(&mut self) -> Result<Argument, CloseReason> {
         let name = self.parser.partial_command_name().filter(|name| name.len() <= MAX_SMALL_BYTES);
         let name = name.cloned().unwrap_or_default();

@@ -1,8 +1,8 @@
 //! `MGET`, `MSET`, `MSETNX`, `DEL` and `EXISTS` on keys in several shards.
 //!
-//! A command is one transaction across shards if it has few enough keys. A write fails if its values
-//! are too large for one. A command with more keys is atomic within each shard, except for `MSETNX`,
-//! which is rejected.
+//! A command with few enough keys runs as one cross-shard transaction. Such a write fails if its
+//! values exceed the transaction's size limit. A command with more keys is atomic only within each
+//! shard. The exception is `MSETNX`: it is rejected instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,22 +28,23 @@ use crate::database::{Database, MAX_CONCURRENT_READS};
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::shard;
 
-/// A condition that holds for every key. The result of checking it states whether the key exists,
-/// but does not contain the value, which would count against the size limit of the transaction.
+/// A condition that is true for every key. Checking it reports whether the key exists without
+/// returning the value. A returned value would count against the transaction's size limit.
 const ALWAYS_TRUE: Precondition = Precondition::UnmodifiedSince(Revision(u64::MAX));
 
-/// How often a transaction is started at most. The other nodes may relay an attempt to a lost leader
-/// until they notice the loss too.
+/// The maximum number of attempts of a transaction. Other nodes may keep relaying attempts to a
+/// failed leader until they also detect the failure.
 const MAX_ATTEMPTS: u32 = 4;
 
-/// A transaction is not started again if less than this remains of its timeout.
+/// The minimum remaining time that is required to retry a transaction.
 const MIN_RETRY_TIME: Duration = Duration::from_secs(2);
 
 /// The bounds of the delay before `MGET` reads large values again because one has changed.
 const MIN_REREAD_DELAY: Duration = Duration::from_millis(5);
 const MAX_REREAD_DELAY: Duration = Duration::from_millis(200);
 
-/// Values up to this size fit into the results of one transaction, however many keys it has.
+/// The maximum size of a small value. Small values always fit in the results of one transaction,
+/// regardless of its number of keys.
 const MAX_SMALL_VALUE_BYTES: usize = MAX_CROSS_SHARD_BYTES as usize / MAX_CROSS_SHARD_KEYS;
 
 /// A value that `MGET` has read ahead of its transaction.
@@ -106,10 +107,11 @@ fn reject(database: &Database<'_>, arguments: &[Argument], error: RespValue) -> 
     error
 }
 
-/// Runs a transaction that only reads, even if the values are too large for its results.
+/// Runs a read-only transaction, even if the values exceed the size limit for its results.
 ///
-/// In that case, the large values are read first, and the transaction only checks their revisions.
-/// All results therefore hold at the moment at which it commits.
+/// If the limit is exceeded, the large values are read first, and the transaction only checks that
+/// their revisions are unchanged. The results are therefore a consistent snapshot as of the
+/// transaction's commit.
 async fn read_values(
     database: &Database<'_>,
     reads: &[(Key, Action)],

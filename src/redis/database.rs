@@ -26,12 +26,12 @@ use crate::reply_budget::ReplyBudget;
 /// How long the creation of a database waits for the system group, and then for the first leader.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time that is added to the timeout of every request to a strong keyspace, so that it outlasts
-/// the loss of a leader.
+/// Extra time added to the timeout of every request to a strong keyspace, so that the request can
+/// complete after a leader failover.
 ///
-/// A Redis client cannot safely retry a write, so its node must get the outcome from the next leader.
-/// If the previous leader has lost power or is cut off, the election takes up to two seconds, and as
-/// long again after each split vote.
+/// A Redis client cannot safely retry a write, so its node must get the outcome from the next
+/// leader. If the previous leader has lost power or is cut off, the election takes up to two
+/// seconds, and as long again after each split vote.
 const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
 
 /// Maximum number of keys of a strong keyspace that one command reads concurrently.
@@ -57,7 +57,8 @@ pub(crate) struct Databases {
 /// A keyspace as one caller accesses it. It is resolved once for each batch of commands.
 pub(crate) struct Database<'a> {
     pub(crate) client: DatabaseClient<'a>,
-    /// The keyspace, the caller and the timeout. Every request to the keyspace starts from these.
+    /// The base options for every request to the keyspace: the keyspace, the caller and the
+    /// timeout.
     pub(crate) options: RequestOptions,
     pub(crate) layout: KeyspaceLayout,
 }

@@ -2,8 +2,8 @@
 //!
 //! The client port recognizes a Redis client by its first bytes and passes the connection to
 //! [`RedisServer::serve`]. This crate handles everything that belongs to a connection. The commands
-//! that access keys are implemented in `coterie-redis-engine`, and run at the leader of their shard.
-//! See decision 0080 in `docs/decisions`.
+//! that access keys are implemented in `coterie-redis-engine`, and run at the leader of their
+//! shard. See decision 0080 in `docs/decisions`.
 //!
 //! # Modules
 //!
@@ -15,7 +15,8 @@
 //! * `database` resolves the selected database to a keyspace, and creates it on first use.
 //! * `routing` sends the commands to `shard`, which calls the leader, or to `cross_shard` or
 //!   `quorum`, which make ordinary key-value requests.
-//! * `errors` maps failures to Redis error prefixes, and `reply_budget` bounds the memory of replies.
+//! * `errors` maps failures to Redis error prefixes, and `reply_budget` bounds the memory of
+//!   replies.
 //! * `pipeline` keeps clients from resending commands that have taken effect, and `abandonment`
 //!   cancels the requests of clients that have given up.
 //!

@@ -1,10 +1,10 @@
 //! The commands that quorum keyspaces support.
 //!
 //! A quorum keyspace has no leader that could execute a command. It supports only the commands that
-//! are equivalent to one of its single-key requests, and multi-key commands that repeat one. Commands
-//! for the same partition run in order.
+//! are equivalent to one of its single-key requests, and multi-key commands that repeat one.
+//! Commands for the same partition run in order.
 //!
-//! The command table states which request a command makes, and the engine parses its arguments.
+//! The command table maps each command to a request, and the engine parses the command's arguments.
 
 use std::collections::BTreeSet;
 use std::slice::Chunks;
@@ -54,7 +54,7 @@ struct ParsedCommand<'a> {
 }
 
 impl<'a> ParsedCommand<'a> {
-    /// Returns whether the reply is an array of the replies for the keys, and not their sum.
+    /// Returns whether the reply is an array of the per-key replies instead of their sum.
     fn returns_array(&self) -> bool {
         self.operation == QuorumOperation::Read(KeyRead::StringElement)
     }
@@ -109,7 +109,7 @@ fn not_available(database: &Database<'_>, feature: KeyspaceFeature) -> RespValue
     ))
 }
 
-/// Returns the command of a unit, if quorum keyspaces support it.
+/// Parses the command in `unit`. Fails if quorum keyspaces do not support it.
 fn parse_unit<'a>(database: &Database<'_>, unit: &'a Unit) -> Result<ParsedCommand<'a>, RespValue> {
     let Unit::Command(arguments) = unit else { return Err(unsupported(database, "a transaction")) };
     let command = table::resolve(arguments)?;
@@ -232,7 +232,7 @@ async fn execute_write(
     })
 }
 
-/// Returns the request that a command makes to change its key.
+/// Builds the write request for one key of a command.
 fn build_write(
     database: &Database<'_>,
     &KeyCommand { operation, arguments, rest, .. }: &KeyCommand<'_>,

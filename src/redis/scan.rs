@@ -256,7 +256,8 @@ pub(crate) async fn flush(
     for database in &databases {
         let Err(error) = delete_all_keys(database, &mut has_deleted).await else { continue };
         let reply = error_reply(error);
-        // The error may state that the request had no effect, which holds only for the last one.
+        // The error may state that the request had no effect, but earlier requests may have deleted
+        // keys.
         return Err(match reply.error_text().filter(|_| has_deleted) {
             Some(cause) => RespValue::error(format!(
                 "{INCOMPLETE_FLUSH}, and must be repeated; its last step failed with: {cause}"
@@ -273,8 +274,8 @@ async fn delete_all_keys(
     database: &Database<'_>,
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
-    // Fall back to batches only after an error reply of the leader. A call that failed may still take
-    // effect, and could then delete keys that were written after a successful fallback.
+    // Fall back to batches only after an error reply of the leader. A call that failed may still
+    // take effect, and could then delete keys that were written after a successful fallback.
     if database.layout.shard_count() == 1
         && shard::try_execute_one(database, PartitionId(0), bare_command("flushdb")).await? == OK
     {

@@ -95,8 +95,8 @@ pub(crate) async fn execute_one(
     replies.pop().unwrap_or_default()
 }
 
-/// Like [`execute_one`], but distinguishes a failed call from an error reply of the leader. Only the
-/// latter proves that the unit has finished.
+/// Like [`execute_one`], but distinguishes a failed call from an error reply by the leader. Only an
+/// error reply proves that the unit has finished.
 pub(crate) async fn try_execute_one(
     database: &Database<'_>,
     shard: PartitionId,

@@ -9,8 +9,8 @@ use crate::seeds;
 
 /// The start of every test command.
 ///
-/// Cargo resolves the same features for it as for a plain `cargo test`, and therefore compiles
-/// nothing again. Select tests with `--test NAME` or `--lib FILTER`, never with `-p`.
+/// Cargo resolves the same features for this command as for a plain `cargo test`, so nothing is
+/// recompiled. Select tests with `--test NAME` or `--lib FILTER`, never with `-p`.
 pub(crate) const CARGO_TEST: &str = "cargo test --locked --workspace";
 
 /// Prefixes of the variables in which `cargo run` describes this package. Some build scripts, such

@@ -1,10 +1,10 @@
-//! Crosses every data request, through every protocol and in every kind of keyspace, with every
-//! rule of admission.
+//! Tests every admission rule against every data request, in every protocol and every kind of
+//! keyspace.
 //!
 //! `admission/requests.txt` lists the requests. A *cell* is one request in one kind of keyspace.
-//! Each function below states one rule: it puts the cluster in some condition, and says what it
-//! expects of each cell. A rule then makes one or more *passes* over the table, which check both
-//! the response to each request and whether it changed its keys.
+//! Each function below tests one rule: it sets up the cluster and defines the expected outcome for
+//! each cell. It then makes one or more *passes* over the table. A pass checks the response to each
+//! request, and whether the request changed its keys.
 //!
 //! The test fails if an operation is missing from the table, and reports all failing cells
 //! together.
@@ -60,7 +60,7 @@ fn every_request_obeys_every_rule() {
     rules.check_disk_space();
     rules.check_memory();
     rules.check_rate_limits();
-    // This rule is last, because it leaves the cluster slow.
+    // This rule runs last, because it does not undo the replica's delay.
     rules.check_deadlines();
     rules.report.assert_no_failures();
 }
@@ -71,7 +71,8 @@ struct Rules {
 }
 
 impl Rules {
-    /// Stops the collector afterward, so that it does not slow down the other rules.
+    /// Checks that requests are recorded. Stops the collector afterward, so that it does not slow
+    /// down the other rules.
     fn check_metrics_audit_and_traces(&mut self, collector: FakeOtlpCollector) {
         let rule = "A request succeeds in the keyspaces that its row lists";
         let pass = self.prepare(rule, Options::default(), &|_| Some(Expect::Success));
@@ -79,7 +80,8 @@ impl Rules {
         pass.check(&self.testbed, &outcomes, &mut self.report);
     }
 
-    /// The other rules skip these cells, so the table must not hide a supported one among them.
+    /// Checks the cells that are marked as unsupported. The other rules skip these cells, so a
+    /// wrongly marked cell would go untested.
     fn check_unsupported_cells(&mut self) {
         let rule = "A request fails in the keyspaces that its row does not list";
         let pass = Pass::prepare(&self.testbed, rule, Options::default(), &|cell| {
@@ -184,8 +186,8 @@ impl Rules {
         let rule = "A request fails at the deadline that its client sets";
         let options = Options { timeout_ms: Some(SHORT_TIMEOUT_MS), ..delayed.clone() };
         let explicit = self.prepare(rule, options, &|cell| {
-            // Redis commands and HTTP watches cannot have a timeout. That of a scan applies to the
-            // whole stream, so the client enforces it.
+            // Redis commands and HTTP watches cannot have a timeout. A scan's timeout applies to
+            // the whole stream, so the client enforces it.
             let has_timeout = cell.row.protocol != Protocol::Redis
                 && !cell.row.mentions("watch=true")
                 && !cell.row.mentions("Kv/Scan");

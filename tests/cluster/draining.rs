@@ -148,7 +148,8 @@ fn only_node_can_be_drained_if_the_outage_is_accepted() {
     }
 }
 
-/// Shards with a full leader still serve reads and deletes, which a restart must not interrupt.
+/// A shard whose leader has a full disk still serves reads and deletes. A restart must not
+/// interrupt these requests.
 #[test]
 fn drained_node_transfers_leadership_even_to_full_disks() {
     let cluster = Cluster::start_with(3, &["--partitions=8"]);
@@ -159,8 +160,8 @@ fn drained_node_transfers_leadership_even_to_full_disks() {
     for other in &cluster.nodes[1..] {
         assert_eq!(run_coterie_cli(other, &["config", "set", "disk-reserve", &reserve]).0, 0);
     }
-    // The keys are in all shards. The node rejects writes to those that it leads only once it knows
-    // that both other disks are full.
+    // The keys cover all shards. The node rejects writes to the shards that it leads only after it
+    // learns that both other disks are full.
     wait_until("all shards reject writes", WAIT_TIMEOUT, || {
         let statuses = (0..64).map(|key| node.put(&format!("/v1/firm/{key}"), "v").status);
         let other: Vec<_> = statuses.filter(|status| *status != 507).collect();

@@ -121,8 +121,8 @@ fn check_pure_crates(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
-/// Flags a service that calls a coordinator without an admitted request. Visibility cannot rule that
-/// out, because background tasks in the same crate call the coordinators too.
+/// Flags a service that calls a coordinator without an admitted request. Visibility rules cannot
+/// prevent this, because background tasks in the same crate also call the coordinators.
 fn check_admission_is_not_bypassed(source: &SourceFile) -> Vec<RuleViolation> {
     let uses = |line: &str, names: &[&str]| identifiers_in_line(line).any(|id| names.contains(&id));
     if !["src/node/service/", "src/node/frontend/"].iter().any(|dir| source.path.starts_with(dir))

@@ -114,8 +114,8 @@ impl Row {
         self.collection.as_ref().is_some_and(|part| part.offset > 0)
     }
 
-    /// Returns the members of the collection, or else the value, as the elements of a set. Returns
-    /// `None` if they are not an array of strings.
+    /// Returns the set elements of this row: the members of its collection if it has one, and
+    /// otherwise its value. Returns `None` if the data is not an array of strings.
     pub(super) fn set_elements(&self) -> Option<Vec<String>> {
         let Some(part) = &self.collection else { return serde_json::from_slice(&self.value).ok() };
         let text = |element: &Element| String::from_utf8(element.member.as_ref()?.to_vec()).ok();

@@ -1,26 +1,28 @@
-//! The input of a decoder, and the limits that protect the decoder from it.
+//! The [`Reader`] that decoders use, and its limits on untrusted input.
 
 use bytes::Bytes;
 
 use crate::codec::{DecodeError, MIN_LARGE_VALUE_BYTES};
 
-/// The maximum nesting of lists, maps and boxes. Every recursive type contains one of them, so this
-/// bounds the stack of all decoders. It fits the deepest reply of a Redis script.
+/// The maximum nesting depth of lists, maps and boxes.
+///
+/// Every recursive type contains one of these containers, so the limit bounds the stack usage of
+/// all decoders. It is large enough for the most deeply nested reply of a Redis script.
 pub const MAX_DEPTH: usize = 130;
 
 /// The maximum number of list items for which memory is allocated before they are decoded. The
 /// length of a list comes from the input, and may be wrong.
 const MAX_PREALLOCATED_ITEMS: usize = 1024;
 
-/// The part of an input that has not been decoded yet.
+/// A cursor over encoded input.
 ///
-/// Each method that reads takes the name of the field, for use in errors.
+/// Each read method takes the name of the field, for use in error messages.
 #[derive(Debug)]
 pub struct Reader<'a> {
     remaining: &'a [u8],
     /// The buffer that `remaining` is a part of, if decoded values may share it.
     shared: Option<&'a Bytes>,
-    /// The large values that have not been read, if the writer kept them apart.
+    /// The unread large values, if the writer stored large values outside the buffer.
     large_values: Option<&'a [Bytes]>,
     depth: usize,
     /// The memory that the items of the remaining lists, sets and maps may occupy.
@@ -58,10 +60,10 @@ impl<'a> Reader<'a> {
         Reader { free_item_bytes: max_bytes, ..self }
     }
 
-    /// Ends decoding.
+    /// Finishes decoding.
     ///
     /// # Errors
-    /// Fails if a part of the input has not been read.
+    /// Fails if any input is left unread.
     pub fn finish(self) -> Result<(), DecodeError> {
         let large_values = self.large_values.unwrap_or_default();
         if self.remaining.is_empty() && large_values.is_empty() {
@@ -82,7 +84,7 @@ impl<'a> Reader<'a> {
         self.read_array::<1>(field).map(|[byte]| byte)
     }
 
-    /// Reads a number of 8 bytes.
+    /// Reads a fixed-width 8-byte integer.
     #[inline]
     pub fn read_fixed(&mut self, field: &'static str) -> Result<u64, DecodeError> {
         self.read_array(field).map(u64::from_le_bytes)
@@ -120,13 +122,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the length of a list or a byte string. It must not be trusted.
+    /// Reads the length of a list or a byte string. The caller must not trust the length.
     pub fn read_length(&mut self, field: &'static str) -> Result<usize, DecodeError> {
         let value = self.read_varint(field)?;
         usize::try_from(value).map_err(|_| DecodeError::Unknown { field, value })
     }
 
-    /// Reads a length and that many bytes, without copying them.
+    /// Reads a length-prefixed byte string without copying it.
     pub fn read_slice(&mut self, field: &'static str) -> Result<&'a [u8], DecodeError> {
         let length = self.read_length(field)?;
         self.read_raw(length, field)
@@ -184,12 +186,12 @@ impl<'a> Reader<'a> {
         Ok(length)
     }
 
-    /// Returns how many items to allocate for a list that claims to have `length` items.
+    /// Returns the capacity to preallocate for a list with the declared `length`.
     pub(super) fn safe_capacity(&self, length: usize) -> usize {
         length.min(self.remaining.len()).min(MAX_PREALLOCATED_ITEMS)
     }
 
-    /// Enters a container.
+    /// Increments the nesting depth before a container is decoded.
     pub(super) fn descend(&mut self, field: &'static str) -> Result<(), DecodeError> {
         if self.depth == MAX_DEPTH {
             return Err(DecodeError::Invalid { field, problem: "is nested too deeply" });
@@ -198,7 +200,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Leaves a container. This is unnecessary after an error, which ends decoding.
+    /// Decrements the nesting depth. This is unnecessary after an error, because decoding stops.
     pub(super) fn ascend(&mut self) {
         self.depth -= 1;
     }

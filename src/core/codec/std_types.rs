@@ -57,7 +57,7 @@ impl Codec for i64 {
     }
 }
 
-/// A `u128` is a random number, which a varint would only make longer.
+/// `u128` values are random numbers, so a varint would be longer than the fixed-width encoding.
 impl Codec for u128 {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.write_raw(&self.to_le_bytes());
@@ -264,7 +264,7 @@ impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
     }
 }
 
-/// Checks the order of the keys of a set or a map, so that each has only one valid encoding.
+/// Checks that the keys of a set or map are in ascending order, so that the encoding is canonical.
 fn check_ascending<K: Ord>(
     previous: Option<&K>,
     key: &K,

@@ -1,16 +1,16 @@
-//! The destination of an encoder.
+//! The [`Writer`] that encoders use.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::codec::Codec;
 
-/// The size from which [`Writer::with_large_values`] passes a value by reference instead of copying
-/// it. This constant is part of the peer protocol.
+/// The minimum size of a value that [`Writer::with_large_values`] passes by reference instead of
+/// copying. This constant is part of the peer protocol.
 pub const MIN_LARGE_VALUE_BYTES: usize = 4 << 10;
 
-/// Appends encoded values to a buffer, or measures them.
+/// Appends encoded values to a buffer, or measures their encoded length.
 ///
-/// It is not generic over its destination, so that each encoder is compiled only once.
+/// The type is not generic over its destination, so that each encoder is compiled only once.
 #[derive(Debug)]
 pub struct Writer<'a>(Sink<'a>);
 
@@ -21,7 +21,7 @@ enum Sink<'a> {
     Split { buffer: &'a mut BytesMut, large_values: &'a mut Vec<Bytes> },
 }
 
-/// Returns the number of bytes that `write` writes. It neither copies nor allocates.
+/// Returns the number of bytes that `write` produces, without copying or allocating.
 pub fn encoded_len(write: &dyn Fn(&mut Writer<'_>)) -> usize {
     let mut length = 0;
     write(&mut Writer(Sink::Length(&mut length)));
@@ -41,8 +41,8 @@ impl<'a> Writer<'a> {
         Writer(Sink::Buffer(buffer))
     }
 
-    /// Creates a writer that appends to `buffer`, except for the contents of each [`Bytes`] of at
-    /// least [`MIN_LARGE_VALUE_BYTES`]. Those are added to `large_values`, which saves a copy.
+    /// Creates a writer that appends to `buffer`, but does not copy large values. Each [`Bytes`] of
+    /// at least [`MIN_LARGE_VALUE_BYTES`] is pushed to `large_values` instead.
     pub fn with_large_values(
         buffer: &'a mut BytesMut,
         large_values: &'a mut Vec<Bytes>,
@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
         Writer(Sink::Split { buffer, large_values })
     }
 
-    /// Writes bytes without their length.
+    /// Writes bytes without a length prefix.
     // Inlining gives the copies in `write_byte` and `write_fixed` a constant size.
     #[inline(always)]
     pub fn write_raw(&mut self, bytes: &[u8]) {
@@ -66,13 +66,13 @@ impl<'a> Writer<'a> {
         self.write_raw(&[byte]);
     }
 
-    /// Writes a number as 8 bytes.
+    /// Writes a fixed-width 8-byte integer.
     pub fn write_fixed(&mut self, value: u64) {
         self.write_raw(&value.to_le_bytes());
     }
 
-    /// Writes 7 bits in each byte, least significant first. The top bit is set in all bytes except
-    /// the last.
+    /// Writes a varint: 7 bits per byte, least significant first. The top bit is set in all bytes
+    /// except the last.
     pub(super) fn write_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.write_raw(&[value as u8 | 0x80]);
@@ -87,7 +87,7 @@ impl<'a> Writer<'a> {
         self.write_varint(length as u64);
     }
 
-    /// Writes a length and that many bytes.
+    /// Writes a length-prefixed byte string.
     pub fn write_slice(&mut self, bytes: &[u8]) {
         self.write_length(bytes.len());
         self.write_raw(bytes);
@@ -103,7 +103,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes a slice like a `Vec`.
+    /// Writes a slice with the same encoding as a `Vec`.
     pub fn write_list<T: Codec>(&mut self, items: &[T]) {
         self.write_length(items.len());
         for item in items {

@@ -1,4 +1,4 @@
-//! The binary encodings of peer messages, and of the types that only they carry.
+//! The binary encodings of peer messages, and of the types that appear only in peer messages.
 
 use bytes::Bytes;
 

@@ -70,9 +70,9 @@ pub enum GroupRequest {
         /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Reads a key like `Read`, but returns the members of a set instead of its header, as an
-    /// [inline set](ValueKind::InlineSet). Returns the header if they do not fit into one, or if the
-    /// key holds another collection by now.
+    /// Like `Read`, but returns the members of a set as an [inline set](ValueKind::InlineSet).
+    /// Returns the header instead if the members do not fit in an inline set, or if the key now
+    /// holds a different collection.
     ReadSet {
         /// The key, in the group's keyspace.
         key: Key,

@@ -144,7 +144,7 @@ pub(crate) fn copy_command(command: Bytes) -> Result<Bytes, DecodeError> {
     Ok(Bytes::copy_from_slice(&command))
 }
 
-/// Checks that a membership from a peer names the node of each replica that has a role.
+/// Checks that every replica with a role in a peer's membership is mapped to a node.
 pub(crate) fn check_replicas_have_nodes(membership: &Membership) -> Result<(), DecodeError> {
     let Membership { voters, outgoing, learners, nodes } = membership;
     let roles = [

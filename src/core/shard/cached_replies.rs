@@ -47,7 +47,7 @@ pub(super) struct CachedReplies {
     reply_bytes: usize,
 }
 
-/// The size of some consecutive items of [`CachedReplies`].
+/// The size of a run of consecutive items in [`CachedReplies`].
 #[derive(Clone, Copy, Default)]
 struct ItemsSize {
     count: usize,
@@ -102,7 +102,7 @@ impl CachedReplies {
         self.reply_bytes += reply_len;
     }
 
-    /// Returns the size of the leading items whose sequence number is `included`.
+    /// Returns the size of the longest prefix of items whose sequence numbers satisfy `included`.
     fn measure_prefix(&self, included: impl Fn(u64) -> bool) -> ItemsSize {
         let mut reader = Reader::new(&self.items);
         let mut size = ItemsSize::default();

@@ -268,9 +268,9 @@ pub struct SetUpdate {
     /// writer has observed. If the request has no causal context, the observed additions come from
     /// a quorum read just before the update.
     pub remove: BTreeSet<Bytes>,
-    /// The hash key of the set's [map](crate::shard::collection::map), if the update creates the set
-    /// in a strong keyspace. The state machine has no source of randomness, so the coordinator
-    /// chooses it, in [`Command::set_seeds`].
+    /// The hash key of the set's [map](crate::shard::collection::map). Used only if the update
+    /// creates the set in a strong keyspace. The state machine has no source of randomness, so the
+    /// coordinator chooses the seed in [`Command::set_seeds`].
     pub seed: u128,
 }
 
@@ -478,8 +478,8 @@ impl Command {
         session.request = Some(RequestFingerprint::new(user, &operation));
     }
 
-    /// Gives each set update a [seed](SetUpdate::seed) from `random`. Call this after
-    /// [`set_fingerprint`](Self::set_fingerprint), because a retry gets other seeds.
+    /// Assigns each set update a [seed](SetUpdate::seed) from `random`. Call this after
+    /// [`set_fingerprint`](Self::set_fingerprint), because a retry gets different seeds.
     pub fn set_seeds(&mut self, random: &dyn Fn() -> u64) {
         let Operation::Write(ops) = &mut self.operation else { return };
         for op in ops {
@@ -531,7 +531,7 @@ fn short_hash(bytes: &[u8]) -> u64 {
     hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
-/// The two times have a fixed size, so that [`Command::stamp_encoded`] can overwrite them.
+/// The two timestamps have a fixed size, so that [`Command::stamp_encoded`] can overwrite them.
 impl Codec for Command {
     fn write(&self, writer: &mut Writer<'_>) {
         let Command { timestamp, ttl_start_ms, max_value_bytes, session, operation } = self;

@@ -158,8 +158,9 @@ impl StateMachine {
 
     /// Returns the keys that applying `command` as the next entry may read.
     ///
-    /// The rows that a set update reads depend on the set's header. They are included only if `rows`
-    /// can return that header, so the driver may have to call this again once it has read it.
+    /// The rows that a set update reads depend on the set's header. Their keys are included only if
+    /// `rows` has that header, so the driver may have to call this method again after fetching the
+    /// header.
     pub fn keys_read_by<R: RowSource>(
         &self,
         command: &Command,
@@ -189,8 +190,11 @@ impl StateMachine {
         keys
     }
 
-    /// Returns whether `command` must be rejected because it needs more than `space`, and its
-    /// session lets it execute. Otherwise it may be a retry, whose reply the session determines.
+    /// Returns whether `command` must be rejected because it needs more disk space than `space`
+    /// allows.
+    ///
+    /// Returns `false` if the command's session would not execute it. Such a command may be a
+    /// retry, and must get its reply from the session.
     ///
     /// Commands without operations on keys never need space. They remove data, or finish work that
     /// was admitted earlier, such as a prepared transaction.
@@ -600,9 +604,9 @@ impl KeyState<'_> {
 impl<'a, R: RowSource> TxnExecution<'a, R> {
     /// Executes the operations in order, and returns the reply.
     ///
-    /// Once all operations have succeeded, calls `write` with each changed row, and with the value
-    /// that the row replaces. The keys come first, in order, and then the members of sets. If any
-    /// operation is rejected, the reply is that rejection and there are no rows.
+    /// Once all operations have succeeded, calls `write` with each changed row and its previous
+    /// value. The rows of keys come first, in key order, followed by the rows of set members. If
+    /// any operation is rejected, the reply is that rejection and `write` is not called.
     fn run(
         mut self,
         ops: &'a [TxnOp],

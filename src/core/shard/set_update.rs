@@ -1,9 +1,10 @@
 //! Applies [set updates](crate::shard::command::Action::UpdateSet) in the state machine.
 //!
-//! A set is a [`Map`] with empty values, whichever protocol has created it. Redis commands change
-//! its rows in a procedure at the leader. A set update is instead evaluated by every replica, so that
-//! it can be part of any transaction. It must therefore be deterministic, and read only rows whose
-//! keys follow from the set's header. See decision 0104 in `docs/decisions`.
+//! A set is a [`Map`] with empty values, regardless of the protocol that created it. Redis commands
+//! change the set's rows in a procedure at the leader. In contrast, every replica evaluates a set
+//! update, so that the update can be part of any transaction. An update must therefore be
+//! deterministic, and may read only rows whose keys can be derived from the set's header. See
+//! decision 0104 in `docs/decisions`.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 
@@ -34,7 +35,8 @@ fn open_set(stored: &StoredValue) -> Result<Map, ValueError> {
 #[derive(Default)]
 struct MemberRow {
     stored: StoredValue,
-    /// The content after the operations so far, or `None` if the member is not in the set.
+    /// The row's content after the operations applied so far, or `None` if the member is not in the
+    /// set.
     entry: Option<Bytes>,
 }
 
@@ -61,8 +63,8 @@ impl MemberRows {
         revision: Revision,
         rows: &R,
     ) -> Result<(), R::Error> {
-        // A set that this transaction has created has no stored rows. They could not be prefetched
-        // either, because its header is not stored.
+        // A set created by this transaction has no stored rows. Its rows could not have been
+        // prefetched either, because its header is not stored.
         if current.collection_id().is_some_and(|id| id.is_created_at(revision)) {
             return Ok(());
         }
@@ -115,11 +117,12 @@ impl MemberRows {
         })
     }
 
-    /// Returns the changed rows, each with the value that it replaces. `written` are the final
-    /// values of the transaction's keys.
+    /// Returns the changed rows with their previous values. `written` yields the final values of
+    /// the transaction's keys.
     ///
-    /// The rows of a set that is not among those values are omitted. A garbage marker covers its
-    /// stored rows, but nothing would reclaim those of a set whose header was never stored.
+    /// Omits the rows of sets that are not in `written`. If such a set was stored, its garbage
+    /// marker reclaims its rows. If its header was never stored, it has no marker, and any rows
+    /// written for it would leak.
     pub(super) fn into_changed_rows<'a>(
         self,
         written: impl Iterator<Item = &'a StoredValue>,

@@ -22,7 +22,8 @@ pub enum ValueKind {
     #[default]
     String = 0,
     /// A set of UTF-8 strings, as a JSON array whose elements are sorted by their bytes. Reads
-    /// return sets in this form, and old backups contain it. A shard stores a set as a `Collection`.
+    /// return sets in this form, and old backups contain it. A shard stores a set as a
+    /// `Collection`.
     InlineSet = 1,
     /// The header of a [collection](crate::shard::collection), whose elements are separate rows.
     Collection = 2,
@@ -58,7 +59,8 @@ pub struct StoredValue {
     pub expires_at: Option<Expiry>,
 }
 
-// The encoding within commands and replies. A row has its own layout, which backups contain.
+// This encoding is used in commands and replies. Rows, including the rows in backups, have a
+// different layout.
 codec_structs! { StoredValue { created, modified, value, kind, expires_at } }
 
 const CREATED_REVISION_BYTES: usize = 8;
@@ -123,7 +125,7 @@ impl StoredValue {
 }
 
 /// Builds the record of one of the state machine's internal rows, in the format of a
-/// [`StoredValue`]. Its value is the version of `format`, followed by what `write` writes.
+/// [`StoredValue`]. The value is the version byte of `format`, followed by the output of `write`.
 pub(super) fn encode_internal_record(
     created: Revision,
     modified: Revision,

@@ -103,7 +103,7 @@ impl StoredValue {
         CollectionId::of_header(self.kind, self.value.as_ref()?)
     }
 
-    /// Returns the header of the set, if this is one.
+    /// Returns the set's header, or `None` if the value is not a set.
     pub fn set_header(&self) -> Option<CollectionHeader> {
         let bytes = self.value.clone().filter(|_| self.kind == ValueKind::Collection)?;
         let header = CollectionHeader::decode(bytes, self.expires_at)?;
@@ -113,7 +113,7 @@ impl StoredValue {
     /// Returns the steps that recreate this backed-up value, regardless of the key's current state.
     /// The actions of one step must be applied atomically.
     ///
-    /// There are several steps only for a large inline set, which becomes a collection.
+    /// Only a large inline set needs more than one step. It is recreated as a collection.
     pub fn into_recreating_steps(self) -> Vec<Vec<Action>> {
         let Some(value) = self.value else { return vec![vec![Action::Delete]] };
         let mut steps = Vec::new();

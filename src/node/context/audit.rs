@@ -77,9 +77,9 @@ const MAX_WRITE_BYTES: usize = 4096;
 
 /// Outcome of a successful request.
 pub const OUTCOME_DONE: &str = "done";
-/// The outcome of a part of a call that failed, and changed nothing.
+/// The outcome of a call part that failed without changing anything.
 pub const OUTCOME_FAILED: &str = "failed";
-/// The outcome of a part of a call that reported an error, but may have changed keys.
+/// The outcome of a call part that returned an error but may have changed keys.
 pub const OUTCOME_PARTIAL: &str = "partial";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub const OUTCOME_REJECTED: &str = "rejected";

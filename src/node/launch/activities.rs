@@ -163,8 +163,8 @@ fn location_of(entry: &SystemMember) -> Location<'_> {
     Location { region: &entry.member.region, zone: &entry.member.zone }
 }
 
-/// Announces when the disk stalls, becomes full or recovers. A stall shows in the progress of WAL
-/// commits.
+/// Announces when the disk stalls, becomes full or recovers. Stalls are detected from the progress
+/// of WAL commits.
 async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let replica = &attached.ownership.replica;

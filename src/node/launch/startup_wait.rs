@@ -37,13 +37,14 @@ enum Obstacle {
 
 /// The replicas that have caught up since the node started, by group and replica ID.
 ///
-/// A replica has to catch up only once. The replicas of a busy group are briefly behind again and
-/// again, which would otherwise extend the wait for unreachable nodes without a limit.
+/// A replica has to catch up only once. The replicas of a busy group often fall behind briefly, so
+/// requiring them to stay caught up could extend the wait for unreachable nodes indefinitely.
 #[derive(Default)]
 struct CaughtUpReplicas(BTreeSet<(GroupId, u64)>);
 
 impl CaughtUpReplicas {
-    /// Records `report`, and returns whether its replica has caught up and kept its rows since.
+    /// Records `report`, and returns whether the replica has caught up and has not lost its rows
+    /// since then.
     fn observe(&mut self, report: &ReplicaReport) -> bool {
         let replica = (group_of(report), report.replica);
         if report.caught_up {
@@ -84,7 +85,7 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
     *attached.startup_wait.lock() = None;
 }
 
-/// Returns what the node still waits for, and updates `caught_up`.
+/// Returns the condition that the node is still waiting for, and updates `caught_up`.
 async fn find_obstacle(
     attached: &ClusterComponents,
     reports: &ReportService,

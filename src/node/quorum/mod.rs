@@ -113,7 +113,8 @@ struct KeyRequest<'r> {
 }
 
 impl Coordinator {
-    /// Executes a request for a key in a quorum keyspace. `timeout` replaces the request's own.
+    /// Executes a request for a key in a quorum keyspace. `timeout` overrides the request's
+    /// timeout.
     ///
     /// # Errors
     /// Returns a [`RequestError`], whose outcome reports whether the request may have taken effect.

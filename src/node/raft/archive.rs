@@ -111,7 +111,7 @@ impl ArchiveReads {
 /// Runs the archive reads of one driver.
 pub(super) struct ArchiveReader {
     deps: Arc<RaftDriverDependencies>,
-    /// The reads, by the node of the followers that need the entries.
+    /// The archive reads, grouped by the node of the followers that need the entries.
     by_node: BTreeMap<NodeId, ArchiveReads>,
 }
 

@@ -13,7 +13,7 @@
 //! link is broken, the read is relayed. If no other route works, the attempt keeps waiting, because
 //! a retry could not succeed either.
 //!
-//! [`LeaderSearch`] makes the attempts, and [`crate::raft::retry`] has the loop.
+//! [`LeaderSearch`] makes the individual attempts. The retry loop is in [`crate::raft::retry`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -105,7 +105,7 @@ impl GroupClient {
     /// Sends a request that needs only one message to the group's leader.
     ///
     /// # Errors
-    /// Like [`RetryState::send`].
+    /// Returns the same errors as [`RetryState::send`].
     pub(crate) async fn send(
         &self,
         group: GroupId,
@@ -202,8 +202,8 @@ impl GroupClient {
         }
     }
 
-    /// Returns whether a response from `node` can arrive. A removed node may stay connected, but its
-    /// messages are dropped.
+    /// Returns whether a response from `node` can arrive. A removed node may stay connected, but
+    /// its messages are dropped.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         let transport = &self.calls.transport;
         node == self.local_id
@@ -524,8 +524,8 @@ impl RetriedRequest for LeaderSearch<'_> {
             let new_leader = client.back_off(group, self.known_leader, deadline).await;
             self.leader_hint = new_leader.or(self.leader_hint);
         }
-        // A node without a replica may have been about to start one, as in a new keyspace. Try it
-        // again once it is named as the leader, or once no other node is left.
+        // A node that had no replica may have been about to start one, for example in a new
+        // keyspace. Retry that node once it is named as the leader, or once no other node is left.
         if route.is_none() {
             self.non_replicas.clear();
         } else if let Some(leader) = self.leader_hint {

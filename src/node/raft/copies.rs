@@ -1,8 +1,8 @@
 //! Consistent copies of a Raft group's rows for a local task, such as a backup.
 //!
-//! The task itself reads the pages from the store, so that the Raft driver does not have to.
-//! Commands continue to be applied in the meantime. The driver tracks the rows that they change, and
-//! the task fetches those afterward. If the task sees a row twice, it keeps the later version.
+//! The task reads the pages from the store itself, to keep this work off the Raft driver. Commands
+//! continue to be applied in the meantime. The driver tracks the changed rows, and the task fetches
+//! these rows afterward. If the task sees a row twice, it keeps the later version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

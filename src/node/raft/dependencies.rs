@@ -1,4 +1,4 @@
-//! The node components that a Raft driver and all its parts use.
+//! The node components shared by a Raft driver and its subsystems.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::topology::TopologyCell;
 pub(super) struct RaftDriverDependencies {
     pub(super) local_id: NodeId,
     pub(super) incarnation: Incarnation,
-    /// The index of the driver among those of the node.
+    /// The index of this driver among the node's drivers.
     pub(super) index: usize,
     pub(super) gateway: Arc<RaftGateway>,
     pub(super) topology: Arc<TopologyCell>,

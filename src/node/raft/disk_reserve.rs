@@ -1,8 +1,9 @@
-//! Keeps writes to strong keyspaces out of the disk space that `--disk-reserve` sets aside.
+//! Prevents writes to strong keyspaces from using the disk space reserved by `--disk-reserve`.
 //!
-//! The leader of a shard decides before it appends an entry. A replica cannot reject an entry
-//! later, because the entries that free space would be stuck behind it. The leader checks a command
-//! here, and a call to a procedure once the call has produced its writes. See decision 0102.
+//! The leader of a shard checks for space before it appends an entry. A replica cannot reject the
+//! entry later, because that would block the subsequent entries that free space. Commands are
+//! checked in this module. A procedure call is checked after it has produced its writes. See
+//! decision 0102.
 
 use std::collections::BTreeSet;
 

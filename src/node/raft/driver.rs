@@ -64,8 +64,8 @@ const MAX_RETAINED_ITEMS: usize = 512;
 
 /// Owns a subset of the node's Raft groups and performs their I/O.
 ///
-/// The driver itself runs the loop and writes the WAL batches. Every other job belongs to a part
-/// that has its own state, and that borrows the groups while the driver calls it.
+/// The driver runs the event loop and writes the WAL batches. It delegates all other work to
+/// subsystems. Each subsystem has its own state, and borrows the groups for the duration of a call.
 pub(crate) struct RaftDriver {
     deps: Arc<RaftDriverDependencies>,
     host: GroupHost,

@@ -123,7 +123,7 @@ pub(crate) struct GroupHost {
     /// Error responses that have not been sent yet. They are for the requests that were pending
     /// when their group stopped.
     stopped_responses: Vec<(Requester, GroupResult)>,
-    /// Whether an event since the last housekeeping round needs full rounds to follow it up.
+    /// Whether an event since the last housekeeping round has requested full rounds.
     is_full_housekeeping_requested: bool,
 }
 

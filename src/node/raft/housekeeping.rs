@@ -5,12 +5,12 @@
 //! replicas that the system group has assigned), balances leaders, and proposes maintenance
 //! commands. Every action is idempotent and is retried in the next round if it has no effect.
 //!
-//! A full round examines every group many times. That is wasted on thousands of quiet groups, whose
-//! needs change only with the cluster's state or with time. [`HousekeepingPacer`] therefore lets
-//! most rounds of such a driver make a single pass and only remove expired values. The pass and the
-//! tasks select their groups with the same functions, which [`has_urgent_work`] lists. Other work,
-//! such as raising tombstone watermarks and updating gauges, is delayed by at most
-//! [`MAX_SKIPPED_ROUNDS`] rounds.
+//! A full round examines every group many times. This is wasteful with thousands of quiet groups,
+//! because a quiet group needs work only when the cluster state changes or time passes. On such a
+//! driver, [`HousekeepingPacer`] reduces most rounds to a single pass that only removes expired
+//! values. That pass and the housekeeping tasks select groups with the same predicates (see
+//! [`has_urgent_work`]). Other work, such as raising tombstone watermarks and updating gauges, is
+//! delayed by at most [`MAX_SKIPPED_ROUNDS`] rounds.
 
 use std::collections::BTreeSet;
 
@@ -53,7 +53,7 @@ pub(super) struct HousekeepingPacer {
 struct ClusterInputs {
     /// The leader and the last index of the system group, if this driver runs it.
     system_group: Option<(Option<ReplicaId>, LogIndex)>,
-    /// The nodes that are up, that have a disk fault, and that are drained.
+    /// The sets of live nodes, nodes with a disk fault, and drained nodes, in that order.
     nodes: [BTreeSet<NodeId>; 3],
 }
 
@@ -93,8 +93,8 @@ impl HousekeepingPacer {
         }
     }
 
-    /// Counts a round on a node with `quiet_groups` quiet groups, and returns whether it must run in
-    /// full.
+    /// Counts a round on a node with `quiet_groups` quiet groups, and returns whether it must run
+    /// in full.
     fn is_full_round_due(&mut self, is_active: bool, quiet_groups: usize) -> bool {
         self.idle_rounds = if is_active { 1 } else { self.idle_rounds + 1 };
         let skipped = (quiet_groups / GROUPS_PER_SKIPPED_ROUND).min(MAX_SKIPPED_ROUNDS);

@@ -1,8 +1,8 @@
 //! Balances Raft leadership across nodes.
 //!
 //! The system group assigns each group a preferred leader, which gets the leadership once it has
-//! been up for several seconds. Until then, the next node in the group's preference order leads. That
-//! order starts with the nodes in the keyspace's leader region.
+//! been up for several seconds. Until then, the next node in the group's preference order leads.
+//! That order starts with the nodes in the keyspace's leader region.
 //!
 //! Leadership also moves away from drained nodes, from nodes whose disk has stalled or is full, and
 //! from replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer
@@ -73,7 +73,7 @@ impl TransferCooldowns {
     }
 }
 
-/// Decides where the leadership of one driver's groups belongs, and transfers it.
+/// Chooses the leader for each of one driver's groups, and transfers leadership to it.
 pub(super) struct LeaderBalancer {
     deps: Arc<RaftDriverDependencies>,
     /// For each node, the number of consecutive housekeeping rounds in which the node was up.
@@ -121,7 +121,8 @@ impl LeaderBalancer {
         if is_stalled || (faulty.contains(&self.deps.local_id) && !is_drained) {
             self.rounds_stalled = self.rounds_stalled.saturating_add(1);
             if self.rounds_stalled >= MIN_STALLED_ROUNDS {
-                // A full disk still serves deletes, so it is better than a stalled one.
+                // Prefer a full disk to a stalled one, because a node with a full disk still serves
+                // deletes.
                 let better = if is_stalled { &topology.up - &topology.stalled } else { healthy };
                 self.transfer_leadership_from_stalled_node(host, snapshots, &better);
             }
@@ -158,8 +159,8 @@ impl LeaderBalancer {
         }
     }
 
-    /// Transfers all leaderships away from this node, whose disk has stalled or is full. `healthy`
-    /// are the nodes that are up and whose disk is in a better state.
+    /// Transfers all leaderships away from this node after its disk has stalled or become full.
+    /// `healthy` contains the live nodes whose disk is in a better state.
     ///
     /// A transfer needs no local disk write, because the followers can commit the leader's entries
     /// without it. The election does need durable votes from a quorum. A group without a quorum of

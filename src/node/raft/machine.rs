@@ -154,7 +154,8 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns the keys that applying an entry may read, as far as `rows` determines them.
+    /// Returns the keys that applying an entry may read. Keys that depend on a row missing from
+    /// `rows` are omitted.
     pub(crate) fn keys_read_by(
         &self,
         entry: &Entry,

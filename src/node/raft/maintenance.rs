@@ -1,8 +1,8 @@
-//! Proposes the commands that keep the state of a shard bounded, where this node is the leader.
+//! Proposes the commands that keep shard state bounded, for the shards that this node leads.
 //!
-//! * Sessions that are idle or exceed the node's memory budget expire. [`SessionExpiry`] decides.
+//! * Sessions that are idle or exceed the node's memory budget are expired (see [`SessionExpiry`]).
 //! * Values whose TTL has passed are replaced with tombstones.
-//! * Tombstone watermarks rise. [`WatermarkScheduler`] decides, and
+//! * Tombstone watermarks are raised (see [`WatermarkScheduler`]).
 //!   [`crate::shard::tombstone_sweep`] later deletes the tombstones from the store.
 //! * The elements of deleted collections are removed.
 

@@ -1,8 +1,8 @@
 //! Moves the memberships of the groups that this node leads toward their placements (the replicas
 //! that the system group has assigned), and reports the progress to the system group.
 //!
-//! Housekeeping calls these functions in every full round. They keep no state, so a proposal that
-//! is lost is made again.
+//! Housekeeping calls these functions in every full round. The functions are stateless, so a lost
+//! proposal is retried in a later round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -10,16 +10,16 @@
 //! * `client`, `retry` and `cancellation`: send requests to the leader of a group, and retry or
 //!   cancel them.
 //!
-//! A driver delegates its other jobs to these parts, which borrow its host:
+//! A driver delegates the remaining work to these subsystems. Each one borrows the driver's host.
 //!
-//! * `lifecycle` starts and removes replicas, `membership` moves groups to their assigned nodes, and
-//!   `recovery` restarts a group that has lost its majority.
+//! * `lifecycle` starts and removes replicas, `membership` moves groups to their assigned nodes,
+//!   and `recovery` restarts a group that has lost its majority.
 //! * `archive` and `snapshots` bring followers up to date, and `copies` serves backups.
 //! * `leadership` balances leaders, and `quiet` watches the peers of idle groups.
 //! * `calls` executes procedures, `maintenance` proposes expiries and watermarks, and
 //!   `verification` checks the rows.
 //! * `reservations` queues the requests that wait for locks.
-//! * `replica_reports` describes the groups to the rest of the node.
+//! * `replica_reports` reports the status of the groups to the rest of the node.
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
 //! tick clock.

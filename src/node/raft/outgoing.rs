@@ -1,8 +1,8 @@
 //! Sends a snapshot to a replica that is too far behind to catch up from the log.
 //!
 //! The shard is read page by page, and commands continue to be applied during the read. The rows
-//! that these commands change are tracked, and are sent too. The receiver keeps the highest revision
-//! of each row, and a key that is deleted during the transfer is sent as a tombstone.
+//! that these commands change are tracked, and are sent too. The receiver keeps the highest
+//! revision of each row, and a key that is deleted during the transfer is sent as a tombstone.
 //! [`SnapshotSource`] decides which rows a snapshot sends next, and when it is complete.
 //!
 //! Several chunks are in flight at a time. After a loss or a broken connection, the sender resumes

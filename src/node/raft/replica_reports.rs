@@ -31,7 +31,7 @@ struct FollowerState {
     is_lagging: bool,
 }
 
-/// Describes the replicas of one driver to the rest of the node.
+/// Reports the status of one driver's replicas to the rest of the node.
 pub(super) struct ReplicaReporter {
     deps: Arc<RaftDriverDependencies>,
     leaderless: LeaderlessTracker,

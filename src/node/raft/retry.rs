@@ -27,11 +27,14 @@ const CONFLICT_BACKOFF: BackoffPolicy =
 
 /// A request that may need several attempts.
 pub(crate) trait RetriedRequest {
-    /// The result of the request. It must hold for all attempts, including those in doubt.
+    /// The result of the request. It must be valid for all attempts, including attempts with an
+    /// unknown outcome.
     type Output;
 
-    /// Makes one attempt. A message that may change the group's state must be sent with
-    /// [`RetryState::send`], which records an unknown outcome. An error ends the request.
+    /// Makes one attempt. Returning an error ends the request.
+    ///
+    /// A message that may change the group's state must be sent with [`RetryState::send`], so that
+    /// an unknown outcome is recorded.
     fn attempt(
         &mut self,
         retries: &mut RetryState<'_>,
@@ -47,7 +50,7 @@ pub(crate) trait RetriedRequest {
 
 pub(crate) type AttemptResult<T> = Result<Attempt<T>, RequestError>;
 
-/// What follows an attempt that has not failed.
+/// The next step after an attempt that did not fail.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Attempt<T> {
     Done(T),
@@ -81,7 +84,7 @@ pub(crate) struct RetryState<'a> {
     started: Moment,
     is_in_doubt: bool,
     conflicts: u32,
-    /// No retry after a conflict starts later than this.
+    /// The latest time at which a retry after a conflict may start.
     conflict_deadline: Option<Moment>,
 }
 
@@ -137,7 +140,7 @@ impl<'a> RetryState<'a> {
         request: RequestBuilder<'_>,
         idempotent: bool,
     ) -> Result<GroupResponse, RequestError> {
-        // Set the doubt about earlier messages aside, so that the error describes only this one.
+        // Clear the flag while sending, so that the error describes only this message.
         let was_in_doubt = std::mem::take(&mut self.is_in_doubt);
         let mut search = LeaderSearch::new(self.client, self.group, request, idempotent);
         let result = self.run(&mut search).await;
@@ -169,7 +172,8 @@ impl<'a> RetryState<'a> {
         *self.conflict_deadline.get_or_insert(now + self.deadline.since(now) / 2)
     }
 
-    /// Counts a conflict. Returns the time of the next attempt, unless that would be too late.
+    /// Counts a conflict and returns the time of the next attempt, or `None` if that time is too
+    /// late.
     fn schedule_retry_after_conflict(&mut self) -> Option<Moment> {
         let limit = self.limit_conflict_retries();
         let env = &self.client.env;

@@ -23,7 +23,7 @@ use crate::replica::group_rows::GroupError;
 /// The maximum number of rows that are read from the store at a time.
 const PAGE_ROWS: u32 = 256;
 
-/// The size at which a page that is read from the store ends.
+/// The size limit for a page that is read from the store.
 const PAGE_BYTES: u32 = 256 << 10;
 
 /// An upper bound on the size of the rows of a set that a get can return.
@@ -60,12 +60,12 @@ pub(super) fn read_member_rows(
     }
 }
 
-/// Replaces the header in `record`, which is the key's current record, with the set's members.
-/// `stored` is the result of [`read_member_rows`].
+/// Replaces the set header in `record` with the set's members. `record` is the key's current
+/// record, and `stored` is the result of [`read_member_rows`].
 ///
-/// Returns `record` unchanged if it is not the header of the set `id`, or if a get cannot return the
-/// members. Fails with [`GroupError::NeedsPrefetch`] if the stored set was too large to be read, and
-/// removals that had not reached the store may have made it small enough.
+/// Returns `record` unchanged if it is not the header of the set `id`, or if a get cannot return
+/// the members. Fails with [`GroupError::NeedsPrefetch`] if the stored set was too large to be
+/// read, and removals that had not reached the store may have made it small enough.
 pub(super) fn inline_members(
     record: Record,
     id: CollectionId,

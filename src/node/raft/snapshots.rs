@@ -1,7 +1,7 @@
 //! Sends and receives snapshots.
 //!
-//! [`OutgoingSnapshot`] and [`crate::raft::incoming`] make the decisions of the two sides. This
-//! module connects them to the network, the WAL and the Raft core.
+//! [`OutgoingSnapshot`] implements the sender's logic, and [`crate::raft::incoming`] the
+//! receiver's. This module connects both to the network, the WAL and the Raft core.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,7 +34,8 @@ const MAX_HELD_CHUNKS: usize = 64;
 /// Identifies an outgoing snapshot by its group and the receiving replica.
 type OutgoingSnapshotKey = (GroupId, ReplicaId);
 
-/// The snapshot transfers of one driver. The state of an incoming one is kept in its replica.
+/// The snapshot transfers of one driver. The state of an incoming snapshot is kept in the receiving
+/// replica.
 pub(super) struct Snapshots {
     deps: Arc<RaftDriverDependencies>,
     outgoing: BTreeMap<OutgoingSnapshotKey, OutgoingSnapshot>,

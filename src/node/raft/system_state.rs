@@ -35,8 +35,8 @@ pub(super) struct SystemStateVersions {
     pending: Option<Arc<SystemState>>,
     /// The state that the WAL batch in flight will make durable.
     in_flight: Option<Arc<SystemState>>,
-    /// The revision of the last state that was fetched from another member. The states of the local
-    /// replica are ignored until they are newer.
+    /// The revision of the last state that was fetched from another member. States applied by the
+    /// local replica are ignored until their revision is higher.
     pub(super) fetched_revision: Option<u64>,
 }
 
@@ -59,7 +59,7 @@ impl SystemStateVersions {
         self.pending = Some(state);
     }
 
-    /// Records that the WAL batch that is about to be submitted makes the latest state durable.
+    /// Records that the next WAL batch will make the latest state durable.
     pub(super) fn add_to_batch(&mut self) {
         self.in_flight = self.pending.clone();
     }

@@ -133,13 +133,14 @@ impl LocalNode {
         is_needed && !self.health.is_failed()
     }
 
-    /// Returns the disk space that a flush needs, in bytes, if it would free more than that in the
-    /// WAL. Writes that replace or delete recent rows make the WAL grow, but not the memtable.
+    /// Returns the disk space that a flush needs, in bytes, or `None` unless the flush would free
+    /// more WAL space than it needs. Writes that replace or delete recent rows grow the WAL without
+    /// growing the memtable.
     fn space_to_shrink_wal(&self) -> Option<u64> {
         let wal = self.committer.wal_stats();
         let unflushed = self.store.unflushed_bytes() as u64;
-        // The Raft logs are rewritten before the old segments are deleted. The lock may be held
-        // during disk I/O, so a later check decides if it is taken.
+        // The Raft logs are rewritten before the old segments are deleted. Do not wait for the
+        // lock, because it may be held during disk I/O. A later check will try again.
         let rewritten = self.committer.group_logs.try_lock()?.entry_bytes() as u64;
         let needed = 2 * (unflushed + rewritten);
         // The active segment cannot be deleted.

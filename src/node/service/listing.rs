@@ -113,7 +113,7 @@ pub(super) struct RangeContext<'r> {
 }
 
 impl<'r> RangeContext<'r> {
-    /// Validates the bounds and the options of a scan, and takes one of the node's slots for scans.
+    /// Validates the bounds and options of a scan, and acquires one of the node's scan slots.
     pub(super) fn new(admitted: Admitted<'r>, bounds: &KeyBounds) -> Result<Self, RequestError> {
         let KeyBounds { start, end, .. } = bounds;
         if !end.is_empty() && start > end {

@@ -1,4 +1,4 @@
-//! The admission path, which every request for the data of a keyspace takes.
+//! Admission control for all requests that read or write keyspace data.
 //!
 //! A service describes its request as a `DataRequest`, and passes it to `RequestService::serve`
 //! together with the code that executes it. `serve` applies these rules in order:
@@ -14,8 +14,9 @@
 //! Whatever the outcome, the request is traced, counted in the metrics and audited. A request that
 //! cannot be parsed has no description, and is recorded with `RequestService::record_rejection`.
 //!
-//! The code that executes a request receives an `Admitted`, which only this module can create. It
-//! holds the deadline and the reserved resources, and gives the service access to the coordinators.
+//! The code that executes a request receives an `Admitted` value. Only this module can create one.
+//! The value holds the deadline and the reserved resources, and gives the service access to the
+//! coordinators.
 //!
 //! Disk space is checked by the nodes that store the data, not here. See decision 0102 in
 //! `docs/decisions`.
@@ -87,7 +88,7 @@ impl RequestService {
         self.local.live.request_timeout.get()
     }
 
-    /// Admits a request, runs `execute` unless it is rejected, and records the outcome.
+    /// Admits a request, runs `execute` if the request is accepted, and records the outcome.
     pub(super) fn serve<'r, T, F>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
@@ -102,7 +103,8 @@ impl RequestService {
     /// Like [`Self::serve`], but records each part of the request separately. `parts` receives the
     /// result, or `None` after an error. If it returns no parts, the whole request is recorded.
     ///
-    /// This is instantiated once for each service, so the rules are in non-generic methods.
+    /// This method is monomorphized for each service, so the admission rules are in non-generic
+    /// methods.
     pub(super) async fn serve_in_parts<'r, T, F>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
@@ -153,7 +155,8 @@ impl RequestService {
         self.observe_keys(keyspace.keyspace_id(), scope);
         let caller = options.caller.as_deref();
         let user = self.access.user_id(caller);
-        // A call that waits for another client's write must not keep that write from being admitted.
+        // A call that waits for another client's write must not keep that write from being
+        // admitted.
         let may_wait = !scope.max_wait().is_zero();
         let permit = (!may_wait).then(|| self.local.admission.admit_request(user));
         let permit = permit.transpose().map_err(|error| {
@@ -188,8 +191,9 @@ impl RequestService {
         resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await
     }
 
-    /// Rejects callers that are anonymous or on the deny list. This precedes the keyspace lookup, so
-    /// that they can neither probe keyspace names nor put load on the system group.
+    /// Rejects callers that are anonymous or on the deny list. This check precedes the keyspace
+    /// lookup, so that such callers can neither probe keyspace names nor put load on the system
+    /// group.
     fn authenticate(
         &self,
         attached: &ClusterComponents,
@@ -340,8 +344,8 @@ impl RequestService {
         reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
     }
 
-    /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For a
-    /// keyspace without limits, this only reads a flag.
+    /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For
+    /// a keyspace without limits, this only reads a flag.
     fn charge_to_rate_limits(
         &self,
         keyspace: KeyspaceId,
@@ -357,7 +361,7 @@ impl RequestService {
         )
     }
 
-    /// Charges work whose amount was not known at admission to the keyspace's rate limits.
+    /// Charges the keyspace's rate limits for work whose cost was unknown at admission.
     fn charge_completed_work(&self, keyspace: KeyspaceId, operations: u64, bytes: usize) {
         if operations > 0 || bytes > 0 {
             let cost = RequestCost { operations, bytes: bytes as u64 };
@@ -474,7 +478,7 @@ impl<'r> Admitted<'r> {
         self.service.access.caller_name(self.options().caller.as_deref())
     }
 
-    /// Returns the coordinator for `keyspace`, which must be that of the request.
+    /// Returns the coordinator for `keyspace`. The argument must be the request's keyspace.
     pub(super) fn strong_coordinator<'a>(
         &'a self,
         keyspace: &'a Keyspace,
@@ -483,8 +487,8 @@ impl<'r> Admitted<'r> {
         self.service.strong_coordinator(self.attached, keyspace)
     }
 
-    /// Charges the operations and bytes that were not known at admission, such as the size of the
-    /// values that a read returned, to the keyspace's rate limits.
+    /// Charges the keyspace's rate limits for operations and bytes that were unknown at admission,
+    /// such as the size of the values that a read returned.
     pub(super) fn charge(&self, operations: u64, bytes: usize) {
         self.service.charge_completed_work(self.keyspace.keyspace_id(), operations, bytes);
     }
@@ -509,7 +513,8 @@ impl<'r> Admitted<'r> {
         Ok(if writes { permissions } else { permissions.into_read_only() })
     }
 
-    /// Lets the request continue to read `keyspace`, which must be its own, after it has returned.
+    /// Creates a handle for reading `keyspace` after the request has returned. The argument must be
+    /// the request's keyspace.
     pub(super) fn to_stream(&self, keyspace: &Keyspace) -> AdmittedStream {
         debug_assert_eq!(keyspace.id, self.keyspace.keyspace_id());
         AdmittedStream {
@@ -535,7 +540,7 @@ impl AdmittedStream {
         Ok(self.service.strong_coordinator(attached, &self.keyspace))
     }
 
-    /// Charges the read of another page to the keyspace's rate limits, unless one is exhausted.
+    /// Charges another page read to the keyspace's rate limits, or fails if a limit is exhausted.
     pub(super) fn admit_page(&self, options: &RequestOptions) -> Result<(), RequestError> {
         self.service.charge_to_rate_limits(self.keyspace.id, self.page_cost, options)
     }

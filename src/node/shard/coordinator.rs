@@ -398,8 +398,8 @@ impl StrongKeyspaceCoordinator<'_> {
         self.send_point_read(group, &request, deadline).await
     }
 
-    /// If `read` has found the header of a set, reads the key again with the set's members. The
-    /// result is a header only if a get cannot return that set.
+    /// Reads the key again with its members if `read` returned a set header. The result is still a
+    /// header only if a get cannot return the set.
     async fn read_members(
         &self,
         group: GroupId,
@@ -573,8 +573,8 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
     }
 
-    /// Adapts the error of a write to `group` if the keyspace has been dropped in the meantime. A
-    /// write that no leader has accepted then fails with [`RequestError::UnknownKeyspace`].
+    /// Adjusts the error of a write to `group` if the keyspace has been dropped in the meantime. In
+    /// that case, a write that no leader has accepted fails with [`RequestError::UnknownKeyspace`].
     fn explain_write_error(&self, group: GroupId, error: RequestError) -> RequestError {
         match error {
             RequestError::OutcomeUnknown { waited_ms, .. } => {
@@ -718,8 +718,8 @@ impl RetriedRequest for Proposal<'_> {
     }
 }
 
-/// Decodes the group's response to a command. Returns `None` if this node cannot decode it, and so
-/// cannot know whether the command took effect.
+/// Decodes the group's response to a command. Returns `None` if decoding fails. The command's
+/// outcome is then unknown.
 fn decode_reply(response: &GroupResponse) -> Option<Result<GroupReply, WriteRejection>> {
     let GroupResponse::Proposed(reply) = response else { return None };
     Some(match GroupReply::decode(reply).ok()? {

@@ -64,7 +64,7 @@ impl<'a> TransactionCoordinator<'a> {
     /// Attempts the transaction until it meets no conflict or runs out of time.
     ///
     /// # Errors
-    /// Like [`RetryState::run`].
+    /// Returns the same errors as [`RetryState::run`].
     pub(crate) async fn run(&mut self) -> Result<TransactionResult, RequestError> {
         let mut retries = RetryState::new(self.client, self.home, self.deadline);
         retries.limit_conflict_retries();
@@ -94,8 +94,8 @@ impl<'a> TransactionCoordinator<'a> {
         }
     }
 
-    /// Returns the result of an earlier attempt of the request, if it has one. Only the home shard
-    /// knows the session, so a participant cannot recognize a retry.
+    /// Returns the result of an earlier attempt of the request, if any. Only the home shard stores
+    /// the session, so a participant cannot recognize a retry.
     async fn find_earlier_result(&self) -> Result<Option<TransactionResult>, RequestError> {
         let lookup = CrossShardCommand::Reject(WriteRejection::Conflict);
         // The lookup changes nothing, so resending it does not put the request in doubt.

@@ -56,8 +56,11 @@ pub(crate) const COMMANDS: &[Command] = &[
 /// The number of keys that are read at once. Their values are read too, so it bounds memory use.
 const PAGE_KEYS: usize = 64;
 
-/// `FLUSHDB` fails without effect after this time, because it reads every value that it deletes. The
-/// client's node then receives the error before its call times out, and deletes the keys in batches.
+/// The time limit for `FLUSHDB`, after which the command fails without effect.
+///
+/// The command can be slow, because it reads every value that it deletes. The limit ensures that
+/// the client's node receives the error before its call times out. That node then deletes the keys
+/// in batches.
 const MAX_FLUSH_TIME_MS: u64 = 5000;
 
 fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {

@@ -1,6 +1,7 @@
-//! The commands that concern the connection or the node.
+//! Connection and server commands.
 //!
-//! The client's node executes them. The few that scripts can call also have a handler here.
+//! The client's node executes these commands. The commands that scripts can call also have a
+//! handler in this module.
 
 use crate::arguments::to_value;
 use crate::command::Effect::{Read, Write};

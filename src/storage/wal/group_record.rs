@@ -251,7 +251,7 @@ pub(crate) mod tests {
     #[test]
     fn oversized_count_is_rejected_without_allocating() {
         let count = encode_to_vec(&|writer| u32::MAX.write(writer));
-        // What precedes the first count in `Entries`, `Start` and `BaseEntries`.
+        // The bytes before the first count in `Entries`, `Start` and `BaseEntries`.
         for prefix in [&[1][..], &[3, 0, 0], &[6]] {
             let decoded = decode_change(&[prefix, count.as_slice()].concat());
             assert!(matches!(decoded, Err(DecodeError::Missing { .. })), "{prefix:?}");

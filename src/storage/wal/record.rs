@@ -91,7 +91,7 @@ impl WalRecord {
         self.write(&mut Writer::new(out));
     }
 
-    /// Decodes a record that fills `bytes`.
+    /// Decodes exactly one record from `bytes`. Fails if there are trailing bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<WalRecord, DecodeError> {
         let mut reader = Reader::new(bytes);
         let record = WalRecord::read_next(&mut reader)?;
@@ -104,7 +104,7 @@ impl WalRecord {
         WalRecord::read(reader, "WalRecord")
     }
 
-    /// Returns the kind of a record that could not be decoded because a newer version wrote it.
+    /// Returns the unknown record kind if `error` indicates that a newer version wrote the record.
     pub(super) fn unknown_kind(error: DecodeError) -> Option<u8> {
         match error {
             DecodeError::Unknown { field: "WalRecord" | "GroupRecord.change", value } => {

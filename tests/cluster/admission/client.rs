@@ -1,8 +1,8 @@
-//! A blocking client that sends the requests of the table in their own protocols, and reduces the
-//! responses to one form.
+//! A blocking client that sends each request in the table over its protocol, and converts the
+//! responses to a common type.
 //!
-//! Unlike the client library, it never retries and does not enforce timeouts, so the test sees
-//! exactly what the node responds.
+//! Unlike the client library, this client never retries and does not enforce timeouts, so the test
+//! sees the node's exact response.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -42,14 +42,14 @@ pub(super) enum ErrorResponse {
         code: String,
         message: String,
     },
-    /// An error in response to `HEAD`, which has only a status.
+    /// The status code of a failed `HEAD` request. The response has no body.
     Status(u16),
     Redis(String),
     /// The response violates HTTP/2.
     Malformed(#[expect(dead_code, reason = "shown in the report")] String),
 }
 
-/// Drives the connections of all clients. A runtime for each would need too many file descriptors.
+/// The runtime shared by all clients. One runtime per client would need too many file descriptors.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -61,7 +61,7 @@ pub(super) struct Client {
     http: SendRequest<Body>,
     redis: BufReader<TlsStream<TcpStream>>,
     token: Option<String>,
-    /// The timeout that gRPC and HTTP requests ask for.
+    /// The timeout to set on gRPC and HTTP requests.
     pub(super) timeout_ms: Option<u64>,
 }
 
@@ -86,7 +86,7 @@ impl Client {
         client
     }
 
-    /// Sends a request that is written as in the table.
+    /// Sends a request that is written in the syntax of the table.
     pub(super) fn send(&mut self, protocol: Protocol, keyspace: &str, request: &str) -> Outcome {
         let (method, message) = split_word(request);
         let message = || {
@@ -109,7 +109,7 @@ impl Client {
             }
             Protocol::Http => self.http(request),
             Protocol::Redis => {
-                // `SELECT` must not fail in place of the request.
+                // An error from `SELECT` must not be mistaken for an error from the request.
                 let selected = self.redis(&format!("SELECT {keyspace}"));
                 assert!(selected.is_ok() || self.token.is_none(), "{selected:?}");
                 self.redis(request)

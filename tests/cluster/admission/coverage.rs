@@ -54,7 +54,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
 ];
 
-/// Something that a client can request.
+/// An operation of the client API.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Operation {
     /// The gRPC method, the HTTP method and path, or the Redis command.

@@ -14,7 +14,7 @@ use super::testbed::{Node, Testbed, User};
 /// The number of cells that share a client. A client sends its requests one at a time.
 const CELLS_PER_CLIENT: usize = 64;
 
-/// The same for requests that wait for a delayed replica.
+/// The number of cells that share a client when requests wait for a delayed replica.
 const DELAYED_CELLS_PER_CLIENT: usize = 5;
 
 /// The number of passes that have sent a request which deletes all keys of a keyspace.
@@ -46,7 +46,7 @@ impl Rejection {
     }
 }
 
-/// What a rule requires of one cell.
+/// The expected outcome of one cell under a rule.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expect {
     /// The request succeeds. It changes its keys, unless it is a read.
@@ -55,7 +55,7 @@ pub(super) enum Expect {
     Rejected(Rejection),
     /// The request fails with any error, and has no effect.
     AnyError,
-    /// The request fails with this error, unless its response does not contain the stored value.
+    /// The request either fails with this error, or its response does not contain the stored value.
     NoValueOr(Rejection),
     /// The request times out. It may have taken effect.
     Timeout,
@@ -66,13 +66,13 @@ pub(super) enum Expect {
 pub(super) struct Options {
     pub(super) node: Node,
     pub(super) user: User,
-    /// The value in the keys that the requests find.
+    /// The value that the keys hold before the requests are sent.
     pub(super) stored_value: String,
     /// The value that the requests store.
     pub(super) value: String,
     /// Text that is appended to the keys in the requests.
     pub(super) key_padding: String,
-    /// The timeout that gRPC and HTTP requests ask for.
+    /// The timeout to set on gRPC and HTTP requests.
     pub(super) timeout_ms: Option<u64>,
     /// Whether the requests will wait for a delayed replica.
     pub(super) is_delayed: bool,
@@ -217,7 +217,7 @@ impl Pass {
         Some(problem)
     }
 
-    /// Lists the keys of all cells with their versions, which every write changes.
+    /// Lists the keys of all cells with their versions. Every write changes a version.
     fn take_snapshot(&self, client: &mut Client) -> Snapshot {
         let mut snapshot = Snapshot::new();
         for cells in by_keyspace(&self.cells) {

@@ -12,7 +12,7 @@ pub(super) struct Report {
     failures: Vec<Failure>,
 }
 
-/// One way in which one request breaks one rule.
+/// A violation of one rule by one request.
 struct Failure {
     rule: &'static str,
     request: String,

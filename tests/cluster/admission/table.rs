@@ -1,4 +1,4 @@
-//! The table in `requests.txt`, and its cells: each row in each kind of keyspace.
+//! Parses the table in `requests.txt`, and expands each row into one cell per kind of keyspace.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,7 +41,7 @@ pub(super) enum Protocol {
     Redis,
 }
 
-/// What a request does to the stored data.
+/// The effect of a request on the stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Read,

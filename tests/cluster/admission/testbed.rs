@@ -1,8 +1,8 @@
-//! The cluster that the rules are tested on, and the conditions that the test can put it in.
+//! The test cluster, with methods that simulate conditions such as a full disk.
 //!
-//! There are two nodes in different regions. All keyspaces have their only replica on the second,
-//! so the first only coordinates. No shard can change its leader, and the test can tell which
-//! node's state decides about a request.
+//! There are two nodes in different regions. All keyspaces have their only replica on the second
+//! node, so the first node only coordinates. Leaders therefore never change, and the test can
+//! determine which node's state caused a request to be accepted or rejected.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -188,11 +188,11 @@ impl Testbed {
         call(&mut self.connect(node, User::Admin), "ChangeSetting", &request);
     }
 
-    /// Makes the disk of `full` count as full, and any other disk as free.
+    /// Simulates a full disk on the node `full`, and free space on all other nodes.
     ///
-    /// A node rejects new data once its free space is below the reserve, and deletes only below
-    /// half of the reserve. The reserve is set so that the free space is in the middle of this
-    /// range.
+    /// A node rejects new data once its free space is below the reserve, but rejects deletes only
+    /// below half of the reserve. The reserve is set so that the free space is midway between these
+    /// thresholds.
     pub(super) fn set_full_disk(&self, full: Option<Node>) {
         let nodes = [Node::Coordinator, Node::Replica];
         let mut admins = nodes.map(|node| self.connect(node, User::Admin));

@@ -1,9 +1,9 @@
 //! Differential test: sends the same random commands, including invalid ones, to a cluster and to a
 //! real Redis server, and compares the replies and the final contents.
 //!
-//! A seed determines the commands, the protocol version and the keyspace. Most seeds use database 0,
-//! with pipelines, transactions and scripts. The others use a sharded or a quorum keyspace, with the
-//! commands that the command table lists for it.
+//! A seed determines the commands, the protocol version and the keyspace. Most seeds use database
+//! 0, with pipelines, transactions and scripts. The others use a sharded or a quorum keyspace, with
+//! the commands that the command table lists for it.
 //!
 //! `COTERIE_REDIS_SEED` sets the first seed, and `COTERIE_REDIS_SEEDS` the number of seeds.
 
@@ -32,7 +32,8 @@ use crate::strong::start_strong_cluster_with_arguments;
 /// every kind of keyspace has been checked.
 const RUN_TIME_MS: u64 = 15_000;
 
-/// The keyspaces of consecutive seeds. The length is odd, so that each meets both protocol versions.
+/// The keyspace kinds for consecutive seeds. The length is odd, so that each kind is tested with
+/// both protocol versions.
 const KEYSPACE_ROTATION: [KeyspaceKind; 5] = [
     KeyspaceKind::Sharded,
     KeyspaceKind::OneShard,

@@ -1,5 +1,5 @@
-//! What `WATCH`, `FLUSHDB` and the other commands that are not one call to a leader do when they
-//! meet a failure or a limit.
+//! Tests failures and limits for `WATCH`, `FLUSHDB` and other commands that are not executed as a
+//! single call to a leader.
 
 use std::thread;
 
@@ -21,7 +21,7 @@ fn keys(prefix: &str, count: usize) -> String {
     (0..count).map(|number| format!("{prefix}{number}")).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the status, error or integer that is the reply to `command`.
+/// Sends `command` and returns its status, error or integer reply.
 fn reply_line(client: &mut RespConnection, command: &str) -> String {
     match client.call(command) {
         RespReply::Line(line) => line,
@@ -124,8 +124,8 @@ fn flushall_that_fails_after_one_database_does_not_deny_its_effect() {
     assert_eq!(client.pipeline("EXISTS k"), "0");
 }
 
-/// Reads `small` and the `large` keys while one digit at a time is written both to `small` and to the
-/// start of the first large value.
+/// Checks that `MGET` of `small` and the `large` keys is atomic. A concurrent writer repeatedly
+/// writes one digit to both `small` and the start of the first large value.
 fn check_mget_is_atomic(node: &NodeProcess, small: &str, large: &str) {
     let mut reader = connect(node, "sharded");
     let mut writer = connect(node, "sharded");

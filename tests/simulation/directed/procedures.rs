@@ -63,8 +63,8 @@ struct Fixture {
     remote_key: Key,
     /// The start time of the sessions of all transactions.
     started_ms: u64,
-    /// Whether the commands of a request are sent as a transaction, which never blocks. A full disk
-    /// could otherwise accept a pop and reject its entry in the journal.
+    /// Whether the commands of a request are sent as a transaction. Transactions never block.
+    /// Without one, a node with a full disk could accept a pop but reject the pop's journal entry.
     uses_transactions: bool,
 }
 

@@ -26,8 +26,8 @@ names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "z
 
 /// Identifies a collection independently of its key. IDs are never reused.
 ///
-/// An ID is the creation time in Unix milliseconds followed by 64 random bits. The state machine has
-/// no source of randomness, so it uses the revision and the index of the creating operation. A
+/// An ID is the creation time in Unix milliseconds followed by 64 random bits. The state machine
+/// has no source of randomness, so it uses the revision and the index of the creating operation. A
 /// restore assigns new IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CollectionId(pub [u8; CollectionId::BYTES]);
@@ -55,12 +55,12 @@ impl CollectionId {
         CollectionId((time_ms << 64 | u128::from(random)).to_be_bytes())
     }
 
-    /// Returns the ID of the set that operation `op_index` of the entry with `revision` creates.
+    /// Returns the ID for a set created by operation `op_index` of the log entry at `revision`.
     pub(crate) fn for_operation(revision: Revision, op_index: usize) -> CollectionId {
         CollectionId::from_parts(revision.0, op_index as u64)
     }
 
-    /// Returns whether this is the ID [for an operation](Self::for_operation) with `revision`.
+    /// Returns whether [`Self::for_operation`] produced this ID for an operation at `revision`.
     pub(crate) fn is_created_at(self, revision: Revision) -> bool {
         self.0.starts_with(&revision.0.to_be_bytes())
     }

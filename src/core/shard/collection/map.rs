@@ -327,8 +327,8 @@ impl Map {
         Ok(())
     }
 
-    /// Returns the value of the row for a member that is not in the map. The caller writes the row,
-    /// and then calls [`count_insertion`](Self::count_insertion).
+    /// Encodes the row value for a new member. The caller must write the row and then call
+    /// [`count_insertion`](Self::count_insertion).
     pub(crate) fn encode_next_entry(&self, member: &[u8], value: &[u8]) -> Bytes {
         MapEntry::encode(self.next_sequence, member, value)
     }
@@ -719,8 +719,9 @@ mod tests {
         assert!(shard.rows_read.get() < 2 * MIN_REMOVALS_BEFORE_MOVE);
     }
 
-    /// Row keys are readable on an encrypted disk, and the ID in them reveals the state of the call's
-    /// generator. With the seed, the digests would confirm guessed members.
+    /// Row keys are readable on an encrypted disk, and the collection ID in a row key reveals the
+    /// state of the call's random number generator. An attacker who could derive the seed from that
+    /// state could check guessed members against the digests.
     #[test]
     fn seed_is_not_drawn_from_the_generator_of_ids() {
         let call = |transaction: &mut ShardTransaction<'_>| {

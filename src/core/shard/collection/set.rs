@@ -1,4 +1,4 @@
-//! Read access to a set, which is a [`Map`] with empty values.
+//! Read access to sets. A set is stored as a [`Map`] with empty values.
 
 use bytes::Bytes;
 
@@ -8,13 +8,13 @@ use crate::shard::procedure::rows::Value;
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::types::{Expiry, Key};
 
-/// The maximum number of members of a set that a get returns. A larger set is read in pages.
+/// The maximum number of set members that a get can return. Larger sets must be read in pages.
 pub const MAX_INLINE_MEMBERS: usize = 10_000;
 
-/// The maximum total size of the members of a set that a get returns.
+/// The maximum total size of the set members that a get can return.
 pub const MAX_INLINE_BYTES: usize = 1 << 20;
 
-/// The set at a key. The default is the empty set, which a missing key stands for.
+/// The set stored at a key. The default value is the empty set and represents a missing key.
 #[derive(Clone, Debug, Default)]
 pub struct Set {
     map: Option<Map>,

@@ -42,7 +42,8 @@ pub enum CrossShardCommand {
     /// session has a reply already. The rejection may have been caused by an earlier attempt of
     /// the same request, which has committed.
     ///
-    /// A conflict is temporary and is never cached, so rejecting with one only looks up the reply.
+    /// Conflicts are temporary and are never cached. If the rejection is a conflict, the command
+    /// only looks up the session's reply.
     Reject(WriteRejection),
     /// Asks the home shard for its decision, and cancels the transaction if there is none. The
     /// reply is [`CrossShardReply::Recovered`].

@@ -35,7 +35,7 @@ const ROW_PREPARED: u8 = 1;
 const ROW_DECISION: u8 = 2;
 const ROW_MARKS: u8 = 3;
 
-/// What errors call the key of a row.
+/// The field name of a row key in decoding errors.
 const ROW_KEY_FIELD: &str = "the row's key";
 
 /// The lock of a prepared transaction on one key.
@@ -64,8 +64,8 @@ pub(in crate::shard) struct PreparedTransaction {
     pub(in crate::shard) writes: Vec<PreparedWrite>,
 }
 
-/// The row of a key or of a set's member that a prepared transaction writes. The lock on a set's key
-/// also covers its members.
+/// A row that a prepared transaction writes, for either a key or a set member. The lock on a set's
+/// key also covers its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::shard) struct PreparedWrite {
     pub(in crate::shard) keyspace: KeyspaceId,
@@ -442,8 +442,8 @@ impl TransactionTable {
     }
 }
 
-/// Returns the key of a transaction's row. The ID has a fixed size here, because the length of a
-/// key distinguishes it from that of a session.
+/// Returns the key of a transaction's row. The ID is encoded with a fixed size, because transaction
+/// keys and session keys are distinguished by their length.
 fn row_key(kind: u8, id: TransactionId) -> Key {
     Key::new(&encode_to_vec(&|writer| {
         writer.write_byte(kind);

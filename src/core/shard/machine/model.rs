@@ -138,8 +138,8 @@ pub(super) struct ModelValue {
     content: ValueContent,
 }
 
-/// The content of a value. The elements are its bytes, its members if it is a set, and its expiry
-/// time. The bytes of a set are its header.
+/// The content of a value: its bytes, its members if it is a set, and its expiry time. For a set,
+/// the bytes are the header.
 type ValueContent = (Vec<u8>, Option<BTreeSet<Bytes>>, Option<Expiry>);
 
 impl ModelValue {
@@ -342,7 +342,7 @@ impl ReferenceModel {
 
     fn total_cached_reply_bytes(&self) -> usize {
         let replies = self.sessions.values().flat_map(|session| session.replies.values());
-        // The generated commands have no fingerprint, whose absence is encoded in one byte. A
+        // The generated commands have no fingerprint, and an absent fingerprint takes one byte. A
         // cached reply omits its version byte.
         replies.map(|reply| reply.encode().len()).sum()
     }

@@ -15,10 +15,10 @@ use crate::types::{Key, ROW_OVERHEAD_BYTES};
 /// The number of elements of a removed collection that are read at a time.
 const PAGE_ROWS: usize = 16;
 
-/// The length up to which the name of a key does not count as data.
+/// The maximum length of a key name that does not count as data.
 const UNCOUNTED_KEY_BYTES: usize = 128;
 
-/// The values of one row before and after some writes.
+/// The values of one row before and after a group of writes.
 pub(super) struct RowChange<'a> {
     pub(super) table: Table,
     pub(super) key: &'a Key,
@@ -49,8 +49,8 @@ pub(super) fn required_disk_space(
     if written == 0 {
         return Ok(DiskSpace::DeletesOnly);
     }
-    // The elements of a collection whose header is gone are deleted in the background. Count only
-    // as many of them as the decision needs.
+    // The elements of a collection without a header are deleted in the background. Stop counting
+    // these elements as soon as the result is known.
     let kept: BTreeSet<_> =
         changes.iter().filter_map(|change| change.after.as_ref()?.element_prefix()).collect();
     let replaced = changes.iter().filter_map(|change| change.before.as_ref()?.element_prefix());
@@ -76,8 +76,9 @@ pub(super) fn required_disk_space(
 
 /// Returns the size of the data in a row.
 ///
-/// Short names of keys and the headers of collections are not counted, so that a value can move to a
-/// longer name, and an element to a new collection. Both are bounded by the number of counted rows.
+/// Short key names and collection headers are not counted, so that a value can be moved to a longer
+/// key, and an element to a new collection. The uncounted bytes are bounded by the number of
+/// counted rows.
 fn data_bytes(table: Table, key: &Key, value: &Value) -> usize {
     let name_bytes = key.as_bytes().len().saturating_sub(UNCOUNTED_KEY_BYTES);
     match table {

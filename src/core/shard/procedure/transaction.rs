@@ -249,7 +249,7 @@ pub struct ShardTransaction<'a> {
     compacted_undo_bytes: usize,
     /// Covers the writes, the undo log and the log entry.
     write_memory: MemoryReservation,
-    /// The end of the writes that have passed [`Self::check_disk_space`].
+    /// The savepoint after the last write that [`Self::check_disk_space`] has accepted.
     admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
@@ -346,8 +346,8 @@ impl<'a> ShardTransaction<'a> {
         self.secrets.next_secret()
     }
 
-    /// Returns the call's random number generator. One of its numbers reveals all others, so
-    /// secrets must come from [`next_secret`](Self::next_secret).
+    /// Returns the call's random number generator. Any one output reveals all other outputs, so use
+    /// [`next_secret`](Self::next_secret) for secrets.
     pub fn rng(&mut self) -> &mut SplitMix64 {
         &mut self.rng
     }
@@ -593,8 +593,9 @@ impl<'a> ShardTransaction<'a> {
 
     /// Checks that there is disk space for the writes since the previous check, taken together.
     ///
-    /// [`finish`](Self::finish) does this too, and aborts the call if the check fails. A procedure
-    /// that executes several requests calls this after each, so that they fail individually.
+    /// [`finish`](Self::finish) performs the same check, and aborts the call if it fails. A
+    /// procedure that executes several requests calls this method after each request, so that the
+    /// requests fail individually.
     ///
     /// # Errors
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
@@ -610,7 +611,7 @@ impl<'a> ShardTransaction<'a> {
     }
 
     fn space_for_new_writes(&self) -> Result<DiskSpace, ReadFailed> {
-        // The first undo record of a row shows what it was before these writes.
+        // The first undo record of a row holds the row's state before these writes.
         let mut previous_writes = BTreeMap::new();
         for undo in &self.undo_log[self.admitted.0..] {
             previous_writes.entry((undo.table, &undo.key)).or_insert(&undo.previous_write);
@@ -619,7 +620,7 @@ impl<'a> ShardTransaction<'a> {
         if previous_writes.is_empty() {
             return Ok(DiskSpace::Exhausted);
         }
-        // Deletes alone need no reads.
+        // If all writes are deletes, there is no need to read the previous values.
         if previous_writes.keys().all(|(table, key)| written(*table, key).is_none()) {
             return Ok(DiskSpace::DeletesOnly);
         }

@@ -9,7 +9,8 @@
 //! identifies. Another cluster has other logs, and a restore replaces the keyspace's contents.
 //!
 //! A token has the same header and checksum as a [listing cursor](crate::listing::cursor). It omits
-//! the numbers of the watched partitions, which follow from the watched key or prefix.
+//! the numbers of the watched partitions, because they can be derived from the watched key or
+//! prefix.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +65,8 @@ struct TokenPayload {
 
 /// The [`SnapshotProgress`] in a token.
 struct SnapshotPayload {
-    /// The revisions of the pending partitions, which are the last of the watched ones.
+    /// The revisions of the pending partitions. These partitions are a suffix of the watched
+    /// partitions.
     revisions: Vec<Revision>,
     after: Option<Key>,
 }

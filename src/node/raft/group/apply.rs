@@ -27,8 +27,8 @@ use crate::replica::value_budget::{ValueBudget, attach_reservation};
 /// Maximum number of unapplied entries whose rows are fetched together.
 const MAX_PREFETCH_ENTRIES: usize = 256;
 
-/// Number of keys at which a fetch includes no further entries. Set updates can need thousands of
-/// rows each, whose keys the driver has to compute.
+/// A fetch stops adding entries once it has this many keys. A single set update can need thousands
+/// of rows, and the driver has to compute the key of each row.
 const MAX_PREFETCH_KEYS: usize = 4096;
 
 /// Maximum number of unapplied entries for whose rows capacity is reserved in advance.
@@ -148,7 +148,8 @@ impl GroupReplica {
 
     /// Starts fetching the rows that the next commands need.
     fn start_fetching_rows(&mut self, store: &Store, effects: &mut StepEffects) {
-        // The rows that a set update needs depend on a header, which may be among the fetched rows.
+        // The rows that a set update needs depend on the set's header. That header may be among the
+        // fetched rows.
         let rows = self.row_view(store);
         let mut needed = Vec::new();
         let mut key_count = 0;

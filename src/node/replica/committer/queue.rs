@@ -228,9 +228,10 @@ impl QueueEntry {
                 CrdtChange::Elements { added, .. } => added.is_empty(),
                 CrdtChange::Put(_) | CrdtChange::Add(_) => false,
             },
-            // A removal from a set is replicated as the remaining row, so only the merge can identify
-            // it. Copies are not left to the merge, because their senders wait for only one row of a
-            // batch and would miss the rejection of another.
+            // A removal from a set is replicated as the resulting row, so it can only be recognized
+            // during the merge. The check for copies is not deferred to the merge, because their
+            // senders wait for only one row of a batch and would miss the rejection of any other
+            // row.
             QueueEntry::Row(QueuedRow {
                 origin: RowOrigin::Crdt,
                 reply_to,

@@ -1,4 +1,4 @@
-//! Tests of the whole path of calls and other writes to a shard, on a cluster of one node.
+//! End-to-end tests of procedure calls and other shard writes on a single-node cluster.
 
 use std::sync::mpsc;
 
@@ -84,7 +84,7 @@ impl Procedure for TestProcedure {
     }
 }
 
-/// A node with the strong keyspaces `a` and `b`, each of one shard, and `sharded`, of two.
+/// A node with three strong keyspaces: `a` and `b` have one shard each, and `sharded` has two.
 struct Fixture {
     node: Arc<Node>,
     release: mpsc::Sender<()>,
@@ -298,7 +298,8 @@ async fn exhausted_reserve_rejects_every_write() {
     fixture.node.stop().await;
 }
 
-/// The shard no longer knows whether such a write was executed, so it must not claim that it was not.
+/// The shard no longer knows whether such a write was executed, so it must not report that the
+/// write had no effect.
 #[tokio::test]
 async fn full_disk_does_not_hide_the_rejection_of_a_session() {
     let fixture = Fixture::new().await;

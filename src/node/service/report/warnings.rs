@@ -118,7 +118,7 @@ fn warn(
     texts.into_iter().map(move |text| condition.warning(text))
 }
 
-/// Returns a warning if the reap fence has followed clocks that were ahead.
+/// Returns a warning if the reap fence is in the future because clocks were ahead.
 fn fence_ahead_warning(attached: &ClusterComponents) -> Option<String> {
     let fence_ms = attached.ownership.fence.fence_timestamp().wall_ms();
     let lead_ms = fence_ms.checked_sub(attached.ownership.replica.clock.corrected_wall_ms())?;

@@ -1,5 +1,4 @@
-//! What the admission rules need to know about a request: which keys it accesses and how, and how
-//! large it is.
+//! Describes a request for admission control: its keys, its type of access, and its size.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -59,12 +58,12 @@ pub(crate) struct DataRequest<'r> {
 pub(crate) enum Scope<'r> {
     /// The keys of a key-value request or a transaction.
     KeyValue(&'r Request),
-    /// One key, for a request that carries `input_bytes` of other data, which may contain values.
+    /// A single key. The request also carries `input_bytes` of input that may contain values.
     Key { key: &'r Key, access: DataAccess, input_bytes: usize, largest_value_bytes: usize },
     /// All keys of a range.
     Range { bounds: &'r KeyBounds, access: DataAccess },
-    /// The keys that a procedure accesses, which need not be those that the call declares. The
-    /// shard's leader therefore checks the permissions and the size of each.
+    /// The keys that a procedure accesses. They may differ from the keys that the call declares, so
+    /// the shard's leader checks the permissions and the size of each key.
     Call {
         declared_keys: &'r [Key],
         writes: bool,
@@ -119,8 +118,9 @@ impl Scope<'_> {
         }
     }
 
-    /// Calls `check` with each key or prefix on which the request needs permissions, and with
-    /// whether it needs the write permission there. A call has none that are known in advance.
+    /// Calls `check` with each key or prefix on which the request needs permissions, and with a
+    /// flag that indicates whether it needs the write permission. Does nothing for a procedure
+    /// call, because its keys are not known in advance.
     pub(super) fn check_each_prefix(
         self,
         writes: bool,

@@ -73,14 +73,15 @@ impl ResolvedKeyspace {
     }
 }
 
-/// Resolves a keyspace that serves requests. Deducts the time that it waits from `timeout`.
+/// Resolves a keyspace that is ready to serve requests. Deducts any time spent waiting from
+/// `timeout`.
 ///
 /// Another node may have applied the creation of a keyspace slightly earlier than this node. If the
 /// name is unknown locally, this node therefore queries the system group, so that a client can use
 /// a new keyspace on any node as soon as the request that created it has returned. Each node has at
 /// most one such query in flight, which bounds the load that nonexistent names put on the system
-/// group's leader. The same query confirms that a keyspace is still being restored, so that a client
-/// can use it on any node as soon as the restore has returned.
+/// group's leader. The same query confirms that a keyspace is still being restored, so that a
+/// client can use it on any node as soon as the restore has returned.
 ///
 /// # Errors
 /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.
@@ -108,8 +109,8 @@ pub(super) async fn resolve_keyspace(
     find_serving_keyspace(attached, name)
 }
 
-/// Waits until the keyspace is usable locally, or is confirmed not to exist or to be in a restore.
-/// Returns the remaining timeout.
+/// Waits until the keyspace is usable locally, or until the system group confirms that it does not
+/// exist or is being restored. Returns the remaining timeout.
 async fn wait_for_keyspace(
     attached: &ClusterComponents,
     name: &str,

@@ -10,8 +10,8 @@ use super::generate::Command;
 /// The options of `SET` that need a strong keyspace.
 const STRONG_SET_OPTIONS: [&str; 5] = ["NX", "XX", "GET", "get", "KEEPTTL"];
 
-/// The Unix times in the templates start with these digits. They are centuries away, which exceeds the
-/// maximum TTL of a quorum keyspace.
+/// The leading digits of the Unix times in the templates. These times are centuries in the future,
+/// beyond the maximum TTL of a quorum keyspace.
 const DISTANT_TIMES: [&[u8]; 2] = [b"8000000000", b"9000000000"];
 
 static COMMANDS: LazyLock<BTreeMap<&str, CommandInfo>> =
@@ -37,13 +37,13 @@ impl KeyspaceKind {
         }
     }
 
-    /// Returns whether the command with this name works like in Redis. An unknown command does.
+    /// Returns whether the named command behaves as in Redis. Returns `true` for unknown commands.
     pub(super) fn supports_name(self, name: &str) -> bool {
         let Some(command) = COMMANDS.get(name) else { return true };
         match self {
             KeyspaceKind::OneShard => true,
-            // The patterns of `SORT` name keys in any shard, and `DBSIZE` may briefly miss a completed
-            // command across shards.
+            // The patterns of `SORT` name keys in any shard, and `DBSIZE` may briefly miss a
+            // completed command across shards.
             KeyspaceKind::Sharded => {
                 command.across_shards != Support::No
                     && !name.starts_with("sort")
@@ -55,7 +55,7 @@ impl KeyspaceKind {
         }
     }
 
-    /// Returns whether the command works like in Redis, with the options that it has.
+    /// Returns whether the command, including its options, behaves as in Redis.
     pub(super) fn supports(self, command: &Command) -> bool {
         let name = command.name();
         let is_distant = |word: &Vec<u8>| DISTANT_TIMES.iter().any(|time| word.starts_with(time));

@@ -185,7 +185,8 @@ fn action_on_wrong_type_is_rejected() {
     }
 }
 
-/// Returns the IDs of the collections that have element rows, and of those that are marked as garbage.
+/// Returns the IDs of the collections that have element rows, and the IDs of the collections that
+/// are marked as garbage.
 fn collections_with_rows(replica: &InMemoryReplica) -> [BTreeSet<CollectionId>; 2] {
     [CollectionId::of_element_key, CollectionId::of_garbage_key].map(|id_of| {
         let rows = replica.table.rows().filter(|row| row.keyspace == KeyspaceId::ELEMENTS);

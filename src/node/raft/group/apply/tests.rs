@@ -253,7 +253,7 @@ fn set_action(add: &'static str, remove: &'static str) -> Action {
     Action::UpdateSet(SetUpdate { add, remove: [Bytes::from(remove)].into(), seed: 7 })
 }
 
-/// Returns a replica in which the set "s" has the members "a" and "b", and reading it needs a fetch.
+/// Returns a replica whose set "s" has the members "a" and "b". Reading the set requires a fetch.
 fn replica_with_flushed_set() -> (TestReplica, ReadTarget) {
     let mut replica = TestReplica::new();
     replica.propose_transaction(&[("s", set_action("a", "x")), ("s", set_action("b", "x"))]);
