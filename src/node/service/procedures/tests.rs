@@ -305,7 +305,8 @@ async fn full_disk_does_not_hide_the_rejection_of_a_session() {
     let fixture = Fixture::new().await;
     let started_ms = fixture.node.local.env.wall_ms();
     let put = async |keyspace: &str, sequence: u64| {
-        let (client, acknowledged) = (ClientId(7), sequence - 1);
+        let client = ClientId(7);
+        let acknowledged = sequence - 1;
         let tag = SessionTag { client, started_ms, sequence, acknowledged, request: None };
         let guarantee = Guarantee::StrongWrite { expect: None, session: Some(tag) };
         let options = RequestOptions { guarantee, ..options(keyspace) };
