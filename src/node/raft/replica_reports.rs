@@ -192,7 +192,6 @@ impl ReplicaReporter {
             .filter(|group| leads_transactions(group))
             .filter_map(|group| group.machine.pending_transactions())
             .collect();
-        let has_transactions = !transactions.is_empty();
         let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
         let calls = groups.values().filter_map(|group| group.calls.as_ref());
         let parked = calls.map(|calls| calls.scheduler.parked_count()).sum();
@@ -219,7 +218,6 @@ impl ReplicaReporter {
             let before = std::mem::replace(contribution, value as u64);
             gauge.inc_by(contribution.wrapping_sub(before));
         }
-        let installing = count(|group| group.installing) as u64;
         let diverged = diverged_groups(&self.deps, host);
         let mut leaderless_long = self.leaderless.update(host.now, &leaderless);
         // A diverged replica ignores the leader that its group has.
@@ -232,17 +230,16 @@ impl ReplicaReporter {
             group.raft.is_leader()
                 && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
         });
-        let needs_expiry_scan = host.group_ids_matching(|group| needs_expiry_scan(group, now_ms));
-        let behind = self.lagging_followers(host, snapshots);
-        *self.deps.gateway.inbox(self.deps.index).stats.write() = GroupStats {
+        let stats = GroupStats {
             leaderless_long,
             diverged,
-            behind,
-            installing,
+            behind: self.lagging_followers(host, snapshots),
+            installing: count(|group| group.installing) as u64,
             leads_system,
-            needs_expiry_scan,
+            needs_expiry_scan: host.group_ids_matching(|group| needs_expiry_scan(group, now_ms)),
             time_ahead,
-            has_transactions,
+            has_transactions: !transactions.is_empty(),
         };
+        *self.deps.gateway.inbox(self.deps.index).stats.write() = stats;
     }
 }
