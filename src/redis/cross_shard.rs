@@ -141,7 +141,7 @@ async fn read_values(
             Err(error) => return Err(error),
         }
         if env.now() >= deadline {
-            let reason = "large values kept changing while they were read".to_owned();
+            let reason = "large values changed during every read attempt".to_owned();
             return Err(RequestError::Unfinished { reason });
         }
         large_values.clear();

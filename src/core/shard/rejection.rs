@@ -71,8 +71,8 @@ pub enum WriteRejection {
 pub enum ValueError {
     /// A get was applied to a set that cannot be returned as one JSON array.
     #[error(
-        "get returns a set only if it has at most 10,000 members, of at most 1 MiB in total, and all \
-         are UTF-8; read it in pages with `coterie elements`, ListElements or ?elements=true"
+        "get returns a set only if it has at most 10,000 members that total at most 1 MiB and \
+         are all UTF-8; read it in pages with `coterie elements`, ListElements or ?elements=true"
     )]
     SetNeedsPaging = 1,
     /// A set update was applied to a value that is not a set.

@@ -15,7 +15,7 @@ use crate::types::{Key, ROW_OVERHEAD_BYTES};
 /// The number of elements of a removed collection that are read at a time.
 const PAGE_ROWS: usize = 16;
 
-/// The maximum length of a key name that does not count as data.
+/// The number of bytes of each key name that do not count as data.
 const UNCOUNTED_KEY_BYTES: usize = 128;
 
 /// The values of one row before and after a group of writes.
