@@ -89,8 +89,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         let result = result.inspect_err(|error| report.set_error(error));
         reply_bytes += report.size_bytes();
         let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
-        let is_out_of_space =
-            result.as_ref().is_err_and(exceeds_call_limit) || report.is_incomplete();
+        let is_out_of_space = result.as_ref().is_err_and(exceeds_call_limit);
         let reply = result.unwrap_or_else(RespValue::from);
         reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
 
@@ -142,8 +141,13 @@ fn may_remove_elements(unit: &Unit, keys: &BTreeSet<Key>) -> bool {
 }
 
 fn exceeds_call_limit(error: &CommandError) -> bool {
-    use TransactionError::{MemoryLimitExceeded, WritesTooLarge};
-    matches!(error, CommandError::Transaction(WritesTooLarge { .. } | MemoryLimitExceeded { .. }))
+    use TransactionError::{MemoryLimitExceeded, TooManyAuditedKeys, WritesTooLarge};
+    matches!(
+        error,
+        CommandError::Transaction(
+            WritesTooLarge { .. } | MemoryLimitExceeded { .. } | TooManyAuditedKeys { .. }
+        )
+    )
 }
 
 /// Executes a unit. If it fails, it has no effect.

@@ -83,6 +83,7 @@ impl Failure {
                 TransactionError::InvalidKeyLength { bytes: 1.., .. }
                 | TransactionError::ValueTooLarge { .. }
                 | TransactionError::WritesTooLarge { .. }
+                | TransactionError::TooManyAuditedKeys { .. }
                 | TransactionError::MemoryLimitExceeded { .. } => Failure::TooLarge,
                 TransactionError::DiskFull => Failure::DiskFull,
                 _ => Failure::Other,
@@ -138,11 +139,6 @@ impl UnitReport {
     /// Returns whether there is nothing to report.
     pub(crate) fn is_empty(&self) -> bool {
         self.failure.is_none() && self.commands.is_empty()
-    }
-
-    /// Returns whether a command has accessed more keys than the call could record.
-    pub(crate) fn is_incomplete(&self) -> bool {
-        self.commands.iter().any(|command| command.accesses.is_incomplete())
     }
 
     /// Returns an upper bound on the size of the encoded report.

@@ -15,6 +15,8 @@ pub struct TestDatabase {
     pub shard: MemoryShard,
     /// The limits of scripts.
     pub script_limits: ScriptLimits,
+    /// Whether the keys of scripts are recorded for the audit log.
+    pub is_audited: bool,
 }
 
 /// Splits a command at whitespace. `""` is the empty argument.
@@ -50,7 +52,8 @@ impl TestDatabase {
     /// Panics if the call is aborted.
     pub fn execute(&mut self, units: Vec<Unit>) -> BatchReply {
         let input =
-            Batch { units, script_limits: Some(self.script_limits), is_audited: true }.encode();
+            Batch { units, script_limits: Some(self.script_limits), is_audited: self.is_audited }
+                .encode();
         let output = self.shard.transact(|transaction| RedisProcedure.execute(&input, transaction));
         let output = output.expect("the call should not be aborted");
         BatchReply::decode(output.reply).expect("the reply should decode")

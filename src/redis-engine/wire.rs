@@ -133,7 +133,7 @@ mod tests {
         let publications = vec![Publication { channel: "c".into(), message: "m".into() }];
         let mut denied = CommandReport { position: 1, ..CommandReport::default() };
         denied.failure = Some(Failure::Denied("k".into()));
-        denied.accesses.read.keys.insert("r".into());
+        denied.accesses.read.insert("r".into());
         let failure = Some(Failure::Discarded);
         let reports = vec![UnitReport { position: 2, failure, commands: vec![denied] }];
         BatchReply { replies, blocked, publications, reports }

@@ -1,12 +1,14 @@
 //! The audit log: records changes and rejected requests as one JSON object per line.
 //!
-//! * Requests never wait for the disk. Lines are queued in memory and written by a dedicated
-//!   thread. If the queue is full, lines are dropped and a `lines_lost` event reports how many.
+//! * Requests never wait for the disk. Events are queued in memory and written by a dedicated
+//!   thread. If the queue is full, events are dropped and a `lines_lost` event counts their lines.
 //! * Any client can trigger rejections, so the logging of rejections is rate limited per user, with
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
 //!   them.
-//! * Every field that a client controls has a size limit. The lines per event are limited too.
+//! * Every field that a client controls has a size limit.
+//! * Every key of a request has its own line. The writer thread formats these lines in chunks, so
+//!   a queued event needs memory only for its keys.
 //! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
 //! The log contains no secrets: a [`Caller`](coterie_core::cluster::access::Caller) holds only the
@@ -29,7 +31,7 @@ use coterie_core::cluster::access::AccessError;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::rejection::MAX_NAME_BYTES;
 use coterie_core::kv::RequestError;
-use coterie_core::shard::procedure::accesses::MAX_AUDITED_KEY_BYTES;
+use coterie_core::shard::procedure::accesses::{MAX_AUDITED_KEY_BYTES, shorten_for_audit};
 use coterie_core::types::{Key, hex};
 use coterie_proto::v1::Activity;
 use futures_util::future::OptionFuture;
@@ -40,11 +42,14 @@ use tokio::sync::oneshot;
 
 use crate::context::env::Env;
 
-/// Maximum total size of the lines waiting to be written.
+/// Maximum total size of the queued events, excluding the largest.
+///
+/// The size limit of requests bounds the largest event. It is excluded so that one large request
+/// cannot fill the queue and cause the loss of its own lines or of the following ones.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
 
-/// Maximum number of keys, and therefore of lines, that one event logs.
-const MAX_KEYS_PER_EVENT: usize = 1000;
+/// The writer thread writes its formatted lines once they reach this size.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum size of the `request` field before its control characters are escaped.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
@@ -112,7 +117,7 @@ pub struct AuditEvent {
     /// The keys that the request accessed. One log line is written per key. If access was denied,
     /// only the first key is logged.
     pub(crate) keys: Vec<Key>,
-    /// The total number of keys, if `keys` holds only some of them.
+    /// The total number of keys, if the request was denied and `keys` holds only the first.
     pub(crate) key_count: usize,
     /// `read` or `write`, if `keys` were accessed by a script or by `SORT`.
     pub(crate) access: Option<&'static str>,
@@ -181,43 +186,40 @@ impl AuditEvent {
         part
     }
 
-    /// Formats the log line for `key`.
-    fn format_line(&self, wall_ms: u64, key: Option<&Key>) -> String {
+    /// Formats the fields that all lines of the event share.
+    fn to_queued(&self, wall_ms: u64) -> QueuedEvent {
         // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
         // fill the disk by sending huge names.
         let keyspace = self.keyspace.as_deref();
         let keyspace = keyspace.or((!self.keys.is_empty()).then_some(DEFAULT_KEYSPACE_NAME));
         let keyspace = keyspace.filter(|name| name.len() <= MAX_NAME_BYTES);
-        // For a scan, `key` is the key prefix. Omit the field if the prefix is empty, which means a
-        // scan of all keys.
-        let key = key.filter(|key| !key.0.is_empty());
         let shortened_request = self.request.as_ref().and_then(shorten_request);
-        let is_truncated = shortened_request.is_some()
-            || key.is_some_and(|key| key.0.len() > MAX_AUDITED_KEY_BYTES);
-        let key = key.map(|key| format_key(key.as_bytes()));
-        let key_count = self.key_count.max(self.keys.len());
-        let has_omitted_keys = key_count > self.keys.len().min(MAX_KEYS_PER_EVENT);
-        let (key_field, key) = key.unzip();
-        let fields = [
+        let is_request_truncated = shortened_request.is_some();
+        let leading = [
             ("event", Some(self.event.into())),
             ("command", self.command.map(Value::from)),
             ("user", self.user.as_deref().map(|user| text_prefix(user, MAX_TEXT_BYTES).into())),
             ("address", self.address.map(|address| address.to_string().into())),
             ("keyspace", keyspace.map(Value::from)),
-            (key_field.unwrap_or_default(), key.map(Value::from)),
-            ("keys", has_omitted_keys.then(|| key_count.into())),
+        ];
+        let trailing = [
+            ("keys", (self.key_count > self.keys.len()).then(|| self.key_count.into())),
             ("access", self.access.map(Value::from)),
             ("request", shortened_request.or_else(|| self.request.clone())),
-            ("truncated", is_truncated.then_some(Value::Bool(true))),
             ("count", self.count.map(Value::from)),
             ("outcome", self.outcome.map(Value::from)),
             ("error", self.error.map(Value::from)),
         ];
-        format_json_line(wall_ms, &self.log.node, &fields)
+        QueuedEvent {
+            head: format_line_start(wall_ms, &self.log.node, &leading),
+            keys: self.keys.iter().map(shorten_for_audit).collect(),
+            tail: format_fields(&trailing),
+            is_request_truncated,
+        }
     }
 
-    /// Queues one line for each key, unless the event has no outcome or is suppressed.
-    fn push_lines(&self) {
+    /// Queues the event, unless it has no outcome or is suppressed.
+    fn enqueue(&self) {
         let Some(outcome) = self.outcome else { return };
         let wall_ms = self.log.env.wall_ms();
         if REJECTION_OUTCOMES.contains(&outcome) {
@@ -230,18 +232,54 @@ impl AuditEvent {
                 return;
             }
         }
-        match &self.keys[..self.keys.len().min(MAX_KEYS_PER_EVENT)] {
-            [] => self.log.push(&self.format_line(wall_ms, None)),
-            keys => {
-                keys.iter().for_each(|key| self.log.push(&self.format_line(wall_ms, Some(key))))
-            }
-        }
+        self.log.push(self.to_queued(wall_ms));
     }
 }
 
 impl Drop for AuditEvent {
     fn drop(&mut self) {
-        self.push_lines();
+        self.enqueue();
+    }
+}
+
+/// An event in the queue. It produces one line for each key, or one line if it has no keys.
+#[derive(Default)]
+struct QueuedEvent {
+    /// The formatted start of each line, up to the key.
+    head: String,
+    keys: Vec<Key>,
+    /// The formatted fields that follow the key.
+    tail: String,
+    is_request_truncated: bool,
+}
+
+impl QueuedEvent {
+    fn size_bytes(&self) -> usize {
+        let keys = self.keys.iter().map(|key| size_of::<Key>() + key.as_bytes().len());
+        size_of::<QueuedEvent>() + self.head.len() + self.tail.len() + keys.sum::<usize>()
+    }
+
+    fn line_count(&self) -> usize {
+        self.keys.len().max(1)
+    }
+
+    /// Formats the lines on demand.
+    fn lines(&self) -> impl Iterator<Item = String> {
+        (0..self.line_count()).map(move |index| self.format_line(self.keys.get(index)))
+    }
+
+    fn format_line(&self, key: Option<&Key>) -> String {
+        // For a scan, `key` is the key prefix. Omit the field if the prefix is empty, which means a
+        // scan of all keys.
+        let key = key.map(|key| key.as_bytes()).filter(|key| !key.is_empty());
+        let is_truncated =
+            self.is_request_truncated || key.is_some_and(|key| key.len() > MAX_AUDITED_KEY_BYTES);
+        let (key_field, key) = key.map(format_key).unzip();
+        let fields = format_fields(&[
+            (key_field.unwrap_or_default(), key.map(Value::from)),
+            ("truncated", is_truncated.then_some(Value::Bool(true))),
+        ]);
+        format!("{}{fields}{}}}\n", self.head, self.tail)
     }
 }
 
@@ -291,15 +329,20 @@ fn shorten_strings(value: &Value) -> Value {
     }
 }
 
-/// Formats a JSON object with the time, the node, and then the fields that have a value, in order.
-fn format_json_line(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)]) -> String {
+/// Formats the start of a JSON object: the time, the node, and then `fields`.
+fn format_line_start(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)]) -> String {
     let seconds = i64::try_from(wall_ms / 1000).unwrap_or(i64::MAX);
     let second = Timestamp { seconds, nanos: 0 }.to_string();
     let time = format!("{}.{:03}Z", second.trim_end_matches('Z'), wall_ms % 1000);
-    let first = [("time", Some(time.into())), ("node", Some(node.into()))];
-    let all = first.iter().chain(fields);
-    let pairs = all.filter_map(|(name, value)| Some(format!("\"{name}\":{}", value.as_ref()?)));
-    escape_control_chars(&format!("{{{}}}", pairs.collect::<Vec<_>>().join(","))) + "\n"
+    let node = format_fields(&[("node", Some(node.into()))]);
+    format!("{{\"time\":\"{time}\"{node}{}", format_fields(fields))
+}
+
+/// Formats the fields that have a value as JSON, each preceded by a comma.
+fn format_fields(fields: &[(&str, Option<Value>)]) -> String {
+    let pairs =
+        fields.iter().filter_map(|(name, value)| Some(format!(",\"{name}\":{}", value.as_ref()?)));
+    escape_control_chars(&pairs.collect::<String>())
 }
 
 /// Escapes control characters. The result is also valid inside a JSON string.
@@ -325,11 +368,15 @@ pub struct AuditLog {
     writer_exited: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
-/// Audit lines that are waiting for the writer thread, and the counters of queued and dropped
+/// Audit events that are waiting for the writer thread, and the counters of queued and dropped
 /// lines.
 #[derive(Default)]
 struct AuditQueue {
-    lines: Vec<u8>,
+    events: Vec<QueuedEvent>,
+    /// The size of the largest of `events`.
+    largest_event_bytes: usize,
+    /// The total size of the other `events`.
+    other_event_bytes: usize,
     /// Number of lines queued since startup.
     count: u64,
     /// Two counts of lines omitted from the log since startup. Index 0 counts lines dropped because
@@ -414,14 +461,19 @@ impl AuditLog {
         Activity::new("audit log", state, detail)
     }
 
-    /// Queues a line for the writer thread. If the queue is full, drops the line and counts it.
-    fn push(&self, line: &str) {
+    /// Queues an event for the writer thread. If the queue is full, drops it and counts its lines.
+    fn push(&self, event: QueuedEvent) {
+        let bytes = event.size_bytes();
+        let line_count = event.line_count() as u64;
         let mut queue = self.queue.lock();
-        if queue.lines.len() + line.len() > MAX_QUEUE_BYTES {
-            queue.missing[0] += 1;
+        let other_event_bytes = queue.other_event_bytes + bytes.min(queue.largest_event_bytes);
+        if other_event_bytes > MAX_QUEUE_BYTES {
+            queue.missing[0] += line_count;
         } else {
-            queue.count += 1;
-            queue.lines.extend_from_slice(line.as_bytes());
+            queue.count += line_count;
+            queue.other_event_bytes = other_event_bytes;
+            queue.largest_event_bytes = queue.largest_event_bytes.max(bytes);
+            queue.events.push(event);
         }
         drop(queue);
         self.lines_queued.notify_one();
@@ -431,38 +483,54 @@ impl AuditLog {
     fn run_writer(&self, mut target: AuditFile) {
         let mut last_report_s = 0;
         loop {
-            let lines = self.take_lines(&mut last_report_s);
-            let mut offset = 0;
-            if lines.is_empty() {
+            let events = self.take_events(&mut last_report_s);
+            if events.is_empty() {
                 return;
             }
-            // Retry from the same offset, so that no line is lost or duplicated.
-            while let Err(error) = target.append(&lines, &mut offset) {
-                let mut queue = self.queue.lock();
-                if queue.failure.replace(error.to_string()).is_none() {
-                    tracing::warn!(%error,
-                        "failed to write the audit log, so events may be missing from it; check \
-                         the --audit-log destination");
+            let mut lines = events.iter().flat_map(|event| event.lines()).peekable();
+            let mut chunk = String::new();
+            while let Some(line) = lines.next() {
+                chunk.push_str(&line);
+                if chunk.len() >= CHUNK_BYTES || lines.peek().is_none() {
+                    if !self.write_with_retries(&mut target, chunk.as_bytes()) {
+                        return;
+                    }
+                    chunk.clear();
                 }
-                if queue.is_closed {
-                    return;
-                }
-                drop(queue);
-                // Wait before retrying. Sleep instead of waiting on the condvar, because a newly
-                // queued line should not trigger an early retry.
-                std::thread::park_timeout(POLL_INTERVAL);
             }
-            self.queue.lock().failure = None;
         }
     }
 
-    /// Waits for queued lines and takes them. Returns an empty buffer once the log is closed and
-    /// drained.
+    /// Writes `lines`, and retries after errors. Returns `false` if a write fails after the log was
+    /// closed.
+    fn write_with_retries(&self, target: &mut AuditFile, lines: &[u8]) -> bool {
+        let mut offset = 0;
+        // Retry from the same offset, so that no line is lost or duplicated.
+        while let Err(error) = target.append(lines, &mut offset) {
+            let mut queue = self.queue.lock();
+            if queue.failure.replace(error.to_string()).is_none() {
+                tracing::warn!(%error,
+                    "failed to write the audit log, so events may be missing from it; check the \
+                     --audit-log destination");
+            }
+            if queue.is_closed {
+                return false;
+            }
+            drop(queue);
+            // Wait before retrying. Sleep instead of waiting on the condvar, because a newly queued
+            // event should not trigger an early retry.
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+        self.queue.lock().failure = None;
+        true
+    }
+
+    /// Waits for queued events and takes them. Returns no events once the log is closed and drained.
     ///
     /// If lines were dropped or suppressed, appends an event that reports how many. This happens at
     /// most once per second, and on close. `last_report_s` is the Unix time in seconds of the
     /// previous report.
-    fn take_lines(&self, last_report_s: &mut u64) -> Vec<u8> {
+    fn take_events(&self, last_report_s: &mut u64) -> Vec<QueuedEvent> {
         let mut queue = self.queue.lock();
         loop {
             let wall_ms = self.env.wall_ms();
@@ -474,12 +542,14 @@ impl AuditLog {
                     let count = missing[kind] - reported[kind];
                     let fields =
                         [("event", Some(GAP_EVENTS[kind].into())), ("count", Some(count.into()))];
-                    let gap = format_json_line(wall_ms, &self.node, &fields);
-                    queue.lines.extend_from_slice(gap.as_bytes());
+                    let head = format_line_start(wall_ms, &self.node, &fields);
+                    queue.events.push(QueuedEvent { head, ..QueuedEvent::default() });
                 }
             }
-            if queue.is_closed || !queue.lines.is_empty() {
-                return std::mem::take(&mut queue.lines);
+            if queue.is_closed || !queue.events.is_empty() {
+                queue.largest_event_bytes = 0;
+                queue.other_event_bytes = 0;
+                return std::mem::take(&mut queue.events);
             }
             // Suppressed rejections do not signal the condvar, so wake up periodically to report
             // them.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::shard::procedure::accesses::{KeyAccesses, RecordedKeys};
+use coterie_core::shard::procedure::accesses::KeyAccesses;
 use coterie_core::types::Key;
 
 use crate::config::Config;
@@ -109,9 +109,8 @@ impl AuditService {
             Some(_) if part.is_partial => OUTCOME_PARTIAL,
             Some(_) => OUTCOME_FAILED,
         };
-        let log_keys = |keys: Vec<Key>, omitted: usize, access: Option<&'static str>| {
+        let log_keys = |keys: Vec<Key>, access: Option<&'static str>| {
             let mut event = new_event();
-            event.key_count = keys.len() + omitted;
             event.keys = keys;
             event.access = access;
             event.outcome = Some(outcome);
@@ -121,12 +120,8 @@ impl AuditService {
         let mut has_logged = false;
         if let Some(accesses) = part.accesses.as_deref().filter(|_| is_audited) {
             for (access, recorded) in [("read", &accesses.read), ("write", &accesses.written)] {
-                if *recorded != RecordedKeys::default() {
-                    log_keys(
-                        recorded.keys.iter().cloned().collect(),
-                        recorded.omitted,
-                        Some(access),
-                    );
+                if !recorded.is_empty() {
+                    log_keys(recorded.iter().cloned().collect(), Some(access));
                     has_logged = true;
                 }
             }
@@ -138,7 +133,7 @@ impl AuditService {
             event.keys = vec![key];
             event.outcome = Some(OUTCOME_DENIED);
         } else if is_audited && !has_logged {
-            log_keys(if part.accesses.is_some() { Vec::new() } else { part.keys }, 0, None);
+            log_keys(if part.accesses.is_some() { Vec::new() } else { part.keys }, None);
         }
     }
 

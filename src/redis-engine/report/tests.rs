@@ -5,6 +5,10 @@ use super::*;
 use crate::batch::Unit;
 use crate::testing::{TestDatabase, parse_command};
 
+fn audited_database() -> TestDatabase {
+    TestDatabase { is_audited: true, ..TestDatabase::default() }
+}
+
 /// Executes one command, or several as a transaction.
 fn report(database: &mut TestDatabase, commands: &[&str]) -> UnitReport {
     let unit = match commands {
@@ -32,7 +36,7 @@ fn each_command_has_its_own_failure() {
         (vec![FORGED_DENIAL, "GET secret", "GET k"], vec![discarded(), denied(), discarded()]),
     ];
     for (commands, expected) in cases {
-        let mut database = TestDatabase::default();
+        let mut database = audited_database();
         database.shard.denied.insert((Permission::Read, "secret".into()));
         let report = report(&mut database, &commands);
         let failures = (0..commands.len()).map(|position| report.failure_of(position).cloned());
@@ -48,33 +52,40 @@ fn full_disk_fails_every_command_of_a_transaction() {
     assert_eq!([0, 1].map(|position| report.failure_of(position)), [Some(&Failure::DiskFull); 2]);
 }
 
-/// Returns a script that reads `count` keys and then writes one.
+/// Returns a script that writes one key, and then reads `count` keys and ignores any errors.
 fn reading_script(count: usize) -> Unit {
-    let script = "local keys = {} for i = 1, ARGV[1] do keys[i] = i end \
-                  redis.call('mget', unpack(keys)) redis.call('set', 'target', 1)";
+    let script = "redis.call('set', 'target', 1) \
+                  for i = 1, tonumber(ARGV[1]) do redis.pcall('get', i) end";
     let arguments = ["EVAL", script, "0", &count.to_string()];
     Unit::Command(arguments.iter().map(|argument| Argument::new(argument.as_bytes())).collect())
 }
 
 #[test]
-fn reads_beyond_the_limit_are_counted_and_do_not_hide_a_write() {
-    let reply = TestDatabase::default().execute(vec![reading_script(3000)]);
-    let KeyAccesses { read, written, .. } = &reply.reports[0].commands[0].accesses;
-    assert!(read.omitted > 0);
-    assert_eq!(read.keys.len() + read.omitted, 3000);
-    assert_eq!(Vec::from_iter(&written.keys), [&Key::from("target")]);
+fn script_fails_if_its_keys_cannot_be_recorded() {
+    let mut database = audited_database();
+    let reply = database.execute(vec![reading_script(6000)]);
+    let error = reply.replies[0].error_text().expect("an error");
+    assert!(error.contains("audited keyspace"), "{error}");
+    assert_eq!(reply.reports[0].failure_of(0), Some(&Failure::TooLarge));
+    database.check("EXISTS target", "0");
+
+    database.is_audited = false;
+    database.execute(vec![reading_script(6000)]);
+    database.check("EXISTS target", "1");
 }
 
 #[test]
 fn script_does_not_share_its_limit_with_earlier_scripts() {
-    let reply = TestDatabase::default().execute(vec![reading_script(1500); 2]);
+    let reply = audited_database().execute(vec![reading_script(3000); 2]);
     assert_eq!(reply.replies.len(), 1, "the second script must be sent again");
-    assert!(!reply.reports[0].is_incomplete());
+    let KeyAccesses { read, written, .. } = &reply.reports[0].commands[0].accesses;
+    assert_eq!(read.len(), 3000);
+    assert_eq!(Vec::from_iter(written), [&Key::from("target")]);
 }
 
 #[test]
 fn long_keys_are_shortened() {
     let commands = ["EVAL redis.call('get',string.rep('k',1e5)) 0"];
-    let report = report(&mut TestDatabase::default(), &commands);
+    let report = report(&mut audited_database(), &commands);
     assert!((2048..3072).contains(&report.size_bytes()), "{}", report.size_bytes());
 }

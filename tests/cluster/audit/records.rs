@@ -173,7 +173,7 @@ fn scripts_and_sort_are_audited_with_the_keys_that_they_access() {
 }
 
 #[test]
-fn lines_and_their_number_are_bounded() {
+fn lines_are_bounded_and_every_key_has_one() {
     let audited = AuditedNode::start();
     let long = "x".repeat(1 << 20);
     let keys: Vec<String> = (0..2000).map(|number| number.to_string()).collect();
@@ -190,9 +190,27 @@ fn lines_and_their_number_are_bounded() {
     let truncated: Vec<Value> =
         events.iter().filter(|event| event["truncated"] == true).cloned().collect();
     assert_eq!(summarize(&truncated, "event"), ["read_call", "write_call", "DropKeyspace"]);
-    let deletes: Vec<&Value> = events.iter().filter(|event| event["command"] == "del").collect();
-    assert_eq!(deletes.len(), 1000);
-    assert_eq!(deletes[0]["keys"], 2000);
+    let deletes: Vec<Value> =
+        events.into_iter().filter(|event| event["command"] == "del").collect();
+    assert_eq!(summarize(&deletes, "key"), keys);
+}
+
+#[test]
+fn padding_a_script_does_not_hide_a_key() {
+    let audited = AuditedNode::start();
+    let script = "for i = 1, tonumber(ARGV[1]) do redis.call('get', string.rep('k', 100) .. i) end \
+                  return redis.call('get', 'salary')";
+    let mut redis = audited.redis();
+    assert_eq!(redis.pipeline("SET salary 7"), "OK");
+    // Commands are split at spaces, so the script uses tabs.
+    let script = script.replace(' ', "\t");
+    assert_eq!(redis.pipeline(&format!("EVAL {script} 0 1200")), "7");
+    assert_eq!(redis.pipeline(&format!("EVAL {script} 0 2000")), "ERR");
+    drop(redis);
+
+    let mut events = audited.stop();
+    events.retain(|event| event["key"] == "salary");
+    assert_eq!(summarize(&events, "command outcome"), ["set done", "eval done"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange, Page};
 use crate::load::disk_space::DiskSpace;
 use crate::rng::SplitMix64;
-use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses};
+use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses, MAX_RECORDED_BYTES};
 use crate::shard::procedure::growth::{RowChange, required_disk_space};
 use crate::shard::procedure::rows::{
     MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
@@ -146,6 +146,15 @@ pub enum TransactionError {
     /// The writes of the call no longer fit into one log entry.
     #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
     WritesTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The call accesses more keys than it can [record](ShardTransaction::record_accesses).
+    #[error(
+        "the request accesses more than {max_bytes} bytes of keys in an audited keyspace and had no \
+         effect; split it into smaller requests"
+    )]
+    TooManyAuditedKeys {
         /// The limit.
         max_bytes: usize,
     },
@@ -563,11 +572,15 @@ impl<'a> ShardTransaction<'a> {
         if self.environment.is_locked(key, permission == Permission::Write) {
             return Err(self.abort(AbortReason::Locked(key.clone())));
         }
-        self.recorder.borrow_mut().record(permission, key);
+        if !self.recorder.borrow_mut().try_record(permission, key) {
+            return Err(TransactionError::TooManyAuditedKeys { max_bytes: MAX_RECORDED_BYTES });
+        }
         Ok(())
     }
 
     /// Records the keys that pass [`Self::check_access`], until [`Self::take_accesses`] is called.
+    ///
+    /// An access that exceeds the size limit of the record fails, so that no key goes unrecorded.
     pub fn record_accesses(&mut self) {
         self.recorder.get_mut().is_enabled = true;
     }

@@ -22,15 +22,16 @@ fn new_audit_log_without_writer() -> Arc<AuditLog> {
 }
 
 fn take_json_lines(log: &AuditLog) -> Vec<Value> {
-    let lines = String::from_utf8(log.take_lines(&mut 0)).expect("valid UTF-8");
-    lines.lines().map(|line| serde_json::from_str(line).expect("valid JSON")).collect()
+    let events = log.take_events(&mut 0);
+    let lines = events.iter().flat_map(|event| event.lines());
+    lines.map(|line| serde_json::from_str(&line).expect("valid JSON")).collect()
 }
 
 fn format_modified_event(change: impl FnOnce(&mut AuditEvent)) -> String {
     let mut event =
         AuditEvent::new(&new_audit_log_without_writer(), "put", Some(([10, 0, 0, 9], 4711).into()));
     change(&mut event);
-    let line = event.format_line(WALL_MS, event.keys.first());
+    let line = event.to_queued(WALL_MS).format_line(event.keys.first());
     line.strip_suffix('\n').expect("line should end with a newline").to_owned()
 }
 
@@ -167,17 +168,29 @@ fn denied_request_logs_a_single_line() {
 }
 
 #[test]
+fn event_larger_than_the_queue_loses_no_lines() {
+    let log = new_audit_log_without_writer();
+    let key_count = MAX_QUEUE_BYTES / MAX_AUDITED_KEY_BYTES + 1;
+    drop(AuditEvent::new(&log, "put", None));
+    AuditEvent::new(&log, "read_call", None).keys =
+        vec![Key::from("x".repeat(MAX_AUDITED_KEY_BYTES).as_str()); key_count];
+    drop(AuditEvent::new(&log, "get", None));
+    assert_eq!(log.queued_and_dropped_line_counts(), (key_count as u64 + 2, 0));
+}
+
+#[test]
 fn dropped_lines_are_counted_and_reported() {
     let log = new_audit_log_without_writer();
-    let long = format!("\"{}\"\n", "x".repeat(MAX_QUEUE_BYTES / 2));
-    for _ in 0..4 {
-        log.push(&long);
+    let head = format!("{{\"padding\":\"{}\"", "x".repeat(MAX_QUEUE_BYTES / 2));
+    for key_count in [0, 0, 1, 2] {
+        let keys = vec![Key::from("k"); key_count];
+        log.push(QueuedEvent { head: head.clone(), keys, ..QueuedEvent::default() });
     }
-    assert_eq!(log.queued_and_dropped_line_counts(), (1, 3));
+    assert_eq!(log.queued_and_dropped_line_counts(), (2, 3));
     let logged = take_json_lines(&log);
     assert_eq!(
-        (logged.len(), &logged[1]["event"], &logged[1]["count"]),
-        (2, &json!(GAP_EVENTS[0]), &json!(3))
+        (logged.len(), &logged[2]["event"], &logged[2]["count"]),
+        (3, &json!(GAP_EVENTS[0]), &json!(3))
     );
     log.queue.lock().is_closed = true;
     assert_eq!(take_json_lines(&log), [] as [Value; 0]);
