@@ -82,6 +82,16 @@ pub(crate) async fn execute(
         {
             return error;
         }
+        let write = match operation {
+            CrossShardOperation::Set => Some(Operation::Put { value: Bytes::new(), ttl: None }),
+            CrossShardOperation::Delete => Some(Operation::Delete),
+            _ => None,
+        };
+        if let Some(write) = write
+            && let Err(error) = database.authorize_each_key(&write, &mut items.iter().copied())
+        {
+            return error;
+        }
         if operation != CrossShardOperation::SetIfAllAbsent {
             return execute_in_each_shard(database, command, &items).await;
         }

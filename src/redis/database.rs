@@ -286,6 +286,22 @@ impl<'a> Database<'a> {
         Ok(())
     }
 
+    /// Checks the permissions for `operation` on all keys of a command that is divided into
+    /// requests, so that it is not applied in part. Each group starts with a key.
+    pub(crate) fn authorize_each_key(
+        &self,
+        operation: &Operation,
+        groups: &mut dyn Iterator<Item = &[Argument]>,
+    ) -> Result<(), RespValue> {
+        let mut requests = groups.map(|group| Request {
+            key: to_key(&group[0]),
+            operation: operation.clone(),
+            options: self.options.clone(),
+        });
+        let service = self.client.node.requests();
+        service.authorize_batch(&self.options, &mut requests).map_err(error_reply)
+    }
+
     /// Checks that the caller may read all keys and, if `writes` is true, write them.
     pub(crate) fn authorize_all_keys(&self, writes: bool) -> Result<(), RequestError> {
         let required =

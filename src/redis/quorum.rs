@@ -178,6 +178,19 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
     if let Err(error) = database.check_sizes(&command.arguments[0], &mut command.groups.clone()) {
         return error;
     }
+    // The requests that the command makes for each key. A denied read-only command has no effect.
+    let operations = match command.operation {
+        QuorumOperation::Read(_) => Vec::new(),
+        QuorumOperation::Write(KeyWrite::Delete) => {
+            vec![Operation::Get { one: false }, Operation::Delete]
+        }
+        QuorumOperation::Write(_) => vec![Operation::Put { value: Bytes::new(), ttl: None }],
+    };
+    for operation in &operations {
+        if let Err(error) = database.authorize_each_key(operation, &mut command.groups.clone()) {
+            return error;
+        }
+    }
     let mut replies = Vec::new();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
     let succeeded = replies.iter().filter(|reply| reply.error_text().is_none()).count();

@@ -242,7 +242,7 @@ impl RequestService {
     ///
     /// # Errors
     /// [`RequestError::Denied`]. Any other problem is reported per item when the batch runs.
-    pub(crate) fn authorize_batch(
+    pub fn authorize_batch(
         &self,
         options: &RequestOptions,
         items: &mut dyn Iterator<Item = Request>,

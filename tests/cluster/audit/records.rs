@@ -272,3 +272,41 @@ fn administrative_commands_and_denials_are_logged_without_an_audited_keyspace() 
     assert_eq!(kill["request"]["arguments"], serde_json::json!(["USER", "app"]));
     assert_eq!(kill["count"], 1);
 }
+
+#[test]
+fn multi_key_write_with_a_denied_key_has_no_effect() {
+    let cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
+    let cluster = start_prepared_cluster_securely(cluster);
+    let node = &cluster.nodes[0];
+    let run = |command: &str| {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
+        assert_eq!(code, 0, "{command}: {error}");
+        output.trim().to_owned()
+    };
+    run("keyspace create sharded --mode strong --shards 2");
+    run("role create app");
+    run("role grant app read,write --keyspace default --prefix app:");
+    run("role grant app read,write --keyspace sharded --prefix app:");
+    run("user create app --role app");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let proxy = start_tls_proxy(&runtime, node);
+    let mut app = RespConnection::open(proxy);
+    assert_eq!(app.call(format!("AUTH {}", run("token create app"))), "+OK");
+
+    // With more than 100 keys, a command is divided by shard.
+    let keys: Vec<String> = (0..101).map(|number| format!("app:{number}")).collect();
+    let pairs = format!("{} v", keys.join(" v "));
+    let keys = keys.join(" ");
+    for keyspace in ["default", "sharded"] {
+        let commands = format!("SELECT {keyspace}; EXISTS {keys}");
+        wait_until("the keyspace serves", WAIT_TIMEOUT, || match app.pipeline(&commands) {
+            reply if reply == "OK; 0" => Ok(()),
+            reply => Err(reply),
+        });
+        let commands = format!("MSET {pairs} other v; EXISTS {keys}");
+        assert_eq!(app.pipeline(&commands), "NOPERM; 0", "{keyspace}");
+        let commands = format!("MSET {pairs}; DEL {keys} other; EXISTS {keys}");
+        assert_eq!(app.pipeline(&commands), "OK; NOPERM; 101", "{keyspace}");
+    }
+}
