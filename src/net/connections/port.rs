@@ -165,16 +165,10 @@ pub async fn serve(
                 let mut protocol = protocol.clone();
                 handler.configure_connection(&mut protocol);
                 let guard = connections.register();
-                let state = Arc::clone(&guard.0);
                 let service = ConnectionService { handler: Arc::clone(&handler), guard, rejection: None };
                 let listener_tls = listener_tls.clone();
                 let connection = serve_connection(stream, protocol, service, listener_tls, stopped.clone());
-                let mut connection = Box::pin(check_polls(connection));
-                tasks.spawn(poll_fn(move |context| {
-                    // `MeteredStream` limits the input that is read in one poll of the task.
-                    state.unyielded_bytes.store(0, Ordering::Relaxed);
-                    connection.as_mut().poll(context)
-                }));
+                tasks.spawn(check_polls(connection));
             }
         }
     }
@@ -214,9 +208,26 @@ fn log_task_panic(result: Result<(), JoinError>) {
     }
 }
 
-/// Serves one connection: performs the TLS handshake if the client starts one, then serves RESP or
-/// HTTP, depending on the first application bytes.
-async fn serve_connection(
+/// Serves one connection, and resets the input limit of its [`MeteredStream`] before every poll.
+fn serve_connection(
+    stream: TcpStream,
+    protocol: HttpServerBuilder,
+    service: ConnectionService,
+    listener_tls: ListenerTls,
+    stopped: watch::Receiver<()>,
+) -> impl Future<Output = ()> {
+    let state = Arc::clone(&service.guard.0);
+    let mut connection =
+        Box::pin(negotiate_and_serve(stream, protocol, service, listener_tls, stopped));
+    poll_fn(move |context| {
+        state.unyielded_bytes.store(0, Ordering::Relaxed);
+        connection.as_mut().poll(context)
+    })
+}
+
+/// Performs the TLS handshake if the client starts one. Then serves RESP or HTTP, depending on the
+/// first application bytes.
+async fn negotiate_and_serve(
     stream: TcpStream,
     mut protocol: HttpServerBuilder,
     mut service: ConnectionService,
