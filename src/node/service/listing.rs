@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
@@ -41,6 +41,10 @@ const MAX_CONCURRENT_SHARDS: usize = 32;
 /// The memory for the reads of all listings, as a multiple of `--max-pending-bytes`. It is larger
 /// because each read reserves its worst case.
 const READ_MEMORY_FACTOR: usize = 2;
+
+/// The minimum memory for the reads of all listings. A read reserves about 1 MiB however small its
+/// result is, so a lower limit would let a few slow reads delay all other listings.
+const MIN_READ_MEMORY_BYTES: usize = 32 << 20;
 
 /// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -167,6 +171,7 @@ impl ListingService {
     pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
         let limits = &shared.config.limits;
         let max_bytes = limits.effective_max_pending_bytes().saturating_mul(READ_MEMORY_FACTOR);
+        let max_bytes = max_bytes.max(MIN_READ_MEMORY_BYTES);
         let max_read_kib = u32::try_from(max_bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         ListingService {
             read_memory: Semaphore::new(max_read_kib as usize),
@@ -293,6 +298,8 @@ impl ListingService {
 
     /// Waits until there is memory for the largest page that `read` can return. A read needs no
     /// further memory to complete, so listings cannot deadlock.
+    ///
+    /// Fails with a timeout at the request's deadline, like the slow reads that hold the memory.
     async fn reserve_read_memory(
         &self,
         context: &RangeContext<'_>,
@@ -305,9 +312,15 @@ impl ListingService {
         if let Ok(permit) = self.read_memory.try_acquire_many(kib) {
             return Ok(permit);
         }
+        let Admitted { deadline, timeout, .. } = context.admitted;
         tokio::select! { biased;
             Ok(permit) = self.read_memory.acquire_many(kib) => Ok(permit),
-            () = self.local.env.sleep_until(context.admitted.deadline) => Err(self.overloaded()),
+            () = self.local.env.sleep_until(deadline) => Err(RequestError::Timeout {
+                required: 1,
+                received: 0,
+                waited_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+                outcome: Outcome::Failed,
+            }),
         }
     }
 
@@ -317,12 +330,9 @@ impl ListingService {
         bytes: usize,
     ) -> Result<Option<ByteReservation>, RequestError> {
         let values = &self.local.admission.values;
-        values.reserve_for_user(context.admitted.user, bytes, false).map_err(|_| self.overloaded())
-    }
-
-    fn overloaded(&self) -> RequestError {
-        let max = self.local.admission.values.0.max_bytes;
-        RequestError::Overloaded { limit: "--max-pending-bytes", max }
+        values.reserve_for_user(context.admitted.user, bytes, false).map_err(|_| {
+            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes }
+        })
     }
 
     /// Reads one page from a set of partitions of a quorum keyspace, or from one shard. The page
