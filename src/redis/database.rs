@@ -220,16 +220,18 @@ impl<'a> Database<'a> {
         client: DatabaseClient<'a>,
         name: &DatabaseName,
     ) -> Result<Option<Database<'a>>, RespValue> {
+        // Looking up an unknown keyspace reads the system group, so it gets the same timeout as a
+        // request to a strong keyspace.
         let mut options = RequestOptions {
             keyspace: Some(Arc::clone(&name.keyspace)),
             caller: Some(Arc::clone(client.caller)),
+            timeout: Some(client.node.requests().request_timeout() + FAILOVER_ALLOWANCE),
             ..RequestOptions::default()
         };
         match client.node.procedures().layout(&options).await {
             Ok(layout) => {
-                if layout.mode == Mode::Strong {
-                    let timeout = client.node.requests().request_timeout() + FAILOVER_ALLOWANCE;
-                    options.timeout = Some(timeout);
+                if layout.mode != Mode::Strong {
+                    options.timeout = None;
                 }
                 Ok(Some(Database { client, options, layout }))
             }
