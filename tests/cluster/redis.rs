@@ -143,9 +143,20 @@ fn redis_api_preserves_reply_order_and_honors_ttls() {
 #[test]
 fn partly_applied_mset_reports_the_applied_keys() {
     let cluster = Cluster::start_with(1, &["--replication-factor=1", "--max-value-size=1KiB"]);
+    let create = ["keyspace", "create", "carts", "--merge", "siblings"];
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
     let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
-    assert_eq!(connection.call("SELECT default"), "+OK");
+    assert_eq!(connection.call("SELECT carts"), "+OK");
+
+    // Sizes are checked before any key is written.
     let reply = connection.call(format!("MSET small 1 large {}", "x".repeat(2048)));
+    assert!(format!("{reply:?}").contains("-ERR request too large"), "{reply:?}");
+    assert_eq!(connection.call("GET small"), "$-1");
+
+    // Only a replica can detect that a key has too many siblings. Each `SET` adds one.
+    let is_full = (0..1000).any(|value| connection.call(format!("SET full {value}")) != "+OK");
+    assert!(is_full, "the key must reach its sibling limit");
+    let reply = connection.call("MSET small 1 full last");
     assert!(format!("{reply:?}").contains("applied to 1 of its 2 keys"), "{reply:?}");
     assert_eq!(connection.call("GET small"), "1");
 }
