@@ -5,8 +5,13 @@ use super::*;
 use crate::batch::Unit;
 use crate::testing::{TestDatabase, parse_command};
 
+/// Returns an audited database in which no time limit ends a script or a batch. The simulated clock
+/// advances with every command that a script calls.
 fn audited_database() -> TestDatabase {
-    TestDatabase { is_audited: true, ..TestDatabase::default() }
+    let mut database = TestDatabase { is_audited: true, ..TestDatabase::default() };
+    database.script_limits.max_time_ms = u64::MAX;
+    database.shard.slowdown = 0;
+    database
 }
 
 /// Executes one command, or several as a transaction.
