@@ -12,11 +12,13 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_core::kv::{Guarantee, Reply, RequestError, RequestOptions};
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, hex};
-use coterie_net::bodies::ReadOnlyMarker;
-use coterie_node::frontend::admission::check_item_count;
+use coterie_net::bodies::{DroppedResponse, ReadOnlyMarker};
+use coterie_net::budget::ByteBudget;
+use coterie_node::frontend::admission::{check_item_count, response_dropped_error};
+use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyPage, ListedRow};
 use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
@@ -240,6 +242,7 @@ async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Respo
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let options = uri::parse_query(uri::WRITE_QUERY, &parts.uri, node.limits())?.options;
     let caller = auth::caller_from_extensions(&parts.extensions);
+    let memory = memory_share(node, caller.as_deref());
     let options =
         RequestOptions { keyspace, caller, ..with_transaction_headers(&parts.headers, options)? };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
@@ -248,12 +251,45 @@ async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Respo
     let request = codec::parse_transaction(operations, options)?;
     codec::check_expiry_times(&request, || node.local.env.wall_ms())?;
     let is_read_only = request.operation.is_read_only();
-    let executed = kv::execute(node, request).await?;
-    let mut response = reply::transaction_response(&executed);
+    let executed = Arc::new(kv::execute(node, request).await?);
+    let mut response = encode_results(Arc::clone(&executed), is_read_only, &memory).await?;
     if is_read_only {
         response.extensions_mut().insert(ReadOnlyMarker);
     }
     Ok(kv::add_leader_header(node, &executed, response))
+}
+
+/// Encodes the results of a transaction as JSON.
+///
+/// Unlike a page or a batch, the results have no size limit of their own. Large values are
+/// therefore encoded on a blocking thread, and count against `memory` in the meantime.
+async fn encode_results(
+    executed: Arc<Reply>,
+    is_read_only: bool,
+    memory: &Arc<ByteBudget>,
+) -> Result<Response, HttpError> {
+    const MAX_INLINE_BYTES: usize = 256 << 10;
+    let values = executed.results.iter().filter_map(|result| result.previous.as_ref());
+    let bytes: usize = values.map(Bytes::len).sum();
+    if bytes <= MAX_INLINE_BYTES {
+        return Ok(reply::transaction_response(&executed));
+    }
+    let mut reservation = memory.new_reservation();
+    if !is_read_only {
+        reservation.force_grow(bytes);
+    } else if !reservation.try_grow(bytes) {
+        let max_bytes = memory.max_message_bytes();
+        let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
+        return Err(HttpError::from(response_dropped_error(dropped)));
+    }
+    let encoded = tokio::task::spawn_blocking(move || {
+        let _reservation = reservation;
+        reply::transaction_response(&executed)
+    });
+    encoded.await.map_err(|error| {
+        let reason = format!("cannot encode the results of the transaction: {error}");
+        HttpError::from(RequestError::Unfinished { reason })
+    })
 }
 
 /// Adds the values of a transaction request's session and causal context headers to `options`.
