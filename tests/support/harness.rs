@@ -36,8 +36,9 @@ const LOG_LINES_SHOWN: usize = 40;
 
 /// The environment variable that limits the CPU time of one poll of a node's tasks, in milliseconds.
 pub const MAX_POLL_VARIABLE: &str = "TEST_MAX_POLL_CPU_MS";
-/// The limit in tests. An unoptimized build processes the largest request in less time.
-const MAX_POLL_CPU_MS: &str = "2000";
+/// The limit in tests. An unoptimized build needs about 0.7 s for the largest request. The rest is
+/// a margin for slow machines.
+const MAX_POLL_CPU_MS: &str = "5000";
 /// The message with which a node logs a poll that exceeded the limit.
 const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
 
