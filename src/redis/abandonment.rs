@@ -82,7 +82,8 @@ impl Abandonment {
                 None => input_ended.await,
             }
         };
-        env.sleep_until(started + max_time).await;
+        // Few requests need the timer, so it is boxed to keep the future of every request small.
+        Box::pin(env.sleep_until(started + max_time)).await;
         self.has_cancelled.store(true, Ordering::Relaxed);
         let reason = "the request was cancelled, because the client has closed the connection";
         RequestError::Unfinished { reason: reason.to_owned() }

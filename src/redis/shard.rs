@@ -180,7 +180,7 @@ async fn call(
         database.recorder().describe_call(units, reply)
     };
     let must_finish = call.mode == CallMode::Write && has_audited_script(database, units);
-    let execute = || client.node.procedures().call(call, &parts);
+    let execute = || client.node.procedures().call(&call, &parts);
     let result = if must_finish {
         // Only the reply has the script's keys, so a client could hide them by disconnecting.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;

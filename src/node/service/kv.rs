@@ -22,9 +22,12 @@ impl KvService {
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
     /// effect.
-    pub async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        let described = DataRequest::key_value(&request);
-        self.requests.serve(&described, |admitted| execute(admitted, &request)).await
+    #[allow(clippy::manual_async_fn, reason = "an `async fn` would store `request` twice")]
+    pub fn call(&self, request: Request) -> impl Future<Output = Result<Reply, RequestError>> {
+        async move {
+            let described = DataRequest::key_value(&request);
+            self.requests.serve(&described, |admitted| execute(admitted, &request)).await
+        }
     }
 }
 

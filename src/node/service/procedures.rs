@@ -105,7 +105,7 @@ impl ProcedureService {
     /// Any [`RequestError`]. The error's outcome indicates whether the call may have taken effect.
     pub async fn call(
         &self,
-        call: ProcedureCall,
+        call: &ProcedureCall,
         parts: &(dyn Fn(Option<&Bytes>) -> Vec<CallPart> + Sync),
     ) -> Result<Bytes, RequestError> {
         let writes = call.mode != CallMode::ReadOnly;
@@ -120,7 +120,7 @@ impl ProcedureService {
                 max_wait: call.max_wait.min(MAX_CALL_WAIT),
             },
         };
-        self.requests.serve_in_parts(&described, |admitted| execute(admitted, &call), parts).await
+        self.requests.serve_in_parts(&described, |admitted| execute(admitted, call), parts).await
     }
 }
 

@@ -95,7 +95,7 @@ async fn send_each_kind_of_write(
         max_wait: Duration::ZERO,
         options: strong_options().into(),
     };
-    check("a procedure", node.procedures().call(call, &|_| Vec::new()).await)?;
+    check("a procedure", node.procedures().call(&call, &|_| Vec::new()).await)?;
 
     cluster.scheduler.sleep(PAUSE).await;
     let bounds = KeyBounds::with_prefix("account-".into());

@@ -120,7 +120,7 @@ impl Fixture {
             max_wait,
             options: request_options().into(),
         };
-        let reply = node.procedures().call(call, &|_| Vec::new()).await?;
+        let reply = node.procedures().call(&call, &|_| Vec::new()).await?;
         Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))
     }
 

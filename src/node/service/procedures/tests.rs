@@ -150,7 +150,7 @@ impl Fixture {
             max_wait: MAX_CALL_WAIT,
             options: options(keyspace),
         };
-        self.node.procedures().call(call, &|_| Vec::new()).await
+        self.node.procedures().call(&call, &|_| Vec::new()).await
     }
 
     async fn call(&self, keyspace: &str, input: &'static str) -> Bytes {
