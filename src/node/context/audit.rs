@@ -1,7 +1,10 @@
 //! The audit log: records changes and rejected requests as one JSON object per line.
 //!
 //! * Requests never wait for the disk. Events are queued in memory and written by a dedicated
-//!   thread. If the queue is full, events are dropped and a `lines_lost` event counts their lines.
+//!   thread. If the queue is full, audited data requests are rejected before they run, so the lines
+//!   of those that run are never dropped.
+//! * Administrative events and rejections each have their own space in the queue. If it is full,
+//!   they are dropped and a `lines_lost` event counts their lines.
 //! * Any client can trigger rejections, so the logging of rejections is rate limited per user, with
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
@@ -42,11 +45,14 @@ use tokio::sync::oneshot;
 
 use crate::context::env::Env;
 
-/// Maximum total size of the queued events, excluding the largest.
+/// Limit on the total size of the queued events of one [`EventClass`], excluding the largest.
 ///
 /// The size limit of requests bounds the largest event. It is excluded so that one large request
 /// cannot fill the queue and cause the loss of its own lines or of the following ones.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
+
+/// The size of the data events that each user may queue even if other users have filled the queue.
+const USER_RESERVE_BYTES: usize = 256 << 10;
 
 /// The writer thread writes its formatted lines once they reach this size.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -100,10 +106,23 @@ const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", OUTC
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
 const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
 
+/// The kinds of events that have separate space in the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EventClass {
+    /// A data request that started while the queue had space. Its event is never dropped. The limits
+    /// on requests in flight bound the excess over [`MAX_QUEUE_BYTES`].
+    Data,
+    /// An administrative action. It runs even if its event must be dropped.
+    Admin,
+    /// A request that was denied, or that started while the queue was full.
+    Rejection,
+}
+
 /// An audited action. It is logged when dropped, so that requests canceled by the client are
 /// recorded too.
 pub struct AuditEvent {
     log: Arc<AuditLog>,
+    class: EventClass,
     /// The RPC name, or a lowercase name for other events.
     event: &'static str,
     /// The name of the Redis command, if the event is about one.
@@ -144,6 +163,7 @@ impl AuditEvent {
     ) -> AuditEvent {
         AuditEvent {
             log: Arc::clone(log),
+            class: EventClass::Admin,
             event,
             command: None,
             address,
@@ -159,15 +179,26 @@ impl AuditEvent {
         }
     }
 
+    /// Requests queue space for the event of a data request. `user` must already be set.
+    ///
+    /// If the queue is full, [`Self::is_refused`] returns `true` and the request must not run.
+    pub(crate) fn request_queue_space(&mut self) {
+        let is_full = self.log.queue.lock().is_full_for(self.user.as_deref().unwrap_or_default());
+        self.class = if is_full { EventClass::Rejection } else { EventClass::Data };
+    }
+
+    /// Returns whether [`Self::request_queue_space`] found the queue full.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.class == EventClass::Rejection
+    }
+
     /// Records the outcome of the request.
     pub(crate) fn set_outcome(&mut self, error: Option<&RequestError>) {
         let code = error.map_or(OUTCOME_DONE, RequestError::code);
         // A request that was denied access is logged even if it would otherwise not be audited.
-        // Keep only its first key, so that it produces a single line.
         if let Some(RequestError::Denied(denial)) = error {
             self.outcome = Some(code);
-            self.key_count = self.key_count.max(self.keys.len());
-            self.keys.truncate(1);
+            self.keep_first_key();
             if let AccessError::Forbidden { user, .. } | AccessError::Blocked { user } = denial {
                 self.user = Some(user.clone());
             }
@@ -179,6 +210,7 @@ impl AuditEvent {
     /// has no outcome yet.
     pub(crate) fn for_part(&self, event: &'static str, command: &'static str) -> AuditEvent {
         let mut part = AuditEvent::new(&self.log, event, self.address);
+        part.class = self.class;
         part.command = Some(command);
         part.user.clone_from(&self.user);
         part.keyspace.clone_from(&self.keyspace);
@@ -219,11 +251,16 @@ impl AuditEvent {
     }
 
     /// Queues the event, unless it has no outcome or is suppressed.
-    fn enqueue(&self) {
+    fn enqueue(&mut self) {
         let Some(outcome) = self.outcome else { return };
+        if self.is_refused() {
+            self.keep_first_key();
+        }
+        let class =
+            if REJECTION_OUTCOMES.contains(&outcome) { EventClass::Rejection } else { self.class };
+        let user = self.user.as_deref().unwrap_or_default();
         let wall_ms = self.log.env.wall_ms();
-        if REJECTION_OUTCOMES.contains(&outcome) {
-            let user = self.user.as_deref().unwrap_or_default();
+        if class == EventClass::Rejection {
             // Admin calls are logged under their RPC or command name, which starts in uppercase.
             // All other event names are lowercase.
             let is_admin_call = self.event.starts_with(char::is_uppercase);
@@ -232,8 +269,19 @@ impl AuditEvent {
                 return;
             }
         }
-        self.log.push(self.to_queued(wall_ms));
+        self.log.push(self.to_queued(wall_ms), class, user);
     }
+
+    /// Reduces the event to a single line, with the first key and the number of keys.
+    fn keep_first_key(&mut self) {
+        self.key_count = self.key_count.max(self.keys.len());
+        self.keys.truncate(1);
+    }
+}
+
+/// Returns the error for a request whose event [was refused](AuditEvent::is_refused).
+pub(crate) fn queue_full_error() -> RequestError {
+    RequestError::Overloaded { limit: "the size of the audit log's queue", max: MAX_QUEUE_BYTES }
 }
 
 impl Drop for AuditEvent {
@@ -368,15 +416,35 @@ pub struct AuditLog {
     writer_exited: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
+/// The memory used by the queued events of one [`EventClass`].
+#[derive(Clone, Copy, Default)]
+struct QueueUsage {
+    largest_event_bytes: usize,
+    other_event_bytes: usize,
+}
+
+impl QueueUsage {
+    fn with_event(self, bytes: usize) -> QueueUsage {
+        QueueUsage {
+            largest_event_bytes: self.largest_event_bytes.max(bytes),
+            other_event_bytes: self.other_event_bytes + bytes.min(self.largest_event_bytes),
+        }
+    }
+
+    fn exceeds_limit(self) -> bool {
+        self.other_event_bytes > MAX_QUEUE_BYTES
+    }
+}
+
 /// Audit events that are waiting for the writer thread, and the counters of queued and dropped
 /// lines.
 #[derive(Default)]
 struct AuditQueue {
     events: Vec<QueuedEvent>,
-    /// The size of the largest of `events`.
-    largest_event_bytes: usize,
-    /// The total size of the other `events`.
-    other_event_bytes: usize,
+    /// The memory used by `events`, indexed by [`EventClass`].
+    usage: [QueueUsage; 3],
+    /// The size of the data events in `events`, by user name.
+    data_bytes_by_user: BTreeMap<String, usize>,
     /// Number of lines queued since startup.
     count: u64,
     /// Two counts of lines omitted from the log since startup. Index 0 counts lines dropped because
@@ -396,6 +464,12 @@ struct AuditQueue {
 }
 
 impl AuditQueue {
+    /// Returns whether the audited data requests of `user` must be rejected.
+    fn is_full_for(&self, user: &str) -> bool {
+        self.usage[EventClass::Data as usize].exceeds_limit()
+            && self.data_bytes_by_user.get(user).is_some_and(|bytes| *bytes > USER_RESERVE_BYTES)
+    }
+
     /// Counts a rejection, and returns whether it is within the rate limit and should be logged.
     fn should_log_rejection(&mut self, user: &str, is_admin_call: bool, second: u64) -> bool {
         if self.rejections.0 != second {
@@ -461,18 +535,21 @@ impl AuditLog {
         Activity::new("audit log", state, detail)
     }
 
-    /// Queues an event for the writer thread. If the queue is full, drops it and counts its lines.
-    fn push(&self, event: QueuedEvent) {
+    /// Queues an event for the writer thread. If its class has no space and may be dropped, counts
+    /// its lines as lost instead.
+    fn push(&self, event: QueuedEvent, class: EventClass, user: &str) {
         let bytes = event.size_bytes();
         let line_count = event.line_count() as u64;
         let mut queue = self.queue.lock();
-        let other_event_bytes = queue.other_event_bytes + bytes.min(queue.largest_event_bytes);
-        if other_event_bytes > MAX_QUEUE_BYTES {
+        let usage = queue.usage[class as usize].with_event(bytes);
+        if class != EventClass::Data && usage.exceeds_limit() {
             queue.missing[0] += line_count;
         } else {
             queue.count += line_count;
-            queue.other_event_bytes = other_event_bytes;
-            queue.largest_event_bytes = queue.largest_event_bytes.max(bytes);
+            queue.usage[class as usize] = usage;
+            if class == EventClass::Data {
+                *queue.data_bytes_by_user.entry(user.to_owned()).or_default() += bytes;
+            }
             queue.events.push(event);
         }
         drop(queue);
@@ -547,8 +624,8 @@ impl AuditLog {
                 }
             }
             if queue.is_closed || !queue.events.is_empty() {
-                queue.largest_event_bytes = 0;
-                queue.other_event_bytes = 0;
+                queue.usage.fill(QueueUsage::default());
+                queue.data_bytes_by_user.clear();
                 return std::mem::take(&mut queue.events);
             }
             // Suppressed rejections do not signal the condvar, so wake up periodically to report

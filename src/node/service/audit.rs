@@ -151,7 +151,8 @@ impl AuditService {
     /// produce one.
     ///
     /// Requests in audited keyspaces are logged whatever their outcome. All others are logged only
-    /// if they are denied.
+    /// if they are denied. If the event [is refused](AuditEvent::is_refused), the request must not
+    /// run.
     pub(super) fn start_audit_event(
         &self,
         operation: OperationKind,
@@ -176,6 +177,8 @@ impl AuditService {
         // here. It is set again later if the request is denied.
         if !is_audited || (requires_auth && audit_event.user.is_none()) {
             audit_event.outcome = None;
+        } else {
+            audit_event.request_queue_space();
         }
         Some(Box::new(audit_event))
     }

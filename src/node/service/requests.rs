@@ -11,6 +11,9 @@
 //! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
+//! Before these rules, an audited request is rejected if the audit log's queue is full. It then has
+//! no trace.
+//!
 //! Whatever the outcome, the request is traced, counted in the metrics and audited. A request that
 //! cannot be parsed has no description, and is recorded with `RequestService::record_rejection`.
 //!
@@ -44,7 +47,7 @@ use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
-use crate::context::audit::{AuditEvent, OUTCOME_DENIED};
+use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
 use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
@@ -116,9 +119,13 @@ impl RequestService {
     {
         let started = self.local.env.now();
         let audit_event = self.start_audit_event(request);
-        let outcome = match self.start_span(request) {
-            Some(span) => Box::pin(span.instrument(self.run(request, started, execute))).await,
-            None => self.run(request, started, execute).await,
+        let outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_refused) {
+            Err(queue_full_error())
+        } else {
+            match self.start_span(request) {
+                Some(span) => Box::pin(span.instrument(self.run(request, started, execute))).await,
+                None => self.run(request, started, execute).await,
+            }
         };
         let parts = parts(outcome.as_ref().ok());
         self.record_outcome(request, started, audit_event, parts, outcome.as_ref().err());

@@ -178,13 +178,61 @@ fn event_larger_than_the_queue_loses_no_lines() {
     assert_eq!(log.queued_and_dropped_line_counts(), (key_count as u64 + 2, 0));
 }
 
+/// Starts the event of a data request with 500 keys of 2,000 bytes.
+fn start_large_read(log: &Arc<AuditLog>, user: &str) -> AuditEvent {
+    let mut event = AuditEvent::new(log, "read_call", None);
+    event.user = Some(user.to_owned());
+    event.keys = vec![Key::from("x".repeat(2000).as_str()); 500];
+    event.request_queue_space();
+    event
+}
+
+#[test]
+fn full_queue_refuses_new_requests_and_keeps_the_lines_of_started_ones() {
+    let log = new_audit_log_without_writer();
+    let started: Vec<AuditEvent> = (0..20).map(|_| start_large_read(&log, "eve")).collect();
+    assert!(!started.iter().any(AuditEvent::is_refused));
+    let call = start_large_read(&log, "eve");
+    drop(started);
+    call.for_part("read_call", "get").outcome = Some(OUTCOME_DONE);
+    drop(call);
+    let mut lines = 21 * 500 + 1;
+    assert_eq!(log.queued_and_dropped_line_counts(), (lines, 0));
+
+    // A refused request has a single line. Other users and administrators are not affected.
+    assert!(start_large_read(&log, "eve").is_refused());
+    assert!(!start_large_read(&log, "bob").is_refused());
+    drop(AuditEvent::new(&log, "DropKeyspace", None));
+    lines += 1 + 500 + 1;
+    assert_eq!(log.queued_and_dropped_line_counts(), (lines, 0));
+
+    drop(log.take_events(&mut 0));
+    assert!(!start_large_read(&log, "eve").is_refused());
+}
+
+#[test]
+fn rejections_do_not_displace_other_events() {
+    let log = new_audit_log_without_writer();
+    let push_large = |class| {
+        let head = "x".repeat(MAX_QUEUE_BYTES / 2);
+        log.push(QueuedEvent { head, ..QueuedEvent::default() }, class, "eve");
+    };
+    for _ in 0..3 {
+        push_large(EventClass::Rejection);
+    }
+    push_large(EventClass::Admin);
+    assert_eq!(log.queued_and_dropped_line_counts(), (3, 1));
+    assert!(!start_large_read(&log, "eve").is_refused());
+}
+
 #[test]
 fn dropped_lines_are_counted_and_reported() {
     let log = new_audit_log_without_writer();
     let head = format!("{{\"padding\":\"{}\"", "x".repeat(MAX_QUEUE_BYTES / 2));
     for key_count in [0, 0, 1, 2] {
         let keys = vec![Key::from("k"); key_count];
-        log.push(QueuedEvent { head: head.clone(), keys, ..QueuedEvent::default() });
+        let event = QueuedEvent { head: head.clone(), keys, ..QueuedEvent::default() };
+        log.push(event, EventClass::Admin, "");
     }
     assert_eq!(log.queued_and_dropped_line_counts(), (2, 3));
     let logged = take_json_lines(&log);
