@@ -22,13 +22,12 @@ const MAX_BATCH_REPLY_BYTES: usize = 256 << 10;
 /// A batch ends early once it has run for this long, so that other clients get their turn.
 const MAX_BATCH_TIME_MS: u64 = 50;
 
-/// A command or transaction fails once its batch has run for this long. All other commands for the
-/// shard wait in the meantime.
-const MAX_UNIT_TIME_MS: u64 = 30_000;
+/// A command or transaction fails once its batch has used this much CPU time. All other commands
+/// for the shard wait in the meantime, so this is well below their default timeout.
+const MAX_UNIT_TIME_MS: u64 = 5000;
 
-/// A batch may run for at least this multiple of the time limit of scripts, because that limit
-/// counts only CPU time.
-const MAX_SCRIPT_SLOWDOWN: u64 = 10;
+/// The minimum amount by which the time limit of a batch exceeds the time limit of scripts.
+const SCRIPT_MARGIN_MS: u64 = 1000;
 
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
@@ -62,7 +61,7 @@ fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Bat
 fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> BatchReply {
     let environment = transaction.environment();
     let script_time_ms = batch.script_limits.map_or(0, |limits| limits.max_time_ms);
-    let script_time_ms = script_time_ms.saturating_mul(MAX_SCRIPT_SLOWDOWN);
+    let script_time_ms = script_time_ms.saturating_add(SCRIPT_MARGIN_MS);
     transaction.set_deadline(MAX_UNIT_TIME_MS.max(script_time_ms));
     let mut context = Context {
         transaction,

@@ -320,3 +320,27 @@ fn full_disk_rejects_each_unit_of_a_batch_separately() {
     let first_words: Vec<_> = replies.iter().filter_map(|reply| reply.split(' ').next()).collect();
     assert_eq!(first_words, ["1", "!OOM", "1", "!OOM", "0", "10"]);
 }
+
+/// Returns whether a transaction of `count` commands is aborted. Each takes about 2 ms of CPU time.
+fn exceeds_time_limit(database: &mut TestDatabase, count: usize) -> bool {
+    let lines = vec!["DBSIZE"; count];
+    let reply = database.execute(vec![transaction(Vec::new(), &lines)]);
+    rendered(&reply)[0].starts_with("!ERR the request ran for too long")
+}
+
+#[test]
+fn transaction_is_aborted_before_other_requests_time_out() {
+    let mut database = TestDatabase::default();
+    assert!(exceeds_time_limit(&mut database, 4000));
+    database.script_limits.max_time_ms = 60_000;
+    assert!(!exceeds_time_limit(&mut database, 4000));
+}
+
+#[test]
+fn time_limit_of_a_transaction_tolerates_a_bounded_slowdown() {
+    let mut database = TestDatabase::default();
+    database.shard.slowdown = 5;
+    assert!(!exceeds_time_limit(&mut database, 1500));
+    database.shard.slowdown = 100;
+    assert!(exceeds_time_limit(&mut database, 1500));
+}

@@ -21,6 +21,14 @@ use crate::types::{Key, Sha256};
 /// A transaction compares the time with its deadline after the work of reading this many rows.
 const DEADLINE_CHECK_ROWS: usize = 1024;
 
+/// The running time after which a call's CPU time counts toward its deadline. Reading the CPU time
+/// takes a system call, so short calls avoid it.
+const UNMETERED_TIME_MS: u64 = 50;
+
+/// The limit on a call's running time, as a multiple of its limit on CPU time. It stops calls that
+/// mostly wait for the disk.
+const MAX_SLOWDOWN: u64 = 6;
+
 /// Processing this many bytes counts as much work as reading one row.
 const BYTES_PER_ROW: usize = 256;
 
@@ -294,8 +302,10 @@ impl<'a> ShardTransaction<'a> {
         }
     }
 
-    /// Sets the [running time](CallEnvironment::elapsed_ms) after which reads fail. A new
-    /// transaction has no deadline.
+    /// Sets the [CPU time](CallEnvironment::cpu_ms) after which reads fail.
+    ///
+    /// They also fail once the [running time](CallEnvironment::elapsed_ms) is several times as
+    /// long. A new transaction has no deadline.
     pub fn set_deadline(&mut self, deadline_ms: u64) {
         self.deadline_ms = deadline_ms;
     }
@@ -327,9 +337,12 @@ impl<'a> ShardTransaction<'a> {
     /// Fails if the deadline has passed.
     pub fn check_deadline(&self) -> Result<(), TransactionError> {
         let environment = self.environment;
-        let has_passed =
-            |deadline_ms| environment.cpu_ms() > deadline_ms || environment.is_killed();
-        if environment.elapsed_ms() > self.deadline_ms
+        let elapsed_ms = environment.elapsed_ms();
+        let is_metered = elapsed_ms > UNMETERED_TIME_MS || self.cpu_deadline_ms.is_some();
+        let cpu_ms = if is_metered { environment.cpu_ms() } else { 0 };
+        let has_passed = |deadline_ms: u64| cpu_ms > deadline_ms || environment.is_killed();
+        if cpu_ms > self.deadline_ms
+            || elapsed_ms > self.deadline_ms.saturating_mul(MAX_SLOWDOWN)
             || self.cpu_deadline_ms.is_some_and(has_passed)
         {
             return Err(TransactionError::DeadlineExceeded);
