@@ -11,6 +11,7 @@
 //! meantime, the turn is discarded and its calls are queued again.
 //!
 //! Each user has a share of the queued and the parked calls, and users take turns in the queue.
+//! After a turn that reaches its time limit, the next turn is reserved for the other users.
 //!
 //! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
 //! proposal. All times are in ticks.
@@ -165,6 +166,8 @@ pub struct CallScheduler<R, P> {
     results: Vec<(R, ImmediateResult)>,
     next_ticket: u64,
     was_last_turn_discarded: bool,
+    /// The user whose call used up the time of the last turn.
+    slow_user: Option<UserId>,
 }
 
 impl<R, P> Default for CallScheduler<R, P> {
@@ -181,6 +184,7 @@ impl<R, P> Default for CallScheduler<R, P> {
             results: Vec::new(),
             next_ticket: 0,
             was_last_turn_discarded: false,
+            slow_user: None,
         }
     }
 }
@@ -313,6 +317,7 @@ impl<R, P> CallScheduler<R, P> {
     ) -> Vec<TurnCall> {
         debug_assert!(self.running.is_none(), "invariant: one turn runs at a time");
         self.interleave_users();
+        let deferred_user = self.defer_slow_user();
         let mut woken = self.parked.select_waiters_to_wake(MAX_WOKEN_CALLS).into_iter();
         let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
         let mut running = Vec::with_capacity(capacity);
@@ -322,6 +327,12 @@ impl<R, P> CallScheduler<R, P> {
         while calls.len() < MAX_TURN_CALLS {
             // Woken calls go first, so that a new call cannot take what they have waited for.
             let waiter = woken.find_map(|ticket| self.unpark(ticket));
+            // Responses wait for the end of their turn, so a slow call would delay the earlier ones.
+            let is_deferred = |first: &ScheduledCall<R>| Some(first.user()) == deferred_user;
+            if waiter.is_none() && !calls.is_empty() && self.queue.front().is_some_and(is_deferred)
+            {
+                break;
+            }
             let woken_by = waiter.as_ref().map(|waiter| self.parked.ready_keys_of(waiter));
             let next = waiter.map(|waiter| (waiter.item, waiter.keys));
             let next = next.or_else(|| Some((self.pop_queued()?, Vec::new())));
@@ -356,6 +367,7 @@ impl<R, P> CallScheduler<R, P> {
         output: TurnOutput,
     ) -> Option<Vec<ExecutedCall<R>>> {
         let RunningTurn { base, calls } = self.running.take()?;
+        self.slow_user = output.slow_user;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
         // Later calls may have read the writes of a cancelled call, so the whole turn is discarded.
@@ -365,7 +377,7 @@ impl<R, P> CallScheduler<R, P> {
         });
         let is_valid = is_valid && (!has_cancelled_write || self.was_last_turn_discarded);
         self.was_last_turn_discarded = !is_valid;
-        let TurnOutput { outcomes, exhausted_keys } =
+        let TurnOutput { outcomes, exhausted_keys, .. } =
             if is_valid { output } else { TurnOutput::default() };
         let mut executed = Vec::with_capacity(outcomes.len());
         let mut outcomes = outcomes.into_iter();
@@ -434,6 +446,14 @@ impl<R, P> CallScheduler<R, P> {
         }
         calls.sort_by_key(|(round, _)| *round);
         self.queue.extend(calls.into_iter().map(|(_, scheduled)| scheduled));
+    }
+
+    /// Moves the calls of the last turn's slow user to the back of the queue, in order, and returns
+    /// that user. Returns `None` if the turn was not slow, or if no other user has a queued call.
+    fn defer_slow_user(&mut self) -> Option<UserId> {
+        let user = self.slow_user.take()?;
+        self.queue.make_contiguous().sort_by_key(|scheduled| scheduled.user() == user);
+        (self.queue.front()?.user() != user).then_some(user)
     }
 
     fn pop_queued(&mut self) -> Option<ScheduledCall<R>> {

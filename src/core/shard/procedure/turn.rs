@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::cluster::access::Permission;
 use crate::load::disk_space::DiskSpace;
+use crate::load::shares::UserId;
 use crate::plant;
 use crate::ring::Partitioning;
 use crate::shard::ForwardRejection;
@@ -138,6 +139,8 @@ pub struct TurnOutput {
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
+    /// The user whose call was running when the turn reached its time limit, if it did.
+    pub slow_user: Option<UserId>,
 }
 
 impl TurnContext {
@@ -162,6 +165,7 @@ impl TurnContext {
         let mut retained = resources.memory().new_reservation();
         let started_ms = resources.now_ms();
         let mut now_ms = started_ms;
+        let mut slow_user = None;
         for call in calls {
             // The earlier calls have left their entries, and their writes for this call to read.
             if retained.resize(2 * turn.writes.cost_bytes()).is_err() {
@@ -173,11 +177,12 @@ impl TurnContext {
             }
             outcomes.push(outcome);
             now_ms = resources.now_ms();
-            if turn.bytes >= MAX_TURN_BYTES || now_ms >= started_ms + MAX_TURN_TIME_MS {
+            slow_user = (now_ms >= started_ms + MAX_TURN_TIME_MS).then_some(call.call.user);
+            if turn.bytes >= MAX_TURN_BYTES || slow_user.is_some() {
                 break;
             }
         }
-        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys }
+        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys, slow_user }
     }
 
     /// Returns the group's time once an entry of this turn is applied.

@@ -1,5 +1,6 @@
 //! Tests of the scheduler together with turns. Requesters and held proposals are numbers.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use super::*;
@@ -44,15 +45,20 @@ impl Procedure for Permits {
     }
 }
 
-struct Resources(WorkingMemory);
+struct Resources {
+    memory: WorkingMemory,
+    now_ms: Cell<u64>,
+    /// The running time of each call.
+    call_ms: u64,
+}
 
 impl TurnResources for Resources {
     fn memory(&self) -> &WorkingMemory {
-        &self.0
+        &self.memory
     }
 
     fn now_ms(&self) -> u64 {
-        0
+        self.now_ms.replace(self.now_ms.get() + self.call_ms)
     }
 
     fn cpu_ms(&self) -> u64 {
@@ -77,6 +83,8 @@ struct Leader {
     context: TurnContext,
     last: LogPosition,
     now: u64,
+    /// The running time of each call.
+    call_ms: u64,
 }
 
 const WAIT_TICKS: u64 = 40;
@@ -113,7 +121,7 @@ impl Leader {
             seed: 1,
         };
         let last = LogPosition::default();
-        Leader { scheduler: CallScheduler::default(), shard, context, last, now: 0 }
+        Leader { scheduler: CallScheduler::default(), shard, context, last, now: 0, call_ms: 0 }
     }
 
     fn submit_call(&mut self, requester: u64, call: Call) {
@@ -129,7 +137,9 @@ impl Leader {
 
     fn start_turn(&mut self) -> TurnOutput {
         let calls = self.scheduler.start_turn(self.last, self.now, |_| None);
-        self.context.execute(&calls, &self.shard, &Resources(self.shard.memory.clone()))
+        let memory = self.shard.memory.clone();
+        let resources = Resources { memory, now_ms: Cell::new(0), call_ms: self.call_ms };
+        self.context.execute(&calls, &self.shard, &resources)
     }
 
     /// Returns the requester and the reply of each executed call.
@@ -395,4 +405,31 @@ fn parked_calls_of_one_user_leave_space_for_others() {
     };
     assert_eq!((0..10).filter(|id| park(1, *id)).count(), 5);
     assert!(park(2, 10));
+}
+
+/// Returns a leader on which user 1 has used up a turn with call 1, and has queued calls 2 and 3.
+fn leader_after_slow_turn() -> Leader {
+    let mut leader = Leader::new();
+    (1..=3).for_each(|id| leader.scheduler.submit(pending_call(1, id, Bytes::new())));
+    leader.call_ms = 1000;
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    leader.call_ms = 0;
+    leader
+}
+
+#[test]
+fn other_users_get_one_turn_to_themselves_after_a_slow_turn() {
+    let mut leader = leader_after_slow_turn();
+    (4..=5).for_each(|id| leader.scheduler.submit(pending_call(2, id, Bytes::new())));
+    assert_eq!(leader.run_turn(), [(4, 0), (5, 0)]);
+    leader.scheduler.submit(pending_call(2, 6, Bytes::new()));
+    assert_eq!(leader.run_turn(), [(2, 0), (6, 0), (3, 0)]);
+}
+
+#[test]
+fn slow_user_continues_if_no_other_call_can_run() {
+    assert_eq!(leader_after_slow_turn().run_turn(), [(2, 0), (3, 0)]);
+    let mut leader = leader_after_slow_turn();
+    leader.scheduler.submit(PendingCall { expires_at: 0, ..pending_call(2, 4, Bytes::new()) });
+    assert_eq!(leader.run_turn(), [(2, 0)]);
 }
