@@ -94,6 +94,8 @@ fn long_sequence_of_zadds_does_not_keep_every_version_of_the_index() {
     let lines: Vec<_> = lines.iter().map(String::as_str).collect();
     let mut database = TestDatabase::default();
     database.shard.memory = WorkingMemory::with_limit(8 << 20);
+    // The simulated clock advances with every command, and would reach the time limit.
+    database.shard.slowdown = 0;
     database.execute(vec![transaction(Vec::new(), &lines)]);
     database.check("ZCARD z", "4000");
 }
