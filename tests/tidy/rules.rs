@@ -44,6 +44,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/cluster/memory.rs", "callers back off after a rejection"),
     ("benches/size/load.rs", "callers back off after a rejection"),
     ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
+    ("tests/crash/full_disk.rs", "paces changes of TTLs, so that they span several flushes"),
     ("src/node/frontend/batch/tests.rs", "simulates the work of an item in virtual time"),
     ("benches/compare/cluster.rs", "samples the CPU time of real processes at an interval"),
     ("benches/counters/mod.rs", "backs off until stalled nodes have recovered"),
