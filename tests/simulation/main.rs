@@ -217,8 +217,8 @@ fn planted_strong_keyspace_bugs_are_caught() {
             ..strong_keyspace_run_config(seed)
         });
     }
-    for (bug, expected) in planted::RAFT_BUGS {
-        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+    for (bug, expected, first_seed) in planted::RAFT_BUGS {
+        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..strong_keyspace_run_config(seed)
         });

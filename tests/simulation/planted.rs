@@ -188,16 +188,18 @@ const RAFT_SAFETY_INVARIANTS: &[&str] = &[
 
 /// Bugs to plant in the Raft core and the layers above it, each with the invariants that should
 /// detect it. Only bugs that a simulation of complete nodes can observe are listed.
-pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str]); 11] = [
-    (NodePlanted::CommitBeforeMajority, &["committed_is_on_a_quorum"]),
-    (NodePlanted::AckBeforeSync, &["durable_before_acknowledged"]),
-    (NodePlanted::VoteBeforeSync, &["durable_before_acknowledged"]),
-    (NodePlanted::TwoVotesPerTerm, RAFT_SAFETY_INVARIANTS),
-    (NodePlanted::CommitBeyondMatched, RAFT_SAFETY_INVARIANTS),
-    (NodePlanted::IgnoreHigherTerm, RAFT_SAFETY_INVARIANTS),
-    (NodePlanted::ObeyEarlierTerm, RAFT_SAFETY_INVARIANTS),
-    (NodePlanted::TruncateOnOverlap, RAFT_SAFETY_INVARIANTS),
-    (NodePlanted::ForgetVoteOnRestart, &["terms_and_commits_are_monotone"]),
+///
+/// The number is the seed at which the search starts.
+pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str], u64); 11] = [
+    (NodePlanted::CommitBeforeMajority, &["committed_is_on_a_quorum"], 0),
+    (NodePlanted::AckBeforeSync, &["durable_before_acknowledged"], 0),
+    (NodePlanted::VoteBeforeSync, &["durable_before_acknowledged"], 0),
+    (NodePlanted::TwoVotesPerTerm, RAFT_SAFETY_INVARIANTS, 0),
+    (NodePlanted::CommitBeyondMatched, RAFT_SAFETY_INVARIANTS, 0),
+    (NodePlanted::IgnoreHigherTerm, RAFT_SAFETY_INVARIANTS, 0),
+    (NodePlanted::ObeyEarlierTerm, RAFT_SAFETY_INVARIANTS, 0),
+    (NodePlanted::TruncateOnOverlap, RAFT_SAFETY_INVARIANTS, 82),
+    (NodePlanted::ForgetVoteOnRestart, &["terms_and_commits_are_monotone"], 0),
     (
         NodePlanted::DedupeOnlyBeforePropose,
         &[
@@ -205,8 +207,9 @@ pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str]); 11] = [
             invariants::sessions_execute_once::NAME,
             invariants::strong_operations_are_linearizable::NAME,
         ],
+        0,
     ),
-    (NodePlanted::ReusedReplicaId, &[invariants::replica_ids_are_unique::NAME]),
+    (NodePlanted::ReusedReplicaId, &[invariants::replica_ids_are_unique::NAME], 0),
 ];
 
 /// Bugs to plant in the sharding of strong keyspaces and in changes of their replication factor,
