@@ -50,7 +50,8 @@ fn peak_resident_bytes(node: &NodeProcess) -> u64 {
 
 #[test]
 fn scripts_stay_within_the_memory_of_the_node() {
-    let cluster = start_node(&["--memory=256MiB"]);
+    // The time limit must not stop a script before it has allocated its memory.
+    let cluster = start_node(&["--memory=256MiB", "--redis-script-timeout=60s"]);
     let node = &cluster.nodes[0];
     let mut connections: Vec<_> = (0..5).map(|database| connect(node, database)).collect();
     for script in [
