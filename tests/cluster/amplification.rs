@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_test_support::harness::{
-    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for,
 };
 use coterie_test_support::usage::CpuTime;
 use futures_util::{StreamExt, stream};
@@ -365,18 +365,30 @@ fn call_is_not_sent_to_a_third_leader() {
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a nonzero timeout");
     socket.write_all(b"EVAL_RO \"while true do end\" 0\r\n").expect("an open connection");
 
-    // The node that uses the CPU is the leader. That there is a second one shows that the call was
-    // sent again after the first failover.
-    for _ in 0..2 {
+    let wait_for_script = |cluster: &Cluster, replicas: &[usize]| {
         let is_busy = |index: &usize| {
             let used = cpu_time(&cluster.nodes[*index]).duration_since(started[*index]);
-            used > Duration::from_millis(1500)
+            used > Duration::from_millis(2500)
         };
-        wait_until("a leader runs the script", WAIT_TIMEOUT, || {
-            replicas.iter().any(is_busy).then_some(()).ok_or("all replicas are idle")
-        });
-        let leader = replicas.iter().position(is_busy).expect("a busy replica");
-        cluster.nodes[replicas.remove(leader)].kill();
+        wait_for("a leader runs the script", 2 * WAIT_TIMEOUT, || {
+            replicas.iter().position(is_busy).ok_or("all replicas are idle")
+        })
+    };
+    let position = wait_for_script(&cluster, &replicas);
+    let first_leader = replicas.remove(position);
+    // During the election, the coordinator could ask a replica to relay the call. It then does not
+    // know which leader runs the call, and cannot count that leader.
+    let mut survivor = connect_to_database(&cluster.nodes[replicas[0]], 0);
+    cluster.nodes[coordinator].pause();
+    cluster.nodes[first_leader].kill();
+    call_until_accepted(&mut survivor, "GET a");
+    cluster.nodes[coordinator].resume();
+
+    // The call is sent again after the first failover. Leader balancing may then move it from one
+    // survivor to the other, so both are killed.
+    wait_for_script(&cluster, &replicas);
+    for index in replicas {
+        cluster.nodes[index].kill();
     }
     // Without the limit, the coordinator would look for another leader for more than a minute.
     let mut marker = [0];
