@@ -22,6 +22,7 @@
 //!
 //! * **Time.** A connection is closed if it has not authenticated within 30 seconds of ending its
 //!   silence.
+//! * **Streams.** A connection is closed if it has not authenticated within 4,096 HTTP/2 streams.
 //! * **Connections.** At most 128 connections stay unauthenticated for more than a few seconds after
 //!   their first byte. A connection that has sent no byte has no buffers, and is not counted.
 //! * **Memory.** Their input, requests and unread responses may use 8 MiB in total.
@@ -65,6 +66,12 @@ const EVICTION_BATCH_DIVISOR: usize = 64;
 /// How long a connection may stay unauthenticated, in seconds. This leaves time for a TLS handshake
 /// and a login or an enrollment on an overloaded node.
 const MAX_UNAUTHENTICATED_SECONDS: u64 = 30;
+/// Maximum number of HTTP/2 streams that a connection may open before it authenticates.
+///
+/// This ends a rapid reset flood (CVE-2023-44487). The HTTP/2 library counts only the streams that
+/// are reset before they are accepted, and an unauthenticated connection reads too little at a time
+/// to reach that limit. All streams count here, because hyper does not report which were reset.
+const MAX_UNAUTHENTICATED_STREAMS: usize = 4096;
 /// Maximum number of unauthenticated connections per port, not counting new ones.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 128;
 /// How long a connection counts as new, in seconds. New connections may use any free capacity of
@@ -143,6 +150,8 @@ pub struct ConnectionState {
     /// The part of `unauthenticated_bytes` that estimates what the protocol library has buffered.
     /// See [`ConnectionState::charge_buffers`].
     buffered_bytes: AtomicUsize,
+    /// The number of HTTP/2 streams that the client has opened before it authenticated.
+    unauthenticated_streams: AtomicUsize,
     /// The memory of the connection's open HTTP requests, excluding their bodies.
     request_bytes: AtomicUsize,
     /// The number of bytes that the connection's task has read since it last yielded.
@@ -240,6 +249,7 @@ impl PortConnections {
             user: AtomicU64::new(UserId::ANONYMOUS.0),
             unauthenticated_bytes: AtomicUsize::new(0),
             buffered_bytes: AtomicUsize::new(0),
+            unauthenticated_streams: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             unyielded_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
@@ -450,6 +460,18 @@ impl ConnectionState {
     /// limits. Each request must still be authorized.
     pub fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Counts a new HTTP/2 stream, and closes the connection if it has opened more than
+    /// [`MAX_UNAUTHENTICATED_STREAMS`] without authenticating.
+    fn record_stream(&self) {
+        if self.is_authenticated() {
+            return;
+        }
+        let streams = self.unauthenticated_streams.fetch_add(1, Ordering::Relaxed) + 1;
+        if streams > MAX_UNAUTHENTICATED_STREAMS {
+            self.close();
+        }
     }
 
     /// Returns whether a new HTTP request must be rejected for lack of memory. The last third of

@@ -189,13 +189,23 @@ fn non_http_input_does_not_affect_the_node() {
 
 #[test]
 fn http2_rapid_reset_flood_closes_the_connection() {
+    assert_rapid_reset_flood_closes_the_connection(b"", 1);
+}
+
+#[test]
+fn authenticated_http2_rapid_reset_flood_closes_the_connection() {
+    // "GET /kv/k" on stream 1 authenticates the connection.
+    let request = b"\0\0\x09\x01\x05\0\0\0\x01\x82\x86\x04\x05/kv/k";
+    assert_rapid_reset_flood_closes_the_connection(request, 3);
+}
+
+/// Sends `first_frames`, and then opens and resets streams, starting with `first_stream`.
+fn assert_rapid_reset_flood_closes_the_connection(first_frames: &[u8], first_stream: u32) {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
-    // "GET /kv/k" authenticates the connection. Until then, the node reads too little at a time to
-    // reach the limit on pending resets, and only the login deadline would close the connection.
-    flood.extend(b"\0\0\x09\x01\x05\0\0\0\x01\x82\x86\x04\x05/kv/k");
-    for stream in (3_u32..200_000).step_by(2).map(u32::to_be_bytes) {
+    flood.extend(first_frames);
+    for stream in (first_stream..200_000).step_by(2).map(u32::to_be_bytes) {
         // A complete HEADERS frame for "GET /", followed by RST_STREAM with CANCEL.
         flood.extend([&[0, 0, 3, 1, 5], &stream[..], &[0x82, 0x86, 0x84]].concat());
         flood.extend([&[0, 0, 4, 3, 0], &stream[..], &[0, 0, 0, 8]].concat());

@@ -13,7 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
@@ -409,6 +409,9 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let connection = &self.guard.0;
+        if request.version() == Version::HTTP_2 {
+            connection.record_stream();
+        }
         let head_bytes = decoded_head_bytes(&request);
         connection.charge_buffers(STREAM_OVERHEAD_BYTES + head_bytes);
         if connection.has_too_many_requests() {

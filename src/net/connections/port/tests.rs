@@ -18,7 +18,8 @@ use crate::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal};
 use crate::budget::ByteBudget;
 use crate::connections::{
     MAX_IDLE_SECONDS, MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_CONNECTIONS,
-    MAX_UNAUTHENTICATED_SECONDS, MAX_UNREAD_SECONDS, NEW_CONNECTION_SECONDS, UnauthenticatedCharge,
+    MAX_UNAUTHENTICATED_SECONDS, MAX_UNAUTHENTICATED_STREAMS, MAX_UNREAD_SECONDS,
+    NEW_CONNECTION_SECONDS, UnauthenticatedCharge,
 };
 use crate::tls::testing::{TestCa, plaintext_tls};
 use crate::tls::{NODE_NAME, load_client_config};
@@ -252,6 +253,39 @@ async fn busy_connection_is_closed_unless_it_authenticates_in_time() {
     port.start_public_request().await.wait_until_closed().await;
     let seconds = port.connections.seconds.load(Ordering::Relaxed);
     assert!((MAX_UNAUTHENTICATED_SECONDS..MAX_IDLE_SECONDS).contains(&seconds), "{seconds}");
+}
+
+#[tokio::test]
+async fn unauthenticated_connection_is_closed_after_too_many_streams() {
+    let mut port = TestPort::open(10, TIMEOUT).await;
+    let mut client = port.connect().await;
+    client.writer.as_ref().set_nodelay(true).unwrap();
+    client.writer.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    // Wait for each request to reach the handler, so that neither the limit on pending resets nor
+    // the memory budget closes the connection.
+    for index in 0..=MAX_UNAUTHENTICATED_STREAMS {
+        assert_eq!(port.connections.closed_connection_count(), 0, "after {index} streams");
+        let stream = u32::try_from(2 * index + 1).unwrap().to_be_bytes();
+        // A complete HEADERS frame for "GET /public", followed by RST_STREAM with CANCEL.
+        let mut frames = vec![0, 0, 11, 1, 5];
+        frames.extend(stream);
+        frames.extend(b"\x82\x86\x04\x07/public\0\0\x04\x03\0");
+        frames.extend(stream);
+        frames.extend([0, 0, 0, 8]);
+        client.writer.write_all(&frames).await.unwrap();
+        timeout(TIMEOUT, port.published.changed()).await.unwrap().unwrap();
+    }
+    assert_eq!(port.connections.closed_connection_count(), 1);
+    client.wait_until_closed().await;
+}
+
+#[test]
+fn authenticated_connection_may_open_any_number_of_streams() {
+    let port = PortConnections::new(1, ByteBudget::unlimited());
+    let guard = port.register();
+    guard.0.mark_authenticated();
+    (0..=MAX_UNAUTHENTICATED_STREAMS).for_each(|_| guard.0.record_stream());
+    assert!(!guard.0.is_closing());
 }
 
 #[tokio::test]
