@@ -259,14 +259,20 @@ impl RequestService {
             return Ok(());
         }
         let Ok(keyspace) = find_keyspace(attached, options.keyspace_name()) else { return Ok(()) };
-        let items: Vec<Request> = items.collect();
-        for item in items.iter().filter(|item| !item.key.as_bytes().is_empty()) {
-            let request = DataRequest::key_value(item);
+        // The batch is not charged to the memory budget yet, and a `Request` is many times larger
+        // than a short key, so the items are not collected.
+        let mut items = items.enumerate().peekable();
+        let Some(first_key) = items.peek().map(|(_, item)| item.key.clone()) else { return Ok(()) };
+        while let Some((index, item)) = items.next() {
+            if item.key.as_bytes().is_empty() {
+                continue;
+            }
+            let request = DataRequest::key_value(&item);
             let Err(denial) = self.authorize(attached, &keyspace, &request) else { continue };
             let mut audit_event = self.start_audit_event(&request);
             if let Some(audit_event) = &mut audit_event {
-                audit_event.keys = vec![items[0].key.clone()];
-                audit_event.key_count = items.len();
+                audit_event.keys = vec![first_key];
+                audit_event.key_count = index + 1 + items.count();
             }
             self.record_outcome(
                 &request,
