@@ -306,7 +306,7 @@ impl Metrics {
         // The request and process metrics are produced by collectors instead of being declared in
         // `metrics!`, so take their descriptions from the output of a scrape.
         let metrics = Metrics::default();
-        metrics.requests.record(None, OperationKind::Get, None, std::time::Duration::ZERO);
+        metrics.requests.record_code(None, OperationKind::Get, None, std::time::Duration::ZERO, 1);
         let text = metrics.encode_open_metrics();
         let helps = text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
         let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
@@ -360,10 +360,10 @@ mod tests {
     fn finished_requests_are_counted_by_keyspace_and_result() {
         let metrics = Metrics::default();
         metrics.requests.assign_keyspace_labels(["a"].into_iter());
-        let error = RequestError::not_serving("stops");
+        let code = RequestError::not_serving("stops").code();
         let latency = Duration::from_millis(2);
-        metrics.requests.record(Some("a"), OperationKind::Put, None, latency);
-        metrics.requests.record(Some("a"), OperationKind::Put, Some(&error), latency * 1000);
+        metrics.requests.record_code(Some("a"), OperationKind::Put, None, latency, 1);
+        metrics.requests.record_code(Some("a"), OperationKind::Put, Some(code), latency * 1000, 1);
         metrics.wal_sync_seconds.observe(latency);
         assert_eq!(metrics.wal_sync_totals(), (1, 0.002));
         let text = to_prometheus_text(&metrics.encode_open_metrics());

@@ -96,11 +96,13 @@ pub const OUTCOME_PARTIAL: &str = "partial";
 pub const OUTCOME_REJECTED: &str = "rejected";
 /// The logged outcome of a request whose caller lacks a permission.
 pub const OUTCOME_DENIED: &str = "permission_denied";
+/// The logged outcome of a request whose caller has no valid credentials.
+const OUTCOME_UNAUTHENTICATED: &str = "unauthenticated";
 /// The logged outcome of a request that was canceled before it finished, for example because its
 /// client disconnected.
 pub const OUTCOME_UNKNOWN: &str = "unknown";
 /// The outcomes that count as rejections and are rate limited.
-const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", OUTCOME_DENIED];
+const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, OUTCOME_UNAUTHENTICATED, OUTCOME_DENIED];
 
 /// Names of the events that report missing lines. The first reports lines that were dropped because
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
@@ -194,14 +196,27 @@ impl AuditEvent {
 
     /// Records the outcome of the request.
     pub(crate) fn set_outcome(&mut self, error: Option<&RequestError>) {
-        let code = error.map_or(OUTCOME_DONE, RequestError::code);
+        self.set_denied_user(error);
+        self.set_outcome_code(error.map(RequestError::code));
+    }
+
+    /// Attributes the event to the user that `error` names, if it is a denial.
+    pub(crate) fn set_denied_user(&mut self, error: Option<&RequestError>) {
+        if let Some(RequestError::Denied(
+            AccessError::Forbidden { user, .. } | AccessError::Blocked { user },
+        )) = error
+        {
+            self.user = Some(user.clone());
+        }
+    }
+
+    /// Records the error code of the request, or its success if `code` is `None`.
+    pub(crate) fn set_outcome_code(&mut self, code: Option<&'static str>) {
+        let code = code.unwrap_or(OUTCOME_DONE);
         // A request that was denied access is logged even if it would otherwise not be audited.
-        if let Some(RequestError::Denied(denial)) = error {
+        if matches!(code, OUTCOME_DENIED | OUTCOME_UNAUTHENTICATED) {
             self.outcome = Some(code);
             self.keep_first_key();
-            if let AccessError::Forbidden { user, .. } | AccessError::Blocked { user } = denial {
-                self.user = Some(user.clone());
-            }
         }
         self.outcome = self.outcome.and(Some(code));
     }

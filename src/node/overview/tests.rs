@@ -274,7 +274,7 @@ fn percentiles_are_close_to_the_latency_and_never_above_the_maximum() {
     history.record_sample(CounterSample::default());
     for latency_us in [25_000_000, 2_100_000, 381_000, 101_000, 1_100] {
         let latency = Duration::from_micros(latency_us);
-        (0..100).for_each(|_| metrics.requests.record(None, OperationKind::Get, None, latency));
+        metrics.requests.record_code(None, OperationKind::Get, None, latency, 100);
         let requests = metrics.requests_by_keyspace().into_iter().collect();
         history.record_sample(CounterSample { requests, ..CounterSample::default() });
         let mut sampled = history.loads.back().cloned().expect("a load");

@@ -301,19 +301,17 @@ impl RequestService {
     pub fn record_rejection(&self, request: RejectedRequest, code: &'static str) {
         let RejectedRequest { operation, command, keyspace, keys, caller } = request;
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
-        let metrics = &self.local.metrics.requests;
-        metrics.record_code(keyspace.as_deref(), operation, Some(code), Duration::ZERO, 1);
         let reads = !matches!(operation, OperationKind::Put | OperationKind::Delete);
         let access = DataAccess { reads, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
-        if let Some(mut event) = self.audit.start_audit_event(operation, access, &options, || keys)
-        {
+        let mut audit_event = self.audit.start_audit_event(operation, access, &options, || keys);
+        if let Some(event) = &mut audit_event {
             event.command = command;
             if code == OUTCOME_DENIED {
                 event.user = self.access.caller_name(options.caller.as_deref());
             }
-            event.outcome = (event.outcome.is_some() || code == OUTCOME_DENIED).then_some(code);
         }
+        self.record(operation, &options, Duration::ZERO, audit_event, Some(code));
     }
 
     /// Samples the keys of a request for hot key detection, and warns about large values.
@@ -394,7 +392,24 @@ impl RequestService {
         self.audit.start_audit_event(operation, access, options, || scope.audited_keys())
     }
 
-    /// Records a finished request in the metrics and the audit log.
+    /// Records one request in the metrics and the audit log, whether or not it reached a service.
+    /// `code` is its error code, or `None` if it succeeded.
+    fn record(
+        &self,
+        operation: OperationKind,
+        options: &RequestOptions,
+        latency: Duration,
+        audit_event: Option<Box<AuditEvent>>,
+        code: Option<&'static str>,
+    ) {
+        let keyspace = options.keyspace.as_deref();
+        self.local.metrics.requests.record_code(keyspace, operation, code, latency, 1);
+        if let Some(mut audit_event) = audit_event {
+            audit_event.set_outcome_code(code);
+        }
+    }
+
+    /// Records a finished request, or each of its `parts` if it has any.
     fn record_outcome(
         &self,
         request: &DataRequest<'_>,
@@ -406,15 +421,16 @@ impl RequestService {
         mark_recorded();
         // The time for which a call may be parked is not latency.
         let latency = self.local.env.now().since(started).saturating_sub(request.scope.max_wait());
-        let keyspace = request.options.keyspace.as_deref();
-        let metrics = &self.local.metrics.requests;
         if parts.is_empty() {
-            metrics.record(keyspace, request.operation, error, latency);
             if let Some(audit_event) = &mut audit_event {
-                audit_event.set_outcome(error);
+                audit_event.set_denied_user(error);
             }
+            let code = error.map(RequestError::code);
+            self.record(request.operation, request.options, latency, audit_event, code);
             return;
         }
+        let keyspace = request.options.keyspace.as_deref();
+        let metrics = &self.local.metrics.requests;
         // All threads share the counters, so successful parts are added up first.
         let mut successful_reads = 0;
         let mut successful_writes = 0;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::error::OVERLOADED;
-use coterie_core::kv::{self, ErrorKind, RequestError};
+use coterie_core::kv::{self, ErrorKind};
 use parking_lot::RwLock;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -168,20 +168,8 @@ impl OperationCounts {
 }
 
 impl RequestMetrics {
-    /// Records a completed request. `keyspace` is the keyspace name that the request specified, if
-    /// any.
-    pub(crate) fn record(
-        &self,
-        keyspace: Option<&str>,
-        operation: OperationKind,
-        error: Option<&RequestError>,
-        latency: Duration,
-    ) {
-        self.record_code(keyspace, operation, error.map(RequestError::code), latency, 1);
-    }
-
-    /// Records `count` requests with the same result and latency. An error's `code` must be in
-    /// [`ErrorKind::ALL`].
+    /// Records `count` requests with the same result and latency. `keyspace` is the keyspace name
+    /// that they specified, if any. An error's `code` must be in [`ErrorKind::ALL`].
     pub(crate) fn record_code(
         &self,
         keyspace: Option<&str>,
@@ -309,6 +297,8 @@ impl Collector for RequestCollector {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::kv::RequestError;
+
     use super::*;
 
     const SHORT_LATENCY: Duration = Duration::from_micros(100);
@@ -333,13 +323,14 @@ mod tests {
         let overloaded = RequestError::Overloaded { limit: "a limit", max: 1 };
         let down = RequestError::quorum_unavailable(2, 1);
         for error in [invalid, condition_failed, overloaded, down] {
-            requests.record(None, OperationKind::Put, Some(&error), SHORT_LATENCY);
+            requests.record_code(None, OperationKind::Put, Some(error.code()), SHORT_LATENCY, 1);
         }
-        requests.record(
+        requests.record_code(
             Some(DEFAULT_KEYSPACE_NAME),
             OperationKind::Watch,
             None,
             Duration::from_secs(11),
+            1,
         );
         let mut latency_buckets = [0; LATENCY_BUCKETS_S.len() + 1];
         latency_buckets[0] = 4;
@@ -358,7 +349,7 @@ mod tests {
         let last = names[MAX_KEYSPACE_LABELS].as_str();
         requests.assign_keyspace_labels(names.iter().map(String::as_str));
         for name in ["k0", "k1", last, "unknown"] {
-            requests.record(Some(name), OperationKind::Get, None, SHORT_LATENCY);
+            requests.record_code(Some(name), OperationKind::Get, None, SHORT_LATENCY, 1);
         }
         let read_counts = || {
             ["k0", "k1", last, OTHER_KEYSPACES_LABEL]

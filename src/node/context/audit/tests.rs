@@ -117,6 +117,19 @@ fn event_is_logged_on_drop_and_denials_are_always_logged() {
 }
 
 #[test]
+fn denial_known_only_by_its_code_is_logged_with_its_first_key() {
+    let log = new_audit_log_without_writer();
+    for code in [OUTCOME_DENIED, OUTCOME_UNAUTHENTICATED, "invalid_argument"] {
+        let mut event = AuditEvent::new(&log, "transact", None);
+        event.keys = vec![Key::from("a"), Key::from("b")];
+        event.outcome = None;
+        event.set_outcome_code(Some(code));
+    }
+    let keys: Vec<Value> = take_json_lines(&log).iter().map(|line| line["key"].clone()).collect();
+    assert_eq!(keys, ["a", "a"]);
+}
+
+#[test]
 fn transaction_logs_one_line_per_key() {
     let log = new_audit_log_without_writer();
     AuditEvent::new(&log, "transact", None).keys = vec![Key::from("a"), Key::from("b")];
