@@ -183,14 +183,14 @@ impl AuditEvent {
 
     /// Requests queue space for the event of a data request. `user` must already be set.
     ///
-    /// If the queue is full, [`Self::is_refused`] returns `true` and the request must not run.
+    /// If the queue is full, [`Self::is_rejected`] returns `true` and the request must not run.
     pub(crate) fn request_queue_space(&mut self) {
         let is_full = self.log.queue.lock().is_full_for(self.user.as_deref().unwrap_or_default());
         self.class = if is_full { EventClass::Rejection } else { EventClass::Data };
     }
 
     /// Returns whether [`Self::request_queue_space`] found the queue full.
-    pub(crate) fn is_refused(&self) -> bool {
+    pub(crate) fn is_rejected(&self) -> bool {
         self.class == EventClass::Rejection
     }
 
@@ -268,7 +268,7 @@ impl AuditEvent {
     /// Queues the event, unless it has no outcome or is suppressed.
     fn enqueue(&mut self) {
         let Some(outcome) = self.outcome else { return };
-        if self.is_refused() {
+        if self.is_rejected() {
             self.keep_first_key();
         }
         let class =
@@ -294,7 +294,7 @@ impl AuditEvent {
     }
 }
 
-/// Returns the error for a request whose event [was refused](AuditEvent::is_refused).
+/// Returns the error for a request whose event [was rejected](AuditEvent::is_rejected).
 pub(crate) fn queue_full_error() -> RequestError {
     RequestError::Overloaded { limit: "the size of the audit log's queue", max: MAX_QUEUE_BYTES }
 }

@@ -151,8 +151,8 @@ impl AuditService {
     /// produce one.
     ///
     /// Requests in audited keyspaces are logged whatever their outcome. All others are logged only
-    /// if they are denied. If the event [is refused](AuditEvent::is_refused), the request must not
-    /// run.
+    /// if they are denied. If the event [is rejected](AuditEvent::is_rejected), the request must
+    /// not run.
     pub(super) fn start_audit_event(
         &self,
         operation: OperationKind,

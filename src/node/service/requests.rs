@@ -119,7 +119,7 @@ impl RequestService {
     {
         let started = self.local.env.now();
         let audit_event = self.start_audit_event(request);
-        let outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_refused) {
+        let outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_rejected) {
             Err(queue_full_error())
         } else {
             match self.start_span(request) {

@@ -201,10 +201,10 @@ fn start_large_read(log: &Arc<AuditLog>, user: &str) -> AuditEvent {
 }
 
 #[test]
-fn full_queue_refuses_new_requests_and_keeps_the_lines_of_started_ones() {
+fn full_queue_rejects_new_requests_and_keeps_the_lines_of_started_ones() {
     let log = new_audit_log_without_writer();
     let started: Vec<AuditEvent> = (0..20).map(|_| start_large_read(&log, "eve")).collect();
-    assert!(!started.iter().any(AuditEvent::is_refused));
+    assert!(!started.iter().any(AuditEvent::is_rejected));
     let call = start_large_read(&log, "eve");
     drop(started);
     call.for_part("read_call", "get").outcome = Some(OUTCOME_DONE);
@@ -212,15 +212,15 @@ fn full_queue_refuses_new_requests_and_keeps_the_lines_of_started_ones() {
     let mut lines = 21 * 500 + 1;
     assert_eq!(log.queued_and_dropped_line_counts(), (lines, 0));
 
-    // A refused request has a single line. Other users and administrators are not affected.
-    assert!(start_large_read(&log, "eve").is_refused());
-    assert!(!start_large_read(&log, "bob").is_refused());
+    // A rejected request has a single line. Other users and administrators are not affected.
+    assert!(start_large_read(&log, "eve").is_rejected());
+    assert!(!start_large_read(&log, "bob").is_rejected());
     drop(AuditEvent::new(&log, "DropKeyspace", None));
     lines += 1 + 500 + 1;
     assert_eq!(log.queued_and_dropped_line_counts(), (lines, 0));
 
     drop(log.take_events(&mut 0));
-    assert!(!start_large_read(&log, "eve").is_refused());
+    assert!(!start_large_read(&log, "eve").is_rejected());
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn rejections_do_not_displace_other_events() {
     }
     push_large(EventClass::Admin);
     assert_eq!(log.queued_and_dropped_line_counts(), (3, 1));
-    assert!(!start_large_read(&log, "eve").is_refused());
+    assert!(!start_large_read(&log, "eve").is_rejected());
 }
 
 #[test]
