@@ -230,10 +230,14 @@ pub enum CommandError {
     /// The key holds a value of another type.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// An argument or value is not a 64-bit integer.
+    /// The stored value is not the kind of number that the command needs. The text starts with the
+    /// error prefix.
+    #[error("{0}")]
+    WrongValue(String),
+    /// An argument is not a 64-bit integer.
     #[error("ERR value is not an integer or out of range")]
     NotAnInteger,
-    /// An argument or value is not a number.
+    /// An argument is not a number.
     #[error("ERR value is not a valid float")]
     NotAFloat,
     /// The command has too few or too many arguments.
@@ -295,6 +299,12 @@ impl CommandError {
     /// Creates an error with the prefix `ERR`.
     pub fn invalid(message: impl std::fmt::Display) -> CommandError {
         CommandError::Other(format!("ERR {message}"))
+    }
+
+    /// Attributes a parse error to the stored value instead of an argument. The reply is the same,
+    /// but the metrics and the audit log have another error code.
+    pub(crate) fn into_wrong_value(self) -> CommandError {
+        CommandError::WrongValue(self.to_string())
     }
 
     /// Returns whether the error aborts the enclosing transaction or script.

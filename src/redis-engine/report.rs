@@ -69,9 +69,7 @@ impl Failure {
 
     fn from_error(error: &CommandError) -> Failure {
         match error {
-            CommandError::WrongType | CommandError::NotAnInteger | CommandError::NotAFloat => {
-                Failure::WrongValue
-            }
+            CommandError::WrongType | CommandError::WrongValue(_) => Failure::WrongValue,
             CommandError::ReplyTooLarge { .. } | CommandError::SortWeightsTooLarge { .. } => {
                 Failure::TooLarge
             }

@@ -164,8 +164,9 @@ fn hdel(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
 fn hincrby(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let increment = parse_integer(&arguments[3])?;
     let sum = update_number(context, arguments, |current| {
-        let current = parse_integer(current)
-            .map_err(|_| CommandError::invalid("hash value is not an integer"))?;
+        let current = parse_integer(current).map_err(|_| {
+            CommandError::invalid("hash value is not an integer").into_wrong_value()
+        })?;
         let sum = current.checked_add(increment);
         sum.ok_or_else(|| CommandError::invalid("increment or decrement would overflow"))
     });
@@ -177,7 +178,8 @@ fn hincrbyfloat(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Comman
         return Err(CommandError::invalid("value is NaN or Infinity"));
     }
     let sum = update_number(context, arguments, |current| {
-        parse_double(current).map_err(|_| CommandError::invalid("hash value is not a float"))?;
+        parse_double(current)
+            .map_err(|_| CommandError::invalid("hash value is not a float").into_wrong_value())?;
         add_decimals(current, &arguments[3])
     });
     sum.map(RespValue::bulk)

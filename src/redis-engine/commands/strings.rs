@@ -5,7 +5,7 @@ use coterie_core::shard::procedure::rows::Value;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
 
-use crate::arguments::{add_decimals, parse_integer, substring, to_key, to_value};
+use crate::arguments::{add_decimals, parse_double, parse_integer, substring, to_key, to_value};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::options::{
@@ -217,8 +217,8 @@ fn setrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandRes
 fn increment(context: &mut Context<'_, '_>, key: &Argument, by: i64) -> CommandResult {
     let key = to_key(key);
     let current = read_string(context, &key)?;
-    let number = current.as_ref().map_or(Ok(0), |value| parse_integer(&value.bytes))?;
-    let sum = number.checked_add(by);
+    let number = current.as_ref().map_or(Ok(0), |value| parse_integer(&value.bytes));
+    let sum = number.map_err(CommandError::into_wrong_value)?.checked_add(by);
     let sum = sum.ok_or_else(|| CommandError::invalid("increment or decrement would overflow"))?;
     update(context, &key, current.as_ref(), sum.to_string())?;
     Ok(RespValue::Integer(sum))
@@ -236,6 +236,7 @@ fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Command
     let key = to_key(&arguments[1]);
     let current = read_string(context, &key)?;
     let number = current.as_ref().map_or(&b"0"[..], |value| &value.bytes);
+    parse_double(number).map_err(CommandError::into_wrong_value)?;
     let sum = Bytes::from(add_decimals(number, &arguments[2])?);
     update(context, &key, current.as_ref(), sum.clone())?;
     Ok(RespValue::Bulk(sum))

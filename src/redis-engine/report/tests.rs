@@ -38,6 +38,10 @@ fn each_command_has_its_own_failure() {
         (vec!["EVAL return{err='NOPERM'} 0"], vec![Some(Failure::Other)]),
         (vec![FORGED_DENIAL], vec![Some(Failure::AfterWrites)]),
         (vec!["SET k v", "INCR k", "GET k"], vec![None, Some(Failure::WrongValue), None]),
+        (vec!["SET k v", "INCRBYFLOAT k 1"], vec![None, Some(Failure::WrongValue)]),
+        (vec!["HSET h f v", "HINCRBY h f 1"], vec![None, Some(Failure::WrongValue)]),
+        (vec!["INCRBY k x"], vec![Some(Failure::Other)]),
+        (vec!["INCRBYFLOAT k x"], vec![Some(Failure::Other)]),
         (vec![FORGED_DENIAL, "GET secret", "GET k"], vec![discarded(), denied(), discarded()]),
     ];
     for (commands, expected) in cases {
