@@ -25,7 +25,7 @@ use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as Codec};
 use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use futures_util::FutureExt;
-use socket2::{SockRef, Type};
+use socket2::{SockAddr, SockRef};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -101,21 +101,43 @@ impl Transport for GossipTransport {
 #[allow(unsafe_code, reason = "chitchat's socket type does not implement `AsFd`")]
 fn connect_codec(codec: &Codec, relay: SocketAddr) -> anyhow::Result<()> {
     let address = codec.local_addr()?;
-    for number in 0..MAX_DESCRIPTOR {
-        // SAFETY: A descriptor is only queried until it has proved to be that of `codec`, which is
-        // borrowed and so stays open. Querying a closed descriptor fails without any effect.
-        let descriptor = unsafe { BorrowedFd::borrow_raw(number) };
-        let socket = SockRef::from(&descriptor);
-        if socket.local_addr().is_ok_and(|local| local.as_socket() == Some(address))
-            && socket.r#type().is_ok_and(|kind| kind == Type::DGRAM)
-        {
-            socket.connect(&relay.into())?;
-            // Discard the datagrams that arrived before the socket was connected.
-            while socket.recv(&mut [MaybeUninit::uninit()]).is_ok() {}
-            return Ok(());
-        }
+    let number = (0..MAX_DESCRIPTOR)
+        .find(|number| udp_socket_address(*number) == Some(address))
+        .with_context(|| format!("cannot find the gossip socket that is bound to {address}"))?;
+    // SAFETY: Only the socket of `codec` is bound to this UDP address. `codec` is borrowed, so the
+    // descriptor stays open.
+    let descriptor = unsafe { BorrowedFd::borrow_raw(number) };
+    let socket = SockRef::from(&descriptor);
+    socket.connect(&relay.into())?;
+    // Discard the datagrams that arrived before the socket was connected.
+    while socket.recv(&mut [MaybeUninit::uninit()]).is_ok() {}
+    Ok(())
+}
+
+/// Returns the local address of the descriptor `number`, or `None` if it is not an open UDP socket.
+#[allow(unsafe_code, reason = "the safe wrappers require a descriptor that is known to be open")]
+fn udp_socket_address(number: RawFd) -> Option<SocketAddr> {
+    let mut kind: libc::c_int = 0;
+    let mut length = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: `kind` is valid for `length` bytes. The call fails if the descriptor is closed.
+    let status = unsafe {
+        let value = (&raw mut kind).cast();
+        libc::getsockopt(number, libc::SOL_SOCKET, libc::SO_TYPE, value, &raw mut length)
+    };
+    if status != 0 || kind != libc::SOCK_DGRAM {
+        return None;
     }
-    anyhow::bail!("cannot find the gossip socket that is bound to {address}")
+    // SAFETY: `storage` is valid for `length` bytes, and `getsockname` initializes both on success.
+    let result = unsafe {
+        SockAddr::try_init(|storage, length| {
+            match libc::getsockname(number, storage.cast(), length) {
+                0 => Ok(()),
+                _ => Err(std::io::Error::last_os_error()),
+            }
+        })
+    };
+    let ((), address) = result.ok()?;
+    address.as_socket()
 }
 
 #[async_trait]
