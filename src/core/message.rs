@@ -25,8 +25,8 @@ pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
 };
 pub use group::{
-    ChunkRoute, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
-    SnapshotRejection, SnapshotReply,
+    ChunkRoute, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, RelayMode,
+    SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,

@@ -376,8 +376,8 @@ fn call_is_not_sent_to_a_third_leader() {
     };
     let position = wait_for_script(&cluster, &replicas);
     let first_leader = replicas.remove(position);
-    // During the election, the coordinator could ask a replica to relay the call. It then does not
-    // know which leader runs the call, and cannot count that leader.
+    // The coordinator is paused during the election, so that its route does not depend on timing.
+    // The simulation tests cover relayed calls.
     let mut survivor = connect_to_database(&cluster.nodes[replicas[0]], 0);
     cluster.nodes[coordinator].pause();
     cluster.nodes[first_leader].kill();

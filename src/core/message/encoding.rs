@@ -15,10 +15,10 @@ use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
     FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage, GroupRequest,
     GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
-    RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, ReplicaRejection,
-    RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection, SnapshotReply,
-    TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage, VersionRank, Write,
-    WriteAck, WriteReply,
+    RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, RelayMode, ReplicaReadResult,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
+    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage,
+    VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -246,6 +246,12 @@ codec_enum! { GroupResponse {
     4 => (GroupResponse::Digests(report)) report;
     5 => (GroupResponse::Called(response)) response;
     6 => (GroupResponse::Done);
+} }
+
+codec_enum! { RelayMode {
+    0 => (RelayMode::Direct);
+    1 => (RelayMode::ToAnyLeader);
+    2 => (RelayMode::ToLeader(leader)) leader;
 } }
 
 codec_enum! { ForwardRejection {

@@ -24,7 +24,7 @@ use crate::shard::stored::ValueKind;
 use crate::shard::verification::ReplicaReport;
 use crate::shard::watch::{WatchPage, WatchPoll};
 use crate::types::consistency::Consistency;
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, Record, ReplicaId, Revision, Row};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row};
 
 /// A Raft message and the group that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct GroupMessage {
 
 /// A client request forwarded to the presumed leader of its group.
 ///
-/// If the receiver is not the leader and `relay` is not set, the receiver rejects the request and
+/// If the receiver is not the leader and does not relay the request, the receiver rejects it and
 /// names the leader, if it knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
@@ -50,9 +50,21 @@ pub struct Forward {
     pub time_left: Duration,
     /// The operation to perform.
     pub operation: GroupRequest,
-    /// Asks the receiver to relay the request to the leader, if the receiver is not the leader
-    /// itself. Used when the sender cannot reach the leader. A request is relayed at most once.
-    pub relay: bool,
+    /// Whether the receiver should relay the request. A request is relayed at most once.
+    pub relay: RelayMode,
+}
+
+/// Determines whether the receiver of a [`Forward`] relays it for a sender that cannot reach the
+/// leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelayMode {
+    /// The request is for the receiver's own replica.
+    Direct,
+    /// The receiver relays the request, unless it is the leader itself.
+    ToAnyLeader,
+    /// The receiver relays the request if it considers this node the leader, and rejects it
+    /// otherwise. The sender therefore knows which node may have executed the request.
+    ToLeader(NodeId),
 }
 
 /// A client request to a Raft group.

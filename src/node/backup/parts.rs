@@ -464,7 +464,7 @@ impl BackupWorker {
         key: Key,
     ) -> Result<(), ForwardRejection> {
         let request = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
-        let route = GroupRoute { node: self.ownership.local_id, relay: false };
+        let route = GroupRoute { node: self.ownership.local_id, relay_to: None };
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
         self.groups.client.send_once(route, group, request, deadline).await.map(drop)
     }

@@ -83,7 +83,9 @@ mod tests {
     use coterie_core::cluster::access::AccessCommand;
     use coterie_core::cluster::membership::Member;
     use coterie_core::load::shares::UserId;
-    use coterie_core::message::{GroupMessage, Read, ReadMode, RequestId, WriteAck, WriteReply};
+    use coterie_core::message::{
+        GroupMessage, Read, ReadMode, RelayMode, RequestId, WriteAck, WriteReply,
+    };
     use coterie_core::raft::message::{Append, Body, Message as RaftMessage};
     use coterie_core::types::consistency::Consistency;
     use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
@@ -95,7 +97,8 @@ mod tests {
     fn forwarded_request(group: GroupId, operation: GroupRequest) -> Message {
         let request = RequestId(1);
         let time_left = Duration::from_secs(1);
-        Message::Forward(Forward { request, group, time_left, operation, relay: false })
+        let relay = RelayMode::Direct;
+        Message::Forward(Forward { request, group, time_left, operation, relay })
     }
 
     fn propose_request_for(command: SystemCommand) -> GroupRequest {

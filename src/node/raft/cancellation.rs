@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Forward, GroupRequest, Message, RequestId};
+use coterie_core::message::{Forward, GroupRequest, Message, RelayMode, RequestId};
 use coterie_core::shard::ForwardRejection;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_net::transport::Transport;
@@ -57,7 +57,7 @@ impl Drop for CancelOnDrop<'_> {
             group: self.group,
             time_left: CANCEL_TIMEOUT,
             operation: GroupRequest::Cancel(request),
-            relay: false,
+            relay: RelayMode::Direct,
         };
         // If the connection is lost, the leader cancels all calls of this node.
         let _lost = self.transport.send(self.node, TrafficClass::Client, Message::Forward(forward));

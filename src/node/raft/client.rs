@@ -23,7 +23,9 @@ use std::time::Duration;
 use coterie_core::kv::RequestError;
 use coterie_core::kv::error::ReplicaOutage;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Forward, ForwardReply, GroupRequest, GroupResponse, Message};
+use coterie_core::message::{
+    Forward, ForwardReply, GroupRequest, GroupResponse, Message, RelayMode,
+};
 use coterie_core::shard::ForwardRejection;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, Moment, NodeId};
@@ -86,8 +88,8 @@ pub(crate) struct GroupClient {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupRoute {
     pub(crate) node: NodeId,
-    /// Whether the node should relay the request to the leader.
-    pub(crate) relay: bool,
+    /// The presumed leader, if the node should relay the request.
+    pub(crate) relay_to: Option<NodeId>,
 }
 
 /// Determines when an attempt stops waiting for a silent node if another route to the group works.
@@ -146,7 +148,7 @@ impl GroupClient {
     }
 
     /// Handles a Raft group request that a peer has forwarded. The request is passed to the local
-    /// replica, or relayed to the group's leader if the peer set the `relay` flag.
+    /// replica, or relayed to the group's leader as the request's [`RelayMode`] specifies.
     ///
     /// A request is relayed at most once and never retried here, so it can neither loop nor execute
     /// twice. An error means that the request was not started.
@@ -162,12 +164,13 @@ impl GroupClient {
             return Ok(());
         }
         let requester = Requester::Peer(from, request);
-        let leader = self
-            .gateway
-            .known_leader_of(group)
-            .filter(|node| ![self.local_id, from].contains(node));
-        match leader.filter(|_| relay) {
+        let leader = self.gateway.known_leader_of(group);
+        let next_hop = leader.filter(|node| ![self.local_id, from].contains(node));
+        match next_hop.filter(|_| relay != RelayMode::Direct) {
             _ if time_left.is_zero() => Err(ForwardRejection::Expired),
+            _ if matches!(relay, RelayMode::ToLeader(named) if leader != Some(named)) => {
+                Err(ForwardRejection::NotLeader { leader })
+            }
             None => {
                 self.gateway.try_push_event(DriverEvent::Request(group, group_request, requester))
             }
@@ -179,7 +182,7 @@ impl GroupClient {
                 let cancelled = self.relayed.insert(from, request);
                 self.tasks.spawn(async move {
                     let mut stop = client.tasks.stop_signal();
-                    let route = GroupRoute { node, relay: false };
+                    let route = GroupRoute { node, relay_to: None };
                     // The sender cannot detect a silent leader, and waits until this node responds.
                     let abandon = AbandonPolicy::Immediately;
                     let attempt =
@@ -257,7 +260,7 @@ impl GroupClient {
         deadline: Moment,
         abandon: AbandonPolicy,
     ) -> GroupResult {
-        let GroupRoute { node, relay } = route;
+        let GroupRoute { node, relay_to } = route;
         if node == self.local_id {
             let span = Span::start_for_local_replica(RAFT_SPAN);
             let result = tokio::select! { biased;
@@ -267,6 +270,12 @@ impl GroupClient {
             Span::end_with_result(span, &result);
             return result;
         }
+        let relay = match relay_to {
+            None => RelayMode::Direct,
+            // A lost leader can be counted only if this node knows which one received the call.
+            Some(leader) if may_crash_leader(&group_request) => RelayMode::ToLeader(leader),
+            Some(_) => RelayMode::ToAnyLeader,
+        };
         let time_left = deadline.since(self.env.now());
         let mut cancel = CancelOnDrop::new(&*self.calls.transport, node, group);
         let forward = |request| {
@@ -351,15 +360,24 @@ impl GroupClient {
     ) -> Option<GroupRoute> {
         let usable = |node: &NodeId| is_eligible(node) && self.is_responsive(*node);
         if let Some(node) = leader.filter(usable) {
-            return Some(GroupRoute { node, relay: false });
+            return Some(GroupRoute { node, relay_to: None });
         }
-        let relay = leader.is_some_and(|leader| !self.is_responsive(leader));
+        let relay_to = leader.filter(|leader| !self.is_responsive(*leader));
         let candidates = self.candidate_nodes(group);
         let start = attempts % candidates.len().max(1);
         let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
-        let node = rotation.find(|node| usable(node) && !(relay && *node == self.local_id))?;
-        Some(GroupRoute { node, relay })
+        let node =
+            rotation.find(|node| usable(node) && (relay_to.is_none() || *node != self.local_id))?;
+        Some(GroupRoute { node, relay_to })
     }
+}
+
+/// Returns whether [`MAX_LOST_LEADERS`] applies to `request`.
+///
+/// It applies to calls to procedures. Blocked calls are exempt, because a leader has already
+/// executed them once, and because they must survive a rolling restart.
+fn may_crash_leader(request: &GroupRequest) -> bool {
+    matches!(request, GroupRequest::Call(call) if call.max_wait.is_zero())
 }
 
 /// Converts the reply to a forwarded request. Without one, the request may have taken effect.
@@ -378,8 +396,7 @@ pub(super) struct LeaderSearch<'a> {
     idempotent: bool,
     /// Whether the message is a stale read, which any replica can serve.
     is_stale_read: bool,
-    /// Whether [`MAX_LOST_LEADERS`] applies. It applies to calls to procedures, except blocked
-    /// calls: a leader has already executed those, and they are parked during every restart.
+    /// Whether [`MAX_LOST_LEADERS`] applies.
     may_crash_leader: bool,
     /// The leaders that were silent or unreachable when an attempt ended without a response.
     suspected_leaders: BTreeSet<NodeId>,
@@ -418,7 +435,7 @@ impl<'a> LeaderSearch<'a> {
         let known_leader = client.gateway.known_leader_of(group);
         LeaderSearch {
             request,
-            may_crash_leader: matches!(&first, GroupRequest::Call(call) if call.max_wait.is_zero()),
+            may_crash_leader: may_crash_leader(&first),
             suspected_leaders: BTreeSet::new(),
             lost_leaders: BTreeSet::new(),
             unsent: Some(first),
@@ -436,9 +453,11 @@ impl<'a> LeaderSearch<'a> {
     /// immediately instead of backing off.
     fn on_rejection(&mut self, target: Option<NodeId>, local_id: NodeId) -> bool {
         let previous_hint = self.leader_hint.take();
+        // A relay that has become the leader names itself, and accepts the call if sent directly.
+        let is_relayed_call = self.may_crash_leader && previous_hint != target;
         match (self.last_rejection, target) {
             (ForwardRejection::NotLeader { leader: Some(leader) }, Some(target))
-                if target != leader =>
+                if target != leader || is_relayed_call =>
             {
                 self.leader_hint = Some(leader);
                 // Back off every fourth attempt, so that two nodes that name each other as the
@@ -487,7 +506,7 @@ impl RetriedRequest for LeaderSearch<'_> {
         });
         if let Some(route) = route {
             self.attempts += 1;
-            self.leader_hint = if route.relay { self.leader_hint } else { Some(route.node) };
+            self.leader_hint = Some(route.relay_to.unwrap_or(route.node));
             let request = self.unsent.take().unwrap_or_else(self.request);
             let abandon = match self.idempotent {
                 true => AbandonPolicy::Immediately,

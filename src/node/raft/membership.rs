@@ -15,7 +15,7 @@ use coterie_core::cluster::system::voters::choose_voters;
 use coterie_core::cluster::system::{SystemCommand, SystemRequest, SystemState};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
-use coterie_core::message::{Forward, GroupRequest, Message};
+use coterie_core::message::{Forward, GroupRequest, Message, RelayMode};
 use coterie_core::plant;
 use coterie_core::raft::ElectionHints;
 use coterie_core::raft::membership::{Membership, TargetMembership};
@@ -188,7 +188,8 @@ fn propose_to_system_group(
     let request = RequestKind::Call.request_id(0);
     let time_left = PROPOSAL_TIMEOUT;
     let proposal = GroupRequest::Propose(command, UserId::ANONYMOUS);
-    let forward = Forward { request, group, time_left, operation: proposal, relay: true };
+    let relay = RelayMode::ToAnyLeader;
+    let forward = Forward { request, group, time_left, operation: proposal, relay };
     // No response is awaited. If the command is lost and still needed, the next housekeeping
     // round proposes it again.
     deps.send(to, TrafficClass::Client, Message::Forward(forward));

@@ -354,7 +354,7 @@ async fn read_copy_from_raft_replica(
 ) -> KeyCopyResponse {
     let KeyLookup { keyspace, partition, key, deadline, .. } = lookup.clone();
     let consistency = Consistency::Stale { max_staleness: Duration::MAX };
-    let route = GroupRoute { node, relay: false };
+    let route = GroupRoute { node, relay_to: None };
     let request = GroupRequest::Read { keyspace, key, consistency };
     match attached
         .groups

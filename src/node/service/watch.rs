@@ -648,7 +648,7 @@ fn poll_partition(
             let deadline = client.env.now() + wait + RESPONSE_GRACE;
             match client
                 .send_once(
-                    GroupRoute { node, relay: false },
+                    GroupRoute { node, relay_to: None },
                     group,
                     context.build_poll_request(after, wait),
                     deadline,

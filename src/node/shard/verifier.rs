@@ -436,7 +436,7 @@ impl ReplicaVerifier {
         let reports = other_voters(view).map(|replica| async move {
             let node = view.membership.node_hosting(replica);
             let node = node.filter(|node| self.client.is_reachable(*node))?;
-            let route = GroupRoute { node, relay: false };
+            let route = GroupRoute { node, relay_to: None };
             match self.client.send_once(route, group, GroupRequest::Digests, deadline).await {
                 Ok(GroupResponse::Digests(report)) if report.replica == replica => Some(report),
                 _ => None,

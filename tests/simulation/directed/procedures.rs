@@ -34,7 +34,7 @@ use self::model::{
 };
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::{read_applied_state, read_stored_rows_of_group};
-use crate::directed::corruption::strong_options;
+use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
@@ -42,6 +42,7 @@ use crate::faults::{FAULT_KINDS_WITH_RAFT, Fault, inject_faults, plan_faults};
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
+use crate::strong::monitor::node_group_statuses;
 use crate::strong::{KEYSPACE, wait_until_groups_healthy};
 
 const CLIENTS: u64 = 5;
@@ -449,6 +450,69 @@ fn call_whose_reply_was_lost_gets_it_from_the_next_leader() {
         cluster.shut_down();
         matches!(retried.response, Response::Replied { journal_len: 2, .. })
     });
+}
+
+/// Sends a call whose coordinator presumes a silent former leader, and therefore asks for a relay.
+///
+/// The relay must redirect the coordinator to the real leader, which crashes before it responds. If
+/// `loses_next_target` is set, so does the replica that receives the retry.
+async fn lose_leader_behind_relay(loses_next_target: bool) -> Event {
+    const LONG_DELAY: Duration = Duration::from_secs(60);
+    let fixture = Fixture::new(&SimRng::new(1)).await;
+    let cluster = &fixture.cluster;
+    // Let all replicas start, and let the leader balancer finish.
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let former_leader = fixture.leader().await;
+    let mut followers = Vec::new();
+    let mut non_replicas = Vec::new();
+    for machine in (0..cluster.spec.machines).filter(|machine| *machine != former_leader) {
+        let hosted = node_group_statuses(cluster.session(machine).expect("node is running")).await;
+        if hosted.iter().any(|status| status.group == fixture.group) {
+            followers.push(machine);
+        } else {
+            non_replicas.push(machine);
+        }
+    }
+    let (&[leader, follower], &[coordinator]) = (&followers[..], &non_replicas[..]) else {
+        panic!("unexpected placement: followers on {followers:?}, no replica on {non_replicas:?}");
+    };
+    // The coordinator learns who leads from the first call, and finds it silent during the second.
+    fixture.send(coordinator, 0, Request::Push(0)).await;
+    cluster.network.set_link_delay(former_leader, coordinator, LONG_DELAY);
+    let relayed = fixture.send(coordinator, 1, Request::Push(0)).await;
+    assert!(matches!(relayed.response, Response::Replied { journal_len: 2, .. }));
+    make_leader(cluster, fixture.group, leader).await;
+    cluster.scheduler.sleep(Duration::from_millis(100)).await;
+
+    // The leader receives no acknowledgements, so it cannot respond to the call.
+    cluster.network.set_raft_blocked(leader, true);
+    let crashes = async {
+        cluster.scheduler.sleep(Duration::from_millis(200)).await;
+        cluster.crash(leader, UnsyncedDataSurvival::Everything);
+        if loses_next_target {
+            cluster.network.set_link_delay(follower, coordinator, LONG_DELAY);
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
+            cluster.crash(follower, UnsyncedDataSurvival::Everything);
+        }
+    };
+    let (call, ()) = tokio::join!(fixture.send(coordinator, 2, Request::Push(0)), crashes);
+    cluster.shut_down();
+    call
+}
+
+#[test]
+fn relayed_call_survives_one_lost_leader() {
+    let call = run_in_virtual_time(lose_leader_behind_relay(false));
+    assert!(matches!(call.response, Response::Replied { journal_len: 3, .. }));
+}
+
+#[test]
+fn leader_lost_behind_a_relay_counts_toward_the_limit() {
+    let call = run_in_virtual_time(lose_leader_behind_relay(true));
+    assert!(matches!(call.response, Response::Unknown));
+    // Without the limit, the coordinator would look for another leader until the deadline.
+    let took = call.ended.since(call.started);
+    assert!(took < Duration::from_secs(3), "the call failed only after {took:?}");
 }
 
 #[test]

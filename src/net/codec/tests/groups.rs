@@ -3,7 +3,7 @@
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{
-    Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
+    Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, RelayMode, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
 };
 use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
@@ -182,7 +182,11 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
             group: group_from_number(group),
             time_left: Duration::from_micros(u64::from(time_left_us)),
             operation: ask,
-            relay: time_left_us % 2 == 0,
+            relay: match time_left_us % 3 {
+                0 => RelayMode::Direct,
+                1 => RelayMode::ToAnyLeader,
+                _ => RelayMode::ToLeader(NodeId(request)),
+            },
         })
     })
 }
