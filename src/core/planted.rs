@@ -307,6 +307,11 @@ pub enum PlantedBug {
     DecisionForgottenEarly,
     /// Bug: a client's retry of a committed transaction across shards commits again.
     TransactionRetryExecuted,
+    /// Bug: a home shard responds to a resent commit as if the transaction had been cancelled.
+    ResentCommitReportedAsCancelled,
+    /// Bug: a coordinator starts a new attempt when the fence rejects a resent commit, although an
+    /// earlier copy of the commit may have succeeded.
+    FencedCommitAttemptedAgain,
     /// Bug: a transaction locks keys that an older request has reserved.
     ReservationsIgnored,
     /// Bug: a replica does not load its prepared transactions after a restart or a snapshot.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::plant;
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{
@@ -159,7 +160,9 @@ impl<'a> TransactionCoordinator<'a> {
                 self.client.transaction_fence.fetch_max(fence.0, Ordering::Relaxed);
                 // An earlier copy of the commit may have succeeded, and its decision may have been
                 // removed since. Without a session, a new attempt would apply the writes again.
-                if retries.is_in_doubt() && self.command.session.is_none() {
+                let may_apply_twice = retries.is_in_doubt() && self.command.session.is_none();
+                plant!(FencedCommitAttemptedAgain, let may_apply_twice = false);
+                if may_apply_twice {
                     return Err(retries.unknown_outcome_error());
                 }
                 (false, CommandReply::Rejected(WriteRejection::Conflict))

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
+use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::types::{ClientId, GroupId, Key};
 use coterie_test_support::rng::SimRng;
@@ -18,6 +19,7 @@ use futures_util::future::join_all;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::{leader_seen_by, strong_options};
+use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::system_group_voter_machines;
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes};
@@ -224,31 +226,78 @@ fn write_whose_response_is_lost_is_resent_only_with_a_session() {
     });
 }
 
+/// Returns two keys whose shards have different leaders, each with its leader's machine.
+async fn find_keys_with_different_leaders(cluster: &Cluster) -> [(usize, Key); 2] {
+    let mut keys_by_leader = BTreeMap::new();
+    for key in (0..32).map(|number| Key::from(format!("key-{number}"))) {
+        let leader = find_leader(cluster, group_of(cluster, &key), &[0, 1, 2]).await;
+        keys_by_leader.insert(leader.expect("the shard has a leader"), key);
+    }
+    std::array::from_fn(|_| keys_by_leader.pop_first().expect("the leaders are balanced"))
+}
+
+/// Returns whether a transaction that appends to both `keys` has been applied exactly once.
+async fn is_applied_once(cluster: &Cluster, machine: usize, keys: [&Key; 2]) -> bool {
+    count_appends(cluster, machine, keys[0]).await == 1
+        && count_appends(cluster, machine, keys[1]).await == 1
+}
+
 /// The home shard commits a transaction without a session, but its response does not arrive. The
-/// resent commit must not lead to a second attempt.
+/// commit is resent through a relay, and must not lead to a second attempt.
 #[test]
 fn commit_whose_response_is_lost_is_applied_once() {
-    run_in_virtual_time(async {
+    assert_detects_planted_bug(PlantedBug::ResentCommitReportedAsCancelled, async || {
         let cluster = &start_cluster(1, 3, 4).await;
-        let mut keys_by_leader = BTreeMap::new();
-        for key in (0..32).map(|number| Key::from(format!("key-{number}"))) {
-            let leader = find_leader(cluster, group_of(cluster, &key), &[0, 1, 2]).await;
-            keys_by_leader.insert(leader.expect("the shard has a leader"), key);
-        }
-        let (home_leader, home_key) = keys_by_leader.pop_first().expect("there are keys");
-        let (_, other_key) = keys_by_leader.pop_first().expect("the leaders are balanced");
+        let [(home_leader, home_key), (_, other_key)] =
+            find_keys_with_different_leaders(cluster).await;
         let coordinator = (home_leader + 1) % 3;
         let node = cluster.session(coordinator).expect("node is running").node;
         cluster.network.set_link_delay(home_leader, coordinator, Duration::from_secs(60));
         let started = cluster.scheduler.now();
         let result = node.transact(vec![append(&home_key), append(&other_key)], options()).await;
         let took = cluster.scheduler.now().since(started);
-        assert!(took < Duration::from_secs(2), "the transaction took {took:?}");
-        assert_eq!(result.expect_err("the results are lost").outcome(), Outcome::Unknown);
-        for key in [&home_key, &other_key] {
-            assert_eq!(count_appends(cluster, (home_leader + 2) % 3, key).await, 1);
-        }
+        let reader = (home_leader + 2) % 3;
+        let is_correct = is_applied_once(cluster, reader, [&home_key, &other_key]).await;
         cluster.shut_down();
+        if is_correct {
+            assert!(took < Duration::from_secs(2), "the transaction took {took:?}");
+            assert_eq!(result.expect_err("the results are lost").outcome(), Outcome::Unknown);
+        }
+        is_correct
+    });
+}
+
+/// The response to a commit is lost, and the coordinator hangs until the home shard has removed its
+/// decision. The fence then rejects the resent commit, which does not prove that the first failed.
+#[test]
+fn commit_that_is_resent_after_its_decision_was_removed_is_applied_once() {
+    assert_detects_planted_bug(PlantedBug::FencedCommitAttemptedAgain, async || {
+        let cluster = &start_cluster(1, 3, 4).await;
+        let [(home_leader, home_key), (other_leader, other_key)] =
+            find_keys_with_different_leaders(cluster).await;
+        let coordinator = (0..3).find(|machine| ![home_leader, other_leader].contains(machine));
+        let coordinator = coordinator.expect("there are three machines");
+        let node = cluster.session(coordinator).expect("node is running").node;
+        cluster.network.set_link_blocked(home_leader, coordinator, true);
+        let hang = async {
+            // The commit has been applied by then, but the home shard's leader is not silent yet.
+            cluster.scheduler.sleep(Duration::from_millis(250)).await;
+            cluster.set_paused(coordinator, true);
+            cluster.network.set_link_blocked(home_leader, coordinator, false);
+            // The connection closes within four seconds, and the decision is removed within three.
+            cluster.scheduler.sleep(Duration::from_secs(8)).await;
+            cluster.set_paused(coordinator, false);
+        };
+        // A new attempt can start only in the first half of the timeout.
+        let long_timeout = RequestOptions { timeout: Some(Duration::from_secs(30)), ..options() };
+        let transaction = node.transact(vec![append(&home_key), append(&other_key)], long_timeout);
+        let (result, ()) = tokio::join!(transaction, hang);
+        let is_correct = is_applied_once(cluster, home_leader, [&home_key, &other_key]).await;
+        cluster.shut_down();
+        if is_correct {
+            assert_eq!(result.expect_err("the decision is lost").outcome(), Outcome::Unknown);
+        }
+        is_correct
     });
 }
 

@@ -137,6 +137,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let transactions = &self.machine.transactions;
         if let Some(participants) = transactions.decision(id) {
             let is_committed = !participants.is_empty();
+            plant!(ResentCommitReportedAsCancelled, let is_committed = false);
             let reply = Box::new(self.earlier_reply().unwrap_or(conflict));
             return Ok(CrossShardReply::Decided { is_committed, reply });
         }
