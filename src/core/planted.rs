@@ -335,6 +335,10 @@ pub enum PlantedBug {
     CallReadUnconfirmed,
     /// Bug: a retry of a call that has taken effect is executed again.
     CallRetryExecutedAgain,
+    /// Bug: a node keeps retrying the request of a Redis client that has closed its connection.
+    AbandonedRequestRetried,
+    /// Bug: a leader executes a queued call although its caller has cancelled it.
+    CancelledCallExecuted,
     /// Bug: calls ignore the locks of prepared transactions.
     CallsIgnoreLocks,
     /// Bug: a write does not wake the calls that wait for its key.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coterie_core::kv::RequestError;
+use coterie_core::plant;
 use coterie_node::context::env::Env;
 use tokio::sync::Notify;
 
@@ -31,6 +32,7 @@ pub(crate) struct Abandonment {
 impl Abandonment {
     /// Records that the client's input has ended, after it had sent nothing for `silence`.
     pub(crate) fn on_end_of_input(&self, silence: Duration) {
+        plant!(AbandonedRequestRetried, return);
         let has_given_up = silence >= MIN_CLIENT_TIMEOUT;
         let max_time = if has_given_up { MIN_CLIENT_TIMEOUT } else { FIRST_ATTEMPT_TIMEOUT };
         self.max_request_time.get_or_init(|| max_time);

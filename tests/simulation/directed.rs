@@ -1,5 +1,6 @@
 //! Hand-written simulation scenarios for situations that random runs would rarely produce.
 
+mod abandonment;
 mod catch_up;
 mod confinement;
 mod corruption;

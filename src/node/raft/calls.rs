@@ -189,6 +189,7 @@ impl LeaderCalls {
 
     /// Stops a peer's call or held proposal, unless it is already in the log.
     pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
+        plant!(CancelledCallExecuted, return);
         let is_cancelled = |requester: &Requester| match requester {
             Requester::Peer(from, id) => *from == node && *id == request,
             _ => false,
@@ -501,6 +502,7 @@ impl GroupReplica {
 
 /// Returns whether the call comes from this node, and its caller has dropped it.
 fn has_stopped_waiting(pending: &PendingCall<CallOrigin>) -> bool {
+    plant!(CancelledCallExecuted, return false);
     pending.requester.requester().is_some_and(Requester::has_stopped_waiting)
 }
 

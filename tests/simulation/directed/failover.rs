@@ -32,7 +32,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The longest time that a request may take after a new leader has been elected.
 const MAX_DELAY_AFTER_ELECTION: Duration = Duration::from_millis(300);
 
-async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<Cluster> {
+pub(super) async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<Cluster> {
     let rng = SimRng::new(seed);
     let spec = ClusterSpec { machines, ..crate::directed::SPEC };
     let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
@@ -43,7 +43,7 @@ async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<Cluster> 
     cluster
 }
 
-fn options() -> RequestOptions {
+pub(super) fn options() -> RequestOptions {
     RequestOptions { timeout: Some(Duration::from_secs(10)), ..strong_options() }
 }
 
@@ -59,19 +59,23 @@ fn session_options(cluster: &Cluster, client: usize) -> RequestOptions {
     RequestOptions { session: Some(session), ..options() }
 }
 
-fn append(key: &Key) -> (Key, Action) {
+pub(super) fn append(key: &Key) -> (Key, Action) {
     (key.clone(), Action::Append(Bytes::from_static(b"x")))
 }
 
 /// Returns how many appends to `key` have been applied.
-async fn count_appends(cluster: &Cluster, machine: usize, key: &Key) -> usize {
+pub(super) async fn count_appends(cluster: &Cluster, machine: usize, key: &Key) -> usize {
     let node = cluster.session(machine).expect("node is running").node;
     let read = node.get(key.clone(), options()).await.expect("the shard has a leader");
     read.value.map_or(0, |value| value.len())
 }
 
 /// Returns the one of `machines` that considers itself the leader of `group`.
-async fn find_leader(cluster: &Cluster, group: GroupId, machines: &[usize]) -> Option<usize> {
+pub(super) async fn find_leader(
+    cluster: &Cluster,
+    group: GroupId,
+    machines: &[usize],
+) -> Option<usize> {
     for machine in machines {
         if leader_seen_by(cluster, group, *machine).await == Some(cluster.node_ids()[machine]) {
             return Some(*machine);
