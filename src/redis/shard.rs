@@ -161,7 +161,7 @@ async fn call(
     units: &[Unit],
     max_wait: Duration,
 ) -> Result<BatchReply, RequestError> {
-    let client = database.client;
+    let client = &database.client;
     let bytes = units[0].size_bytes();
     // Only the expansion of scripts can make a unit much larger than the budget for commands.
     let max = MAX_UNIT_BYTES.min(client.node.clients.pending.max_bytes.saturating_mul(2));

@@ -270,9 +270,9 @@ impl CallRunner<'_> {
         calls.scheduler.tick(now);
         if let Some(job) = group.start_turn(self.deps, partitioning, now) {
             let gateway = Arc::clone(&self.deps.gateway);
-            self.deps.turns.spawn(job, move |turn| {
+            self.deps.turns.spawn(Box::new(job), move |turn| {
                 // If the driver has exited, the result is no longer needed.
-                let _gone = gateway.try_push_event(DriverEvent::TurnFinished(Box::new(turn)));
+                let _gone = gateway.try_push_event(DriverEvent::TurnFinished(turn));
             });
         }
         let mut responses = group.leader_calls().take_responses();

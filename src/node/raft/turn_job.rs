@@ -108,10 +108,12 @@ impl TurnRunner {
 
     /// Starts a job, and calls `deliver` with its result. Each group has at most one job per term,
     /// which bounds the number of those that wait.
+    ///
+    /// The job and its result are boxed, because each nested future would store its own copy.
     pub(super) fn spawn(
         self: &Arc<Self>,
-        job: TurnJob,
-        deliver: impl FnOnce(FinishedTurn) + Send + 'static,
+        job: Box<TurnJob>,
+        deliver: impl FnOnce(Box<FinishedTurn>) + Send + 'static,
     ) {
         let runner = Arc::clone(self);
         self.tasks.spawn(async move {
@@ -121,7 +123,7 @@ impl TurnRunner {
     }
 
     /// Executes a turn. If its first call lacks memory, it is executed again with the large grant.
-    async fn run(&self, job: TurnJob) -> FinishedTurn {
+    async fn run(&self, job: Box<TurnJob>) -> Box<FinishedTurn> {
         let user = job.user();
         let (mut job, mut turn) = self.execute(job, self.memory.new_grant(user)).await;
         if !turn.output.outcomes.is_empty() {
@@ -138,15 +140,19 @@ impl TurnRunner {
                 return turn;
             }
         };
-        job.tombstone_runs = turn.tombstone_runs;
+        job.tombstone_runs = std::mem::take(&mut turn.tombstone_runs);
         self.execute(job, grant).await.1
     }
 
-    async fn execute(&self, mut job: TurnJob, grant: Arc<TurnGrant>) -> (TurnJob, FinishedTurn) {
+    async fn execute(
+        &self,
+        mut job: Box<TurnJob>,
+        grant: Arc<TurnGrant>,
+    ) -> (Box<TurnJob>, Box<FinishedTurn>) {
         let _permit = self.running.acquire(job.user()).await;
         let local = Arc::clone(&self.local);
         run_blocking(&*self.local.env, move || {
-            let turn = job.run(&local, grant);
+            let turn = Box::new(job.run(&local, grant));
             (job, turn)
         })
         .await

@@ -124,18 +124,24 @@ impl ProcedureService {
     }
 }
 
-async fn execute(admitted: Admitted<'_>, call: &ProcedureCall) -> Result<Bytes, RequestError> {
-    let shard_call = ShardCall {
-        group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
-        procedure: call.procedure,
-        input: call.input.clone(),
-        permissions: admitted.key_permissions()?,
-        user: admitted.user,
-        has_session: call.mode != CallMode::ReadOnly,
-        max_wait: call.max_wait.min(MAX_CALL_WAIT),
-        timeout: admitted.timeout,
-    };
-    call_leader(&admitted, &shard_call).await
+#[allow(clippy::manual_async_fn, reason = "an `async fn` would store `admitted` twice")]
+fn execute(
+    admitted: Admitted<'_>,
+    call: &ProcedureCall,
+) -> impl Future<Output = Result<Bytes, RequestError>> {
+    async move {
+        let shard_call = ShardCall {
+            group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
+            procedure: call.procedure,
+            input: call.input.clone(),
+            permissions: admitted.key_permissions()?,
+            user: admitted.user,
+            has_session: call.mode != CallMode::ReadOnly,
+            max_wait: call.max_wait.min(MAX_CALL_WAIT),
+            timeout: admitted.timeout,
+        };
+        call_leader(&admitted, &shard_call).await
+    }
 }
 
 /// Executes an admitted call at the shard's leader, and returns the procedure's reply.

@@ -140,8 +140,7 @@ impl ProcedureClient {
             lease: call.has_session.then(|| self.lease_session(call, started)),
             may_extend_deadline: call.has_session,
             renewals: 0,
-            waiter: LockWaiter::new(&self.client, &self.clock),
-            locked_keys: BTreeMap::new(),
+            conflicts: None,
         };
         RetryState::new(&self.client, call.group, deadline).run(&mut request).await
     }
@@ -178,6 +177,12 @@ struct CallInFlight<'a> {
     may_extend_deadline: bool,
     /// The number of times that the shard has rejected the call's session.
     renewals: usize,
+    /// Boxed because few calls meet a lock, and the future of every call contains this struct.
+    conflicts: Option<Box<LockConflicts<'a>>>,
+}
+
+/// The state of a call that has met a lock.
+struct LockConflicts<'a> {
     waiter: LockWaiter<'a>,
     /// The keys that earlier attempts found locked, each with whether the call may write it.
     locked_keys: BTreeMap<Key, bool>,
@@ -200,7 +205,12 @@ impl CallInFlight<'_> {
                 // Even if the call was aborted at a read of the key, it may write the key later.
                 // Only a read-only call, which has no session, can ignore shared locks.
                 let may_write = self.call.has_session;
-                self.locked_keys.insert(key, may_write);
+                let owner = self.owner;
+                let conflicts = self.conflicts.get_or_insert_with(|| {
+                    let waiter = LockWaiter::new(&owner.client, &owner.clock);
+                    Box::new(LockConflicts { waiter, locked_keys: BTreeMap::new() })
+                });
+                conflicts.locked_keys.insert(key, may_write);
                 Ok(Attempt::Conflict)
             }
             CallResponse::SessionRejected(error) => {
@@ -243,9 +253,10 @@ impl RetriedRequest for CallInFlight<'_> {
         let call = self.call;
         // A parked call would keep its reservation, and hold back transactions for no reason. The
         // caller repeats a call that returns early.
-        let max_wait = if self.waiter.has_reserved() { Duration::ZERO } else { call.max_wait };
+        let has_reserved = self.conflicts.as_ref().is_some_and(|met| met.waiter.has_reserved());
+        let max_wait = if has_reserved { Duration::ZERO } else { call.max_wait };
         let wait_until = self.started + max_wait;
-        let session = self.lease.as_ref().map(|lease| lease.session.tag);
+        let session = self.lease.as_ref().map(|lease| &lease.session.tag);
         let is_retry = AtomicBool::new(retries.is_in_doubt());
         let request = || {
             let now = client.env.now();
@@ -254,7 +265,7 @@ impl RetriedRequest for CallInFlight<'_> {
                 input: call.input.clone(),
                 permissions: call.permissions.clone(),
                 user: call.user,
-                session,
+                session: session.copied(),
                 is_retry: is_retry.swap(true, Ordering::Relaxed),
                 max_wait: wait_until.since(now),
                 time_left: deadline.since(now),
@@ -282,11 +293,12 @@ impl RetriedRequest for CallInFlight<'_> {
     }
 
     fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {
-        let keys = match self.locked_keys.len() <= MAX_RESERVED_KEYS {
-            true => ReservedKeys::Keys(self.locked_keys.clone()),
+        let LockConflicts { waiter, locked_keys } = self.conflicts.as_deref_mut()?;
+        let keys = match locked_keys.len() <= MAX_RESERVED_KEYS {
+            true => ReservedKeys::Keys(locked_keys.clone()),
             false => ReservedKeys::Range(KeyRange::default()),
         };
         let shard = ShardKeys { group: self.call.group, keys, will_prepare: false };
-        Some(self.waiter.wait(vec![shard], until))
+        Some(waiter.wait(vec![shard], until))
     }
 }
