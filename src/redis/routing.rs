@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::config::PipelineOrder;
-use coterie_redis_engine::batch::Unit;
+use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::KeySpec;
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::table;
@@ -19,12 +19,8 @@ use crate::database::Database;
 use crate::shard::{self, Attempt, PopOutcomeUnknown};
 use crate::{cross_shard, quorum};
 
-/// The units of a pipeline that go to one shard, with their positions in the pipeline.
-#[derive(Default)]
-struct ShardUnits {
-    units: Vec<Unit>,
-    positions: Vec<usize>,
-}
+/// The pipeline positions of each shard's units. The shards of one stage run concurrently.
+type Stage = BTreeMap<PartitionId, Vec<usize>>;
 
 /// Executes units, and returns one reply for each. Blocking commands do not wait.
 pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
@@ -58,38 +54,47 @@ pub(crate) async fn try_blocking(
     }
 }
 
-async fn execute_on_shards(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
+async fn execute_on_shards(database: &Database<'_>, mut units: Vec<Unit>) -> Vec<RespValue> {
     let is_strict = database.client.node.config.redis.pipeline_order == PipelineOrder::Strict;
     let mut replies = vec![RespValue::Null; units.len()];
-    let mut stage: BTreeMap<PartitionId, ShardUnits> = BTreeMap::new();
-    for (position, unit) in units.into_iter().enumerate() {
-        let shard = find_shard(database, &unit);
+    let mut stage = Stage::new();
+    for position in 0..units.len() {
+        let shard = find_shard(database, &units[position]);
         if shard.is_none_or(|shard| is_strict && !stage.contains_key(&shard)) {
-            execute_stage(database, std::mem::take(&mut stage), &mut replies).await;
+            execute_stage(database, std::mem::take(&mut stage), &mut units, &mut replies).await;
         }
         match shard {
-            Some(shard) => {
-                let group = stage.entry(shard).or_default();
-                group.units.push(unit);
-                group.positions.push(position);
-            }
-            None => replies[position] = execute_across_shards(database, &unit).await,
+            Some(shard) => stage.entry(shard).or_default().push(position),
+            None => replies[position] = execute_across_shards(database, &units[position]).await,
         }
     }
-    execute_stage(database, stage, &mut replies).await;
+    execute_stage(database, stage, &mut units, &mut replies).await;
     replies
 }
 
-/// Executes the units of different shards concurrently. The size of a pipeline bounds their number.
+/// Takes the units of a stage out of `units`, and executes those of different shards concurrently.
+/// The size of a pipeline bounds their number.
 async fn execute_stage(
     database: &Database<'_>,
-    stage: BTreeMap<PartitionId, ShardUnits>,
+    stage: Stage,
+    units: &mut [Unit],
     replies: &mut [RespValue],
 ) {
-    let calls = stage.into_iter().map(|(shard, group)| async move {
-        let mut replies = Vec::with_capacity(group.units.len());
-        shard::execute(database, shard, &group.units, &mut replies).await;
-        group.positions.into_iter().zip(replies)
+    // Each shard gets a slice of one vector, which saves an allocation per shard.
+    let mut by_shard = Vec::with_capacity(stage.values().map(Vec::len).sum());
+    for &position in stage.values().flatten() {
+        let empty = Unit::Command(CommandArguments::new());
+        by_shard.push(std::mem::replace(&mut units[position], empty));
+    }
+    let mut remaining: &[Unit] = &by_shard;
+    let calls = stage.into_iter().map(move |(shard, positions)| {
+        let (batch, rest) = remaining.split_at(positions.len());
+        remaining = rest;
+        async move {
+            let mut replies = Vec::with_capacity(batch.len());
+            shard::execute(database, shard, batch, &mut replies).await;
+            positions.into_iter().zip(replies)
+        }
     });
     for (position, reply) in join_all(calls).await.into_iter().flatten() {
         replies[position] = reply;

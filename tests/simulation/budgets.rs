@@ -35,7 +35,7 @@ const BUDGETS: [(Path, Cost); 4] = [
     (Path::QuorumWrite, Cost { allocations: 6.5, bytes: 7150.0, peer_messages: 4.4 }),
     (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6350.0, peer_messages: 2.2 }),
     (Path::StrongWrite, Cost { allocations: 53.0, bytes: 16900.0, peer_messages: 1.15 }),
-    (Path::StrongRead, Cost { allocations: 14.3, bytes: 5950.0, peer_messages: 1.15 }),
+    (Path::StrongRead, Cost { allocations: 13.2, bytes: 4950.0, peer_messages: 1.15 }),
 ];
 
 const NODES: usize = 3;
