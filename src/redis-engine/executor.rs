@@ -13,6 +13,7 @@ use crate::batch::{Batch, BatchReply, CommandArguments, Unit, WatchedKey};
 use crate::command::{Argument, CommandError, CommandResult, Context, Effect};
 use crate::reply::RespValue;
 use crate::report::{Failure, UnitReport};
+use crate::route::Route;
 use crate::table;
 
 /// A batch ends early once its replies exceed this size. The replies of a batch that writes are
@@ -43,6 +44,14 @@ impl Procedure for RedisProcedure {
         let wait_for = reply.blocked.as_ref().map(|blocked| blocked.keys.clone());
         ProcedureOutput { reply: reply.encode(), wait_for: wait_for.unwrap_or_default() }
     }
+
+    fn may_be_slow(&self, input: &[u8]) -> bool {
+        Batch::is_plain(input, is_script) != Ok(true)
+    }
+}
+
+fn is_script(name: &[u8]) -> bool {
+    table::find(name).is_some_and(|command| command.route == Route::Script)
 }
 
 /// Decodes a batch, and reserves the memory of its arguments.

@@ -1,7 +1,9 @@
 //! The binary encoding of batches and their replies.
 
 use bytes::Bytes;
-use coterie_core::codec::{Codec, Format, MAX_DEPTH, Reader, codec_enum, codec_structs};
+use coterie_core::codec::{
+    Codec, DecodeError, Format, MAX_DEPTH, Reader, codec_enum, codec_structs,
+};
 
 use crate::batch::{Batch, BatchReply, Unit, WatchedKey};
 use crate::command::{Blocked, Publication, ScriptLimits};
@@ -13,6 +15,9 @@ const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 }
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
 pub(crate) const MAX_REPLY_DEPTH: usize = MAX_DEPTH - 2;
+
+/// The maximum number of arguments in a plain batch. It bounds the time to inspect a batch.
+const MAX_PLAIN_ARGUMENTS: usize = 1024;
 
 impl Batch {
     /// Encodes the batch as the input of a call.
@@ -36,6 +41,35 @@ impl Batch {
     /// Decodes a batch. Returns `None` if it is malformed or has an unknown version.
     pub fn decode(input: Bytes) -> Option<Batch> {
         BATCH_FORMAT.decode(Reader::sharing(&input)).ok()
+    }
+
+    /// Returns whether an encoded batch is short and has no transactions or scripts, without
+    /// allocating. `is_script` receives the name of each command.
+    pub(crate) fn is_plain(
+        input: &[u8],
+        is_script: fn(&[u8]) -> bool,
+    ) -> Result<bool, DecodeError> {
+        let field = BATCH_FORMAT.name;
+        let mut reader = Reader::new(input);
+        BATCH_FORMAT.read_version(&mut reader)?;
+        let _script_limits = Option::<ScriptLimits>::read(&mut reader, field)?;
+        let _is_audited = bool::read(&mut reader, field)?;
+        let mut argument_count: usize = 0;
+        for _ in 0..reader.read_length(field)? {
+            // The tag of `Unit::Command` is 0.
+            if reader.read_byte(field)? != 0 {
+                return Ok(false);
+            }
+            let length = reader.read_length(field)?;
+            argument_count = argument_count.saturating_add(length.max(1));
+            if argument_count > MAX_PLAIN_ARGUMENTS || is_script(reader.read_slice(field)?) {
+                return Ok(false);
+            }
+            for _ in 1..length {
+                reader.read_slice(field)?;
+            }
+        }
+        Ok(true)
     }
 }
 

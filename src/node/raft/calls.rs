@@ -350,7 +350,8 @@ impl GroupReplica {
             plant!(CallRetryExecutedAgain if pending.call.is_retry, return None);
             machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
         };
-        let turn_calls = calls.scheduler.start_turn(applied.position, now, preempt);
+        let procedures = &deps.turns.procedures;
+        let turn_calls = calls.scheduler.start_turn(applied.position, now, procedures, preempt);
         if turn_calls.is_empty() {
             return None;
         }
@@ -359,7 +360,7 @@ impl GroupReplica {
             replica: self.replica,
             term: calls.term,
             context: TurnContext {
-                procedures: deps.turns.procedures.clone(),
+                procedures: procedures.clone(),
                 partitioning,
                 shard: self.id.shard,
                 locks: machine.transactions().lock_snapshot(time.time_ms()),

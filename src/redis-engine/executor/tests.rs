@@ -1,11 +1,14 @@
 //! Tests of batches and transactions.
 
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::shard::procedure::Procedure;
 use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::types::{Key, Revision};
 
-use crate::batch::{BatchReply, Unit, WatchedKey};
+use super::RedisProcedure;
+use crate::batch::{Batch, BatchReply, Unit, WatchedKey};
+use crate::command::ScriptLimits;
 use crate::testing::{TestDatabase, parse_command, render};
 
 fn commands(lines: &[&str]) -> Vec<Unit> {
@@ -33,6 +36,24 @@ fn watch(database: &mut TestDatabase) -> Vec<WatchedKey> {
 fn failed_command_does_not_affect_the_others_in_its_batch() {
     let reply = TestDatabase::default().execute(commands(&["SET k a", "INCR k", "APPEND k b"]));
     assert_eq!(rendered(&reply), ["OK", "!ERR value is not an integer or out of range", "2"]);
+}
+
+#[test]
+fn only_scripts_transactions_and_long_batches_may_be_slow() {
+    let cases = [
+        (commands(&["GET k", "SET eval v", "DBSIZE"]), false),
+        (commands(&["GET k"; 512]), false),
+        (commands(&["GET k"; 513]), true),
+        (commands(&["SET k v", "EVAL return 0"]), true),
+        (commands(&["evalsha_ro return 0"]), true),
+        (vec![transaction(Vec::new(), &["GET k"])], true),
+    ];
+    for (units, expected) in cases {
+        for limits in [None, Some(ScriptLimits::default())] {
+            let input = Batch::encode_units(&units, limits, true);
+            assert_eq!(RedisProcedure.may_be_slow(&input), expected, "{:?}", units.last());
+        }
+    }
 }
 
 #[test]

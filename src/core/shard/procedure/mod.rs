@@ -46,6 +46,14 @@ pub trait Procedure: Send + Sync {
     /// [aborted](ShardTransaction::abort_reason), they are discarded along with the output. A call
     /// may be executed several times before it takes effect, so it must have no other side effects.
     fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput;
+
+    /// Returns whether the input suggests a slow call, such as a script or a long batch.
+    ///
+    /// Other calls may overtake such a call in the [`scheduler`]'s queue. After a slow turn, the
+    /// Raft driver calls this method for each queued call, so it must be fast and must not panic.
+    fn may_be_slow(&self, _input: &[u8]) -> bool {
+        false
+    }
 }
 
 /// The result of executing a call.
@@ -90,6 +98,11 @@ impl ProcedureRegistry {
     /// Returns the procedure with this ID.
     pub fn get(&self, id: ProcedureId) -> Option<&dyn Procedure> {
         self.0.get(&id).map(|procedure| &**procedure)
+    }
+
+    /// Returns whether a call to the procedure `id` [may be slow](Procedure::may_be_slow).
+    pub fn may_be_slow(&self, id: ProcedureId, input: &[u8]) -> bool {
+        self.get(id).is_some_and(|procedure| procedure.may_be_slow(input))
     }
 }
 

@@ -11,7 +11,9 @@
 //! meantime, the turn is discarded and its calls are queued again.
 //!
 //! Each user has a share of the queued and the parked calls, and users take turns in the queue.
-//! After a turn that reaches its time limit, the next turn is reserved for the other users.
+//! After a turn that reaches its time limit, the next turn is reserved for the other users. A call
+//! is *plain* unless it [may be slow](ProcedureRegistry::may_be_slow), as a script may. If the slow
+//! call was not plain, its user's plain calls also overtake that user's other calls.
 //!
 //! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
 //! proposal. All times are in ticks.
@@ -28,8 +30,9 @@ use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::ForwardRejection;
+use crate::shard::procedure::ProcedureRegistry;
 use crate::shard::procedure::call::{Call, CallResponse};
-use crate::shard::procedure::turn::{CallOutcome, TurnCall, TurnOutput};
+use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
 use crate::shard::procedure::waits::{AwaitedKeys, WaitList, Waiter};
 use crate::types::{ClientId, Key, ROW_OVERHEAD_BYTES};
 
@@ -166,8 +169,8 @@ pub struct CallScheduler<R, P> {
     results: Vec<(R, ImmediateResult)>,
     next_ticket: u64,
     was_last_turn_discarded: bool,
-    /// The user whose call used up the time of the last turn.
-    slow_user: Option<UserId>,
+    /// The call that used up the time of the last turn.
+    slow_call: Option<SlowCall>,
 }
 
 impl<R, P> Default for CallScheduler<R, P> {
@@ -184,7 +187,7 @@ impl<R, P> Default for CallScheduler<R, P> {
             results: Vec::new(),
             next_ticket: 0,
             was_last_turn_discarded: false,
-            slow_user: None,
+            slow_call: None,
         }
     }
 }
@@ -313,11 +316,12 @@ impl<R, P> CallScheduler<R, P> {
         &mut self,
         base: LogPosition,
         now: u64,
+        procedures: &ProcedureRegistry,
         preempt: impl Fn(&PendingCall<R>) -> Option<ImmediateResult>,
     ) -> Vec<TurnCall> {
         debug_assert!(self.running.is_none(), "invariant: one turn runs at a time");
         self.interleave_users();
-        let deferred_user = self.defer_slow_user();
+        let deferred_count = self.defer_slow_calls(procedures);
         let mut woken = self.parked.select_waiters_to_wake(MAX_WOKEN_CALLS).into_iter();
         let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
         let mut running = Vec::with_capacity(capacity);
@@ -328,9 +332,7 @@ impl<R, P> CallScheduler<R, P> {
             // Woken calls go first, so that a new call cannot take what they have waited for.
             let waiter = woken.find_map(|ticket| self.unpark(ticket));
             // Responses wait for the end of their turn, so a slow call would delay the earlier ones.
-            let is_deferred = |first: &ScheduledCall<R>| Some(first.user()) == deferred_user;
-            if waiter.is_none() && !calls.is_empty() && self.queue.front().is_some_and(is_deferred)
-            {
+            if waiter.is_none() && !calls.is_empty() && self.queue.len() <= deferred_count {
                 break;
             }
             let woken_by = waiter.as_ref().map(|waiter| self.parked.ready_keys_of(waiter));
@@ -367,7 +369,7 @@ impl<R, P> CallScheduler<R, P> {
         output: TurnOutput,
     ) -> Option<Vec<ExecutedCall<R>>> {
         let RunningTurn { base, calls } = self.running.take()?;
-        self.slow_user = output.slow_user;
+        self.slow_call = output.slow_call;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
         // Later calls may have read the writes of a cancelled call, so the whole turn is discarded.
@@ -448,12 +450,32 @@ impl<R, P> CallScheduler<R, P> {
         self.queue.extend(calls.into_iter().map(|(_, scheduled)| scheduled));
     }
 
-    /// Moves the calls of the last turn's slow user to the back of the queue, in order, and returns
-    /// that user. Returns `None` if the turn was not slow, or if no other user has a queued call.
-    fn defer_slow_user(&mut self) -> Option<UserId> {
-        let user = self.slow_user.take()?;
-        self.queue.make_contiguous().sort_by_key(|scheduled| scheduled.user() == user);
-        (self.queue.front()?.user() != user).then_some(user)
+    /// Reorders the queue after a slow turn. Returns the number of calls at its back that must wait
+    /// for a later turn.
+    ///
+    /// The calls of the slow call's user move to the back. If that call was not plain, the user's
+    /// plain calls also overtake the user's other calls. Those cannot starve, because they are
+    /// overtaken again only after one of them has run.
+    ///
+    /// A connection sends a shard one call at a time, so its commands stay in order. So do the
+    /// attempts of one call, because they have the same input and the sort is stable.
+    fn defer_slow_calls(&mut self, procedures: &ProcedureRegistry) -> usize {
+        let Some(SlowCall { user, was_expected }) = self.slow_call.take() else { return 0 };
+        let may_be_slow = |scheduled: &ScheduledCall<R>| {
+            let call = &scheduled.pending.call;
+            was_expected && procedures.may_be_slow(call.procedure, &call.input)
+        };
+        let queue = self.queue.make_contiguous();
+        queue.sort_by_cached_key(|scheduled| {
+            let is_slow_user = scheduled.user() == user;
+            (is_slow_user, is_slow_user && may_be_slow(scheduled))
+        });
+        // Reserve the turn for the other users, or else for the plain calls, or else for no one.
+        let mut reserved_count = queue.partition_point(|scheduled| scheduled.user() != user);
+        if reserved_count == 0 {
+            reserved_count = queue.partition_point(|scheduled| !may_be_slow(scheduled));
+        }
+        if reserved_count == 0 { 0 } else { queue.len() - reserved_count }
     }
 
     fn pop_queued(&mut self) -> Option<ScheduledCall<R>> {

@@ -139,8 +139,17 @@ pub struct TurnOutput {
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
-    /// The user whose call was running when the turn reached its time limit, if it did.
-    pub slow_user: Option<UserId>,
+    /// Set if the turn reached its time limit.
+    pub slow_call: Option<SlowCall>,
+}
+
+/// The call that was running when a turn reached its time limit.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowCall {
+    /// The user of the call.
+    pub user: UserId,
+    /// Whether its procedure reports that it [may be slow](ProcedureRegistry::may_be_slow).
+    pub was_expected: bool,
 }
 
 impl TurnContext {
@@ -165,7 +174,7 @@ impl TurnContext {
         let mut retained = resources.memory().new_reservation();
         let started_ms = resources.now_ms();
         let mut now_ms = started_ms;
-        let mut slow_user = None;
+        let mut slow_call = None;
         for call in calls {
             // The earlier calls have left their entries, and their writes for this call to read.
             if retained.resize(2 * turn.writes.cost_bytes()).is_err() {
@@ -177,12 +186,15 @@ impl TurnContext {
             }
             outcomes.push(outcome);
             now_ms = resources.now_ms();
-            slow_user = (now_ms >= started_ms + MAX_TURN_TIME_MS).then_some(call.call.user);
-            if turn.bytes >= MAX_TURN_BYTES || slow_user.is_some() {
+            slow_call = (now_ms >= started_ms + MAX_TURN_TIME_MS).then(|| SlowCall {
+                user: call.call.user,
+                was_expected: self.procedures.may_be_slow(call.call.procedure, &call.call.input),
+            });
+            if turn.bytes >= MAX_TURN_BYTES || slow_call.is_some() {
                 break;
             }
         }
-        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys, slow_user }
+        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys, slow_call }
     }
 
     /// Returns the group's time once an entry of this turn is applied.

@@ -43,6 +43,10 @@ impl Procedure for Permits {
         }
         ProcedureOutput { reply: vec![before as u8].into(), wait_for }
     }
+
+    fn may_be_slow(&self, input: &[u8]) -> bool {
+        input == b"script"
+    }
 }
 
 struct Resources {
@@ -136,7 +140,8 @@ impl Leader {
     }
 
     fn start_turn(&mut self) -> TurnOutput {
-        let calls = self.scheduler.start_turn(self.last, self.now, |_| None);
+        let calls =
+            self.scheduler.start_turn(self.last, self.now, &self.context.procedures, |_| None);
         let memory = self.shard.memory.clone();
         let resources = Resources { memory, now_ms: Cell::new(0), call_ms: self.call_ms };
         self.context.execute(&calls, &self.shard, &resources)
@@ -224,7 +229,9 @@ fn second_attempt_of_a_call_waits_for_the_session_table() {
     leader.submit_call(2, call(9, "add"));
     assert_eq!(leader.run_turn(), [(1, 0)]);
     let cached = Ok(CallResponse::ReplyDiscarded);
-    assert!(leader.scheduler.start_turn(leader.last, 0, |_| Some(cached.clone())).is_empty());
+    let procedures = &leader.context.procedures;
+    let calls = leader.scheduler.start_turn(leader.last, 0, procedures, |_| Some(cached.clone()));
+    assert!(calls.is_empty());
     assert_eq!(leader.scheduler.take_results(), [(2, cached)]);
     assert!(!leader.scheduler.is_holding_proposals());
 }
@@ -314,7 +321,8 @@ fn waiters_that_leave_do_not_strand_the_others() {
         (pending.requester < 40).then_some(Err(ForwardRejection::Expired))
     };
     while leader.scheduler.parked_count() > 16 {
-        assert!(leader.scheduler.start_turn(leader.last, 0, is_gone).is_empty());
+        let procedures = &leader.context.procedures;
+        assert!(leader.scheduler.start_turn(leader.last, 0, procedures, is_gone).is_empty());
     }
     leader.scheduler.cancel(|pending| pending.requester < 40);
     assert_eq!(leader.run_until_idle(), [(40, 1)]);
@@ -390,7 +398,8 @@ fn backlog_of_one_user_neither_fills_the_queue_nor_goes_first() {
     (0..count).for_each(|id| scheduler.submit(pending_call(1, id, Bytes::new())));
     assert_eq!(scheduler.take_results().len(), MAX_QUEUED.count / 4);
     scheduler.submit(pending_call(2, count, Bytes::new()));
-    let calls = scheduler.start_turn(LogPosition::default(), 0, |_| None);
+    let procedures = ProcedureRegistry::default();
+    let calls = scheduler.start_turn(LogPosition::default(), 0, &procedures, |_| None);
     assert_eq!(calls[1].call.user, UserId(2));
 }
 
@@ -432,4 +441,43 @@ fn slow_user_continues_if_no_other_call_can_run() {
     let mut leader = leader_after_slow_turn();
     leader.scheduler.submit(PendingCall { expires_at: 0, ..pending_call(2, 4, Bytes::new()) });
     assert_eq!(leader.run_turn(), [(2, 0)]);
+}
+
+/// Returns a leader on which script 1 has used up a turn, and scripts 2 and 3 are queued.
+fn leader_after_slow_script() -> Leader {
+    let mut leader = Leader::new();
+    (1..=3).for_each(|id| leader.submit(id, "script"));
+    leader.call_ms = 1000;
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    leader.call_ms = 0;
+    leader
+}
+
+#[test]
+fn plain_calls_of_the_same_user_get_one_turn_after_a_slow_script() {
+    let mut leader = leader_after_slow_script();
+    leader.submit(4, "add");
+    leader.submit(5, "read");
+    assert_eq!(leader.run_turn(), [(4, 0), (5, 1)]);
+    leader.submit(6, "read");
+    assert_eq!(leader.run_turn(), [(2, 1), (3, 1), (6, 1)]);
+}
+
+#[test]
+fn slow_plain_calls_cannot_starve_scripts() {
+    let mut leader = leader_after_slow_script();
+    leader.call_ms = 1000;
+    for (id, expected) in [(4, 4), (5, 2), (6, 5), (7, 6), (8, 3)] {
+        leader.submit(id, "read");
+        assert_eq!(leader.run_turn(), [(expected, 0)]);
+    }
+}
+
+#[test]
+fn script_of_another_user_precedes_the_plain_calls_of_the_slow_user() {
+    let mut leader = leader_after_slow_script();
+    leader.submit(4, "read");
+    leader.scheduler.submit(pending_call(2, 5, "script".into()));
+    assert_eq!(leader.run_turn(), [(5, 0)]);
+    assert_eq!(leader.run_turn(), [(4, 0), (2, 0), (3, 0)]);
 }
