@@ -224,7 +224,8 @@ impl<R, P> CallScheduler<R, P> {
 
     /// Cancels the calls of the running turn that `is_abandoned` selects.
     ///
-    /// They are not parked. Their writes are discarded, unless the previous turn was discarded.
+    /// They are not parked. Their writes are discarded, unless the previous turn was discarded and
+    /// this turn also executes a call that is not cancelled.
     pub fn cancel_running(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for call in self.running.iter_mut().flat_map(|turn| &mut turn.calls) {
             call.is_cancelled |= is_abandoned(&call.scheduled.pending);
@@ -373,11 +374,15 @@ impl<R, P> CallScheduler<R, P> {
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
         // Later calls may have read the writes of a cancelled call, so the whole turn is discarded.
-        // This never happens twice in a row, because cancellations could then starve the shard.
         let has_cancelled_write = calls.iter().zip(&output.outcomes).any(|(call, outcome)| {
             call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
         });
-        let is_valid = is_valid && (!has_cancelled_write || self.was_last_turn_discarded);
+        // Its other calls must then run again, so repeated cancellations could starve them. After a
+        // discarded turn, a turn that has executed such a call is therefore kept.
+        let has_other_call =
+            calls.iter().take(output.outcomes.len()).any(|call| !call.is_cancelled);
+        let must_keep = self.was_last_turn_discarded && has_other_call;
+        let is_valid = is_valid && (!has_cancelled_write || must_keep);
         self.was_last_turn_discarded = !is_valid;
         let TurnOutput { outcomes, exhausted_keys, .. } =
             if is_valid { output } else { TurnOutput::default() };

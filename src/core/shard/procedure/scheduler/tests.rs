@@ -376,6 +376,20 @@ fn write_that_is_cancelled_during_its_turn_is_discarded_but_cannot_starve_others
 }
 
 #[test]
+fn cancelled_write_is_always_discarded_if_its_turn_executed_nothing_else() {
+    let mut leader = Leader::new();
+    leader.call_ms = 1000;
+    (1..=3).for_each(|id| leader.submit(id, "add"));
+    leader.submit(4, "read");
+    for cancelled in 1..=3 {
+        let output = leader.start_turn();
+        leader.scheduler.cancel(|pending| pending.requester == cancelled);
+        assert_eq!(leader.finish_turn(output), None);
+    }
+    assert_eq!(leader.run_turn(), [(4, 0)]);
+}
+
+#[test]
 fn queue_is_bounded_and_drops_calls_that_have_timed_out() {
     let mut leader = Leader::new();
     let count = MAX_QUEUED.count as u64;
