@@ -36,6 +36,55 @@ fn level_all_options(keyspace: Option<&str>, timeout: Duration) -> RequestOption
     }
 }
 
+/// Blocks the Raft messages to one node, and creates the keyspace `late`. Returns that node's index.
+async fn create_keyspace_without_one_node(cluster: &Cluster) -> usize {
+    let nodes = cluster.running_nodes();
+    let leader = nodes.iter().position(|node| {
+        let status = node.reports().status();
+        status.raft.unwrap_or_default().system_leader == status.node_id
+    });
+    let leader = leader.expect("the system group has a leader");
+    let lagging = (leader + 1) % nodes.len();
+    cluster.network.set_raft_blocked(lagging, true);
+    let create = SystemCommand::CreateKeyspace {
+        name: "late".to_owned(),
+        mode: Mode::Quorum,
+        merge: MergeStrategy::Lww,
+        shards: None,
+        replication: None,
+        limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
+        feed: FeedOptions::default(),
+    };
+    retry(cluster, || nodes[leader].cluster().propose(create.clone()))
+        .await
+        .expect("a majority is reachable");
+    lagging
+}
+
+/// Regression test: the lookup of a keyspace failed after one second, whatever the timeout.
+#[test]
+fn keyspace_lookup_waits_for_a_slow_coordinator() {
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    const LAG: Duration = Duration::from_millis(1200);
+    run_in_virtual_time(async {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let lagging = create_keyspace_without_one_node(&cluster).await;
+        let nodes = cluster.running_nodes();
+        let value = Bytes::from_static(b"v");
+        let write =
+            nodes[lagging].put(Key::from("k"), value, level_all_options(Some("late"), TIMEOUT));
+        let catch_up = async {
+            cluster.scheduler.sleep(LAG).await;
+            cluster.network.set_raft_blocked(lagging, false);
+        };
+        let (written, ()) = tokio::join!(write, catch_up);
+        assert!(written.is_ok(), "{written:?}");
+        cluster.shut_down();
+    });
+}
+
 /// A write first waits for its coordinator to learn of a new keyspace, and then for replicas that
 /// never respond. Both waits together must not exceed the request's timeout.
 #[test]
@@ -45,27 +94,8 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
     run_in_virtual_time(async {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
+        let lagging = create_keyspace_without_one_node(&cluster).await;
         let nodes = cluster.running_nodes();
-        let leader = nodes.iter().position(|node| {
-            let status = node.reports().status();
-            status.raft.unwrap_or_default().system_leader == status.node_id
-        });
-        let leader = leader.expect("the system group has a leader");
-        let lagging = (leader + 1) % nodes.len();
-        cluster.network.set_raft_blocked(lagging, true);
-        let create = SystemCommand::CreateKeyspace {
-            name: "late".to_owned(),
-            mode: Mode::Quorum,
-            merge: MergeStrategy::Lww,
-            shards: None,
-            replication: None,
-            limits: LimitOptions::default(),
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-        };
-        retry(&cluster, || nodes[leader].cluster().propose(create.clone()))
-            .await
-            .expect("a majority is reachable");
         cluster.plant_bug(Some(NetworkPlanted::LostWrites));
 
         let started = cluster.scheduler.now();

@@ -12,7 +12,6 @@ use coterie_core::ring::Partitioning;
 use coterie_core::types::KeyspaceId;
 
 use crate::dispatcher::ClusterComponents;
-use crate::raft::system::SYSTEM_READ_TIMEOUT;
 use crate::service::cluster::check_cluster_formed;
 
 /// The keyspace that a request names, after the name has been looked up.
@@ -117,11 +116,11 @@ async fn wait_for_keyspace(
     timeout: Duration,
 ) -> Result<Duration, RequestError> {
     let env = &attached.ownership.env;
-    let started = env.now();
-    let deadline = started + timeout;
+    let deadline = env.now() + timeout;
+    // The read of the system state has its own timeout, so a node that is cut off fails early.
     let response = tokio::select! { biased;
         response = confirm_keyspace_with_system_group(attached, name) => response,
-        () = env.sleep_until(deadline.min(started + SYSTEM_READ_TIMEOUT)) => None,
+        () = env.sleep_until(deadline) => None,
     };
     let unknown = || {
         RequestError::not_serving(format!(
