@@ -177,9 +177,9 @@ impl ByteReservation {
         &self.budget
     }
 
-    /// Returns whether the reservations of the budget exceed its size.
-    pub fn is_budget_exhausted(&self) -> bool {
-        self.budget.used_bytes() > self.budget.max_bytes
+    /// Returns whether the reservations of the budget would exceed its size with `added` more bytes.
+    pub fn would_exceed_budget(&self, added: usize) -> bool {
+        self.budget.used_bytes_with(added) > self.budget.max_bytes
     }
 
     /// Returns the number of reserved bytes.

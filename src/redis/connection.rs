@@ -459,9 +459,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         let read_commands = async {
             let mut reserved = 0;
             loop {
-                // A read of short arguments takes twenty times its size once it is parsed. While the
-                // budget is exhausted, commands are therefore parsed and admitted one at a time.
-                let is_exhausted = share.as_ref().is_some_and(|share| share.is_budget_exhausted());
+                // A read of short arguments takes twenty times its size once it is parsed. If the
+                // input does not fit, commands are therefore parsed and admitted one at a time.
+                let received = self.parser.partial_command_bytes() + self.buffer.len();
+                let unreserved = received.saturating_sub(reserved);
+                let is_exhausted =
+                    share.as_ref().is_some_and(|share| share.would_exceed_budget(unreserved));
                 let max_commands = if is_exhausted { 1 } else { MAX_BATCH_COMMANDS };
                 let commands = self.parse_commands(max_bytes, max_commands)?;
                 let is_complete = !commands.is_empty();
@@ -550,5 +553,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 Ok(())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_net::budget::ByteBudget;
+
+    use super::*;
+
+    const VALUE_BYTES: usize = 2 * MAX_SMALL_BYTES;
+
+    /// Returns whether a large command that arrives in one read is discarded.
+    async fn is_discarded(budget_bytes: usize) -> bool {
+        let value = "x".repeat(VALUE_BYTES);
+        let command = format!("*2\r\n$4\r\nECHO\r\n${VALUE_BYTES}\r\n{value}\r\n");
+        let mut socket = RespConnection {
+            stream: tokio::io::empty(),
+            buffer: BytesMut::from(command.as_bytes()),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+        };
+        let mut share = ByteBudget::new(budget_bytes).new_reservation();
+        let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;
+        matches!(input.expect("a valid command"), Input::Discarded(_))
+    }
+
+    #[tokio::test]
+    async fn large_command_in_one_read_must_fit_in_the_budget() {
+        assert!(is_discarded(VALUE_BYTES / 2).await);
+        assert!(!is_discarded(VALUE_BYTES * 2).await);
     }
 }
