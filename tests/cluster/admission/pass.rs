@@ -143,14 +143,16 @@ impl Pass {
     pub(super) fn send_all(&self, testbed: &Testbed) -> Vec<Outcome> {
         let Options { node, user, timeout_ms, is_delayed, .. } = self.options;
         let count = if is_delayed { DELAYED_CELLS_PER_CLIENT } else { CELLS_PER_CLIENT };
-        let send_chunk = |cells: &[Cell]| -> Vec<Outcome> {
-            let mut client = testbed.connect(node, user);
-            client.timeout_ms = timeout_ms;
-            cells.iter().map(|cell| self.send(&mut client, cell)).collect()
-        };
         std::thread::scope(|scope| {
-            let threads: Vec<_> =
-                self.cells.chunks(count).map(|cells| scope.spawn(|| send_chunk(cells))).collect();
+            let mut threads = Vec::new();
+            for cells in self.cells.chunks(count) {
+                // Connect one client at a time, because the node limits unauthenticated connections.
+                let mut client = testbed.connect(node, user);
+                client.timeout_ms = timeout_ms;
+                threads.push(scope.spawn(move || -> Vec<Outcome> {
+                    cells.iter().map(|cell| self.send(&mut client, cell)).collect()
+                }));
+            }
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         })
     }
