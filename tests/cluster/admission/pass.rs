@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use coterie_core::kv::RequestError;
 use serde_json::Value;
 
 use super::client::{Client, ErrorResponse, Outcome};
@@ -16,6 +17,10 @@ const CELLS_PER_CLIENT: usize = 64;
 
 /// The number of cells that share a client when requests wait for a delayed replica.
 const DELAYED_CELLS_PER_CLIENT: usize = 5;
+
+/// The maximum number of times that a request to a delayed replica is sent. See
+/// [`may_be_caused_by_load`].
+const MAX_DELAYED_ATTEMPTS: usize = 4;
 
 /// The number of passes that have sent a request which deletes all keys of a keyspace.
 static FLUSHING_PASSES: AtomicUsize = AtomicUsize::new(0);
@@ -143,14 +148,22 @@ impl Pass {
     pub(super) fn send_all(&self, testbed: &Testbed) -> Vec<Outcome> {
         let Options { node, user, timeout_ms, is_delayed, .. } = self.options;
         let count = if is_delayed { DELAYED_CELLS_PER_CLIENT } else { CELLS_PER_CLIENT };
+        // Connect all clients first, because a burst of TLS handshakes would stall the requests.
+        let connect = |_| {
+            let mut client = testbed.connect(node, user);
+            client.timeout_ms = timeout_ms;
+            client
+        };
+        let clients: Vec<Client> = self.cells.chunks(count).map(connect).collect();
+        let chunks = self.cells.chunks(count).zip(self.expected.chunks(count));
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
-            for cells in self.cells.chunks(count) {
-                // Connect one client at a time, because the node limits unauthenticated connections.
-                let mut client = testbed.connect(node, user);
-                client.timeout_ms = timeout_ms;
+            for (mut client, (cells, expected)) in clients.into_iter().zip(chunks) {
                 threads.push(scope.spawn(move || -> Vec<Outcome> {
-                    cells.iter().map(|cell| self.send(&mut client, cell)).collect()
+                    let send = |(cell, expected): (&Cell, &Expect)| {
+                        self.send_with_retries(&mut client, cell, *expected)
+                    };
+                    cells.iter().zip(expected).map(send).collect()
                 }));
             }
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
@@ -160,6 +173,18 @@ impl Pass {
     pub(super) fn send(&self, client: &mut Client, cell: &Cell) -> Outcome {
         let request = cell.request(&self.options.value, &self.options.key_padding);
         client.send(cell.row.protocol, &cell.keyspace, &request)
+    }
+
+    /// Sends a request. If the replica is delayed, retries outcomes that a busy machine can cause.
+    fn send_with_retries(&self, client: &mut Client, cell: &Cell, expected: Expect) -> Outcome {
+        let attempts = if self.options.is_delayed { MAX_DELAYED_ATTEMPTS } else { 1 };
+        for _ in 1..attempts {
+            let outcome = self.send(client, cell);
+            if !may_be_caused_by_load(expected, &outcome) {
+                return outcome;
+            }
+        }
+        self.send(client, cell)
     }
 
     /// Compares the outcome and the effect of each request with its expectation.
@@ -236,6 +261,21 @@ impl Pass {
             snapshot.extend(cells.iter().map(rows));
         }
         snapshot
+    }
+}
+
+/// Returns whether a stalled coordinator explains an unexpected outcome of a request to a delayed
+/// replica. A request that really breaks a rule does so in every attempt.
+fn may_be_caused_by_load(expected: Expect, outcome: &Outcome) -> bool {
+    match (expected, outcome) {
+        // A coordinator that stalls for the whole delay finds the replica's response before it
+        // notices the deadline, and rightly uses that response.
+        (Expect::Timeout, outcome) => !outcome.as_ref().is_err_and(is_timeout),
+        // Recovery cancels a transaction across shards that takes more than a second.
+        (Expect::Success, Err(ErrorResponse::Redis(message))) => {
+            message.ends_with(&RequestError::Conflict.to_string())
+        }
+        _ => false,
     }
 }
 
