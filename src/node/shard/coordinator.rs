@@ -685,7 +685,7 @@ async fn propose_write(
 struct Proposal<'a> {
     group: GroupId,
     command: &'a Command,
-    /// The user whose share of the leader's pending proposals the command uses.
+    /// The user whose shares of the leader's pending proposals and lock queue the command uses.
     user: UserId,
     idempotent: bool,
     /// `None` if the command has no keys, and so cannot meet a lock.
@@ -714,7 +714,7 @@ impl RetriedRequest for Proposal<'_> {
             operation => ReservedKeys::from_ops(operation.ops()),
         };
         let shard = ShardKeys { group: self.group, keys, will_prepare: false };
-        Some(self.waiter.as_mut()?.wait(vec![shard], until))
+        Some(self.waiter.as_mut()?.wait(vec![shard], self.user, until))
     }
 }
 

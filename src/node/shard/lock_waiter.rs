@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::load::shares::UserId;
 use coterie_core::message::GroupRequest;
 use coterie_core::shard::cross_shard::{Priority, Reservation, ReservedKeys};
 use coterie_core::types::{GroupId, Moment};
@@ -57,16 +58,21 @@ impl<'a> LockWaiter<'a> {
         !self.groups.is_empty()
     }
 
-    /// Reserves keys, and waits until they are available in all shards.
+    /// Reserves keys for `user`, and waits until they are available in all shards.
     ///
     /// The wait ends at `until` at the latest. Every call must name the same shards.
-    pub(crate) fn wait(&mut self, shards: Vec<ShardKeys>, until: Moment) -> BoxFuture<'a, ()> {
+    pub(crate) fn wait(
+        &mut self,
+        shards: Vec<ShardKeys>,
+        user: UserId,
+        until: Moment,
+    ) -> BoxFuture<'a, ()> {
         let priority = self.priority();
         self.groups = shards.iter().map(|shard| shard.group).collect();
         let client: &'a GroupClient = self.client;
         let deadline = until.min(client.env.now() + MAX_WAIT);
         let reserve = move |ShardKeys { group, keys, will_prepare }| {
-            let reservation = Box::new(Reservation { priority, keys, will_prepare });
+            let reservation = Box::new(Reservation { priority, keys, will_prepare, user });
             send(client, group, GroupRequest::Reserve(reservation), deadline)
         };
         let waits = join_all(shards.into_iter().map(reserve));

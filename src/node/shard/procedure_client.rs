@@ -299,6 +299,6 @@ impl RetriedRequest for CallInFlight<'_> {
             false => ReservedKeys::Range(KeyRange::default()),
         };
         let shard = ShardKeys { group: self.call.group, keys, will_prepare: false };
-        Some(waiter.wait(vec![shard], until))
+        Some(waiter.wait(vec![shard], self.call.user, until))
     }
 }

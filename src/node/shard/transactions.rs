@@ -40,7 +40,8 @@ pub(crate) struct TransactionCoordinator<'a> {
     home: GroupId,
     /// The transaction as one command, with the client's session.
     command: &'a Command,
-    /// The user whose shares the prepares use. Later steps use none, so that they are not rejected.
+    /// The user whose shares the prepares and reservations use. Later steps use none, so that they
+    /// are not rejected.
     user: UserId,
     plan: TransactionPlan<'a>,
     deadline: Moment,
@@ -264,7 +265,7 @@ impl RetriedRequest for TransactionCoordinator<'_> {
             keys,
             will_prepare: shard != home.shard,
         });
-        Some(self.waiter.wait(shards.collect(), until))
+        Some(self.waiter.wait(shards.collect(), self.user, until))
     }
 }
 

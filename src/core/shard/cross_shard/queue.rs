@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::KeyRange;
+use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::shard::command::TxnOp;
 use crate::shard::cross_shard::TransactionTable;
@@ -95,11 +96,13 @@ pub struct Reservation {
     /// Whether the request will prepare in this shard, and so must also wait for older
     /// reservations.
     pub will_prepare: bool,
+    /// The user whose share of the queue the reservation uses.
+    pub user: UserId,
 }
 
 codec_structs! {
     Priority { since_ms, nonce }
-    Reservation { priority, keys, will_prepare }
+    Reservation { priority, keys, will_prepare, user }
 }
 
 codec_enum! { ReservedKeys {
@@ -120,7 +123,10 @@ pub struct LockQueue<R> {
     /// The reservations of each individual key, each with whether it is for a write.
     by_key: BTreeMap<Key, BTreeMap<Priority, bool>>,
     ranges: BTreeMap<Priority, KeyRange>,
-    bytes: usize,
+    /// The number of each user's reservations.
+    counts: Shares,
+    /// The size of each user's reservations.
+    bytes: Shares,
     /// The requesters that wait for their keys. A reservation outlasts the wait, because it must
     /// also protect the request's next attempt.
     waiting: BTreeMap<Priority, R>,
@@ -134,7 +140,8 @@ impl<R> Default for LockQueue<R> {
             entries: BTreeMap::new(),
             by_key: BTreeMap::new(),
             ranges: BTreeMap::new(),
-            bytes: 0,
+            counts: Shares::default(),
+            bytes: Shares::default(),
             waiting: BTreeMap::new(),
             woken: Vec::new(),
         }
@@ -149,8 +156,8 @@ impl<R> LockQueue<R> {
 
     /// Adds a reservation, or replaces the previous one of the same request.
     ///
-    /// A full queue drops its youngest reservations. Their requests retry with backoff until they
-    /// are old enough to stay, so no client can exclude another.
+    /// A full queue drops the youngest reservations of the user who holds the most. Their requests
+    /// retry with backoff until they are old enough to stay.
     pub fn reserve(&mut self, reservation: Reservation, requester: R, expires_at: u64) {
         let priority = reservation.priority;
         self.release(priority);
@@ -162,20 +169,33 @@ impl<R> LockQueue<R> {
             }
             ReservedKeys::Range(range) => _ = self.ranges.insert(priority, range.clone()),
         }
-        self.bytes += reservation.keys.size_bytes();
+        self.counts.add(reservation.user, 1);
+        self.bytes.add(reservation.user, reservation.keys.size_bytes());
         self.entries.insert(priority, QueueEntry { reservation, expires_at });
         self.waiting.insert(priority, requester);
-        while (self.entries.len() > MAX_RESERVATIONS || self.bytes > MAX_RESERVED_BYTES)
-            && let Some(youngest) = self.entries.keys().next_back().copied()
-        {
-            self.release(youngest);
+        while let Some(evicted) = self.next_to_evict() {
+            self.release(evicted);
         }
+    }
+
+    /// Returns the reservation to drop, if the queue exceeds one of its limits.
+    fn next_to_evict(&self) -> Option<Priority> {
+        let user = if self.counts.total() > MAX_RESERVATIONS {
+            self.counts.largest_user()?
+        } else if self.bytes.total() > MAX_RESERVED_BYTES {
+            self.bytes.largest_user()?
+        } else {
+            return None;
+        };
+        let youngest = self.entries.values().rfind(|entry| entry.reservation.user == user)?;
+        Some(youngest.reservation.priority)
     }
 
     /// Removes the reservation of a request, if it has one, and ends its wait.
     pub fn release(&mut self, priority: Priority) {
         let Some(QueueEntry { reservation, .. }) = self.entries.remove(&priority) else { return };
-        self.bytes -= reservation.keys.size_bytes();
+        self.counts.remove(reservation.user, 1);
+        self.bytes.remove(reservation.user, reservation.keys.size_bytes());
         self.woken.extend(self.waiting.remove(&priority));
         self.ranges.remove(&priority);
         let ReservedKeys::Keys(keys) = &reservation.keys else { return };
@@ -224,7 +244,7 @@ impl<R> LockQueue<R> {
 
     /// Returns whether an older reservation would hold back the request's prepare.
     fn must_yield(&self, reservation: &Reservation) -> bool {
-        let Reservation { priority, keys: ReservedKeys::Keys(keys), will_prepare: true } =
+        let Reservation { priority, keys: ReservedKeys::Keys(keys), will_prepare: true, .. } =
             reservation
         else {
             return false;

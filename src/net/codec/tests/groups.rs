@@ -198,9 +198,11 @@ fn lock_queue_request_strategy() -> impl Strategy<Value = GroupRequest> {
             .prop_map(ReservedKeys::Keys),
         listing::list_range_strategy().prop_map(|range| ReservedKeys::Range(range.keys)),
     ];
-    let reserve = (priority(), keys, any::<bool>()).prop_map(|(priority, keys, will_prepare)| {
-        GroupRequest::Reserve(Box::new(Reservation { priority, keys, will_prepare }))
-    });
+    let reserve = (priority(), keys, any::<bool>(), any::<u64>().prop_map(UserId)).prop_map(
+        |(priority, keys, will_prepare, user)| {
+            GroupRequest::Reserve(Box::new(Reservation { priority, keys, will_prepare, user }))
+        },
+    );
     prop_oneof![reserve, priority().prop_map(GroupRequest::Release)]
 }
 

@@ -21,7 +21,8 @@ fn write(key: &str) -> [TxnOp; 1] {
 }
 
 fn reserve(queue: &mut LockQueue<u64>, since_ms: u64, keys: ReservedKeys, will_prepare: bool) {
-    let reservation = Reservation { priority: priority(since_ms), keys, will_prepare };
+    let user = UserId::ANONYMOUS;
+    let reservation = Reservation { priority: priority(since_ms), keys, will_prepare, user };
     queue.reserve(reservation, since_ms, EXPIRES_AT);
 }
 
@@ -72,7 +73,7 @@ fn abandoned_reservation_expires() {
     queue.remove_expired(EXPIRES_AT);
     assert!(!queue.holds_back(priority(2), &read("k")));
     assert_eq!(queue.take_woken(&table_with_shared_lock("k"), 0), [1]);
-    assert!(queue.is_empty() && queue.by_key.is_empty() && queue.bytes == 0);
+    assert!(queue.is_empty() && queue.by_key.is_empty() && queue.bytes.total() == 0);
 }
 
 #[test]
@@ -84,4 +85,27 @@ fn full_queue_drops_its_youngest_reservation() {
     }
     assert_eq!(queue.take_woken(&table_with_shared_lock("k"), 0), [youngest]);
     assert_eq!(queue.into_requesters().len(), MAX_RESERVATIONS);
+}
+
+#[test]
+fn full_queue_drops_a_reservation_of_its_largest_user() {
+    // Short keys reach the limit on the number of reservations, and long keys the limit on bytes.
+    for (count, key_bytes) in
+        [(MAX_RESERVATIONS, 1), (8, MAX_RESERVED_BYTES / 8 - KEY_OVERHEAD_BYTES)]
+    {
+        let mut queue = LockQueue::default();
+        let mut reserve_as = |user, since_ms, key: &str| {
+            let keys = ReservedKeys::from_ops(&write(key));
+            let reservation =
+                Reservation { priority: priority(since_ms), keys, will_prepare: true, user };
+            queue.reserve(reservation, since_ms, EXPIRES_AT);
+        };
+        let youngest = count as u64;
+        for since_ms in 1..=youngest {
+            reserve_as(UserId(1), since_ms, &"k".repeat(key_bytes));
+        }
+        reserve_as(UserId(2), youngest + 1, "other");
+        assert_eq!(queue.woken, [youngest]);
+        assert!(queue.holds_back(priority(youngest + 2), &read("other")));
+    }
 }
