@@ -227,13 +227,14 @@ codec_enum! { CallResponse {
 
 codec_enum! { GroupRequest {
     0 => (GroupRequest::Propose(command, user)) command then copy_command, user;
-    1 => (GroupRequest::Read { keyspace, key, consistency }) keyspace, key, consistency;
-    2 => (GroupRequest::List { keyspace, range, consistency }) keyspace, range, consistency;
+    1 => (GroupRequest::Read { keyspace, key, consistency, user }) keyspace, key, consistency, user;
+    2 => (GroupRequest::List { keyspace, range, consistency, user })
+        keyspace, range, consistency, user;
     3 => (GroupRequest::Watch(poll)) poll;
     4 => (GroupRequest::Digests);
     5 => (GroupRequest::Call(call)) call;
     6 => (GroupRequest::Cancel(request)) request;
-    7 => (GroupRequest::ReadSet { key, id, consistency }) key, id, consistency;
+    7 => (GroupRequest::ReadSet { key, id, consistency, user }) key, id, consistency, user;
     8 => (GroupRequest::Reserve(reservation)) reservation;
     9 => (GroupRequest::Release(priority)) priority;
 } }

@@ -81,6 +81,8 @@ pub enum GroupRequest {
         key: Key,
         /// The consistency level of the read.
         consistency: Consistency,
+        /// The user whose share of the replica's pending reads the read uses.
+        user: UserId,
     },
     /// Like `Read`, but returns the members of a set as an [inline set](ValueKind::InlineSet).
     /// Returns the header instead if the members do not fit in an inline set, or if the key now
@@ -88,10 +90,13 @@ pub enum GroupRequest {
     ReadSet {
         /// The key, in the group's keyspace.
         key: Key,
-        /// The ID of the set, from an earlier read of the key.
-        id: CollectionId,
+        /// The ID of the set, from an earlier read of the key. It is boxed to keep all requests
+        /// small.
+        id: Box<CollectionId>,
         /// The consistency level of the read.
         consistency: Consistency,
+        /// The user whose share of the replica's pending reads the read uses.
+        user: UserId,
     },
     /// Lists keys in the shard.
     List {
@@ -101,6 +106,8 @@ pub enum GroupRequest {
         range: Box<ListRange>,
         /// The consistency level of the read.
         consistency: Consistency,
+        /// The user whose share of the replica's pending reads the read uses.
+        user: UserId,
     },
     /// Returns the changes to watched keys after a Raft log index, and waits if there are none yet.
     /// Any replica can serve this request.

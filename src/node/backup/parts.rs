@@ -463,7 +463,12 @@ impl BackupWorker {
         keyspace: KeyspaceId,
         key: Key,
     ) -> Result<(), ForwardRejection> {
-        let request = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let request = GroupRequest::Read {
+            keyspace,
+            key,
+            consistency: Consistency::Linearizable,
+            user: UserId::ANONYMOUS,
+        };
         let route = GroupRoute { node: self.ownership.local_id, relay_to: None };
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
         self.groups.client.send_once(route, group, request, deadline).await.map(drop)
@@ -701,7 +706,14 @@ impl BackupWorker {
         let client = &self.groups.client;
         let clock = &*self.ownership.replica.clock;
         let timeout = self.ownership.replica.live.request_timeout.get();
-        StrongKeyspaceCoordinator { client, clock, limits, timeout, keyspace }
+        StrongKeyspaceCoordinator {
+            client,
+            clock,
+            limits,
+            timeout,
+            keyspace,
+            user: UserId::ANONYMOUS,
+        }
     }
 
     /// Returns a revision of the partition that is lower than that of every client write after the

@@ -57,6 +57,13 @@ impl Slots {
     }
 }
 
+impl Slot {
+    /// Returns the user who holds the slot.
+    pub(crate) fn user(&self) -> UserId {
+        self.user
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
         self.shares.lock().remove(self.user, self.count);

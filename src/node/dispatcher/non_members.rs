@@ -145,7 +145,12 @@ mod tests {
         let reply = WriteReply { request: RequestId(1), outcome: Ok(WriteAck::default()) };
         let system = GroupId::SYSTEM;
         let other = GroupId::for_test(3);
-        let state = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let state = GroupRequest::Read {
+            keyspace,
+            key,
+            consistency: Consistency::Linearizable,
+            user: UserId::ANONYMOUS,
+        };
         let secure = SystemCommand::Access(AccessCommand::EnableAuth {});
         let timeout_now = || Body::TimeoutNow { manual: false };
         let (previous, commit) = Default::default();

@@ -23,6 +23,7 @@ use std::time::Duration;
 use coterie_core::kv::RequestError;
 use coterie_core::kv::error::ReplicaOutage;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{
     Forward, ForwardReply, GroupRequest, GroupResponse, Message, RelayMode,
 };
@@ -331,6 +332,7 @@ impl GroupClient {
             keyspace: group.keyspace,
             key: Key::default(),
             consistency: Consistency::Linearizable,
+            user: UserId::ANONYMOUS,
         };
         loop {
             let round_trip = self.topology.distances().max_round_trip();

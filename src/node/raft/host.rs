@@ -445,7 +445,7 @@ impl GroupHost {
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         };
-        let (keyspace, target, consistency) = match request {
+        let (keyspace, target, consistency, user) = match request {
             GroupRequest::Propose(..) if is_behind && group.raft.is_leader() => {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
@@ -468,14 +468,14 @@ impl GroupHost {
                 }
                 return None;
             }
-            GroupRequest::Read { keyspace, key, consistency } => {
-                (keyspace, ReadTarget::Key(key), consistency)
+            GroupRequest::Read { keyspace, key, consistency, user } => {
+                (keyspace, ReadTarget::Key(key), consistency, user)
             }
-            GroupRequest::ReadSet { key, id: set, consistency } => {
-                (id.keyspace, ReadTarget::Set(key, set), consistency)
+            GroupRequest::ReadSet { key, id: set, consistency, user } => {
+                (id.keyspace, ReadTarget::Set(key, *set), consistency, user)
             }
-            GroupRequest::List { keyspace, range, consistency } => {
-                (keyspace, ReadTarget::Range(range), consistency)
+            GroupRequest::List { keyspace, range, consistency, user } => {
+                (keyspace, ReadTarget::Range(range), consistency, user)
             }
             GroupRequest::Digests => unreachable!("served above, without stepping the group"),
             // Queue the watch poll. The group's next step responds to it if there are changes to
@@ -489,7 +489,10 @@ impl GroupHost {
         if keyspace != id.keyspace && !is_element {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         }
-        group.queue_read(PendingRead { keyspace, target, requester }, consistency, now)
+        let Ok(share) = group.pending.acquire_read_share(user) else {
+            return Some((requester, Err(ForwardRejection::Overloaded)));
+        };
+        group.queue_read(PendingRead { keyspace, target, requester, share }, consistency, now)
     }
 
     /// Proposes a command to a local replica without tracking its result.

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use coterie_core::listing::ListRange;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::shard::ForwardRejection;
@@ -15,7 +16,7 @@ use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
 use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
-use crate::context::slots::{Slot, Slots};
+use crate::context::slots::{NoSlot, Slot, Slots};
 
 /// The result of a request to a Raft group.
 pub(crate) type GroupResult = Result<GroupResponse, ForwardRejection>;
@@ -61,6 +62,14 @@ pub(crate) struct PendingRead {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) target: ReadTarget,
     pub(crate) requester: Requester,
+    /// The read's part of its user's share of the pending reads. Anonymous reads have none.
+    pub(crate) share: Option<Slot>,
+}
+
+impl PendingRead {
+    fn user(&self) -> UserId {
+        self.share.as_ref().map_or(UserId::ANONYMOUS, Slot::user)
+    }
 }
 
 /// The key or key range that a read asks for.
@@ -135,6 +144,8 @@ pub(crate) struct PendingRequests {
     next_token: u64,
     /// The size of each user's held and unapplied proposals, in bytes. Created on first use.
     pub(crate) proposal_shares: Option<Slots>,
+    /// The number of each user's reads that have no response yet. Created on first use.
+    read_shares: Option<Slots>,
 }
 
 impl PendingRequests {
@@ -147,6 +158,14 @@ impl PendingRequests {
     /// reads in flight, which count toward the same limit.
     pub(crate) fn can_accept_read(&self, fetches: usize) -> bool {
         self.reads.len() + self.awaiting_apply.len() + fetches < MAX_PENDING_READS
+    }
+
+    /// Counts a read toward the share of `user`, or fails if that share is used up.
+    pub(crate) fn acquire_read_share(&mut self, user: UserId) -> Result<Option<Slot>, NoSlot> {
+        if user == UserId::ANONYMOUS {
+            return Ok(None);
+        }
+        self.read_shares.get_or_insert_default().acquire(user, MAX_PENDING_READS).map(Some)
     }
 
     /// Queues the requester of a proposal that has been appended to the log at `position`. The
@@ -246,15 +265,23 @@ impl PendingRequests {
     }
 
     /// Holds a read until the transactions that block it are resolved. If too many reads wait,
-    /// returns the oldest one, which must be rejected.
+    /// returns the oldest read of the user who has the most. That read must be rejected.
     pub(crate) fn block_read(
         &mut self,
         ready_at: Revision,
         read: PendingRead,
     ) -> Option<PendingRead> {
         self.blocked.push_back((ready_at, read));
-        let is_full = self.blocked.len() > MAX_BLOCKED_READS;
-        pop_front_if(&mut self.blocked, |_| is_full).map(|(_, read)| read)
+        if self.blocked.len() <= MAX_BLOCKED_READS {
+            return None;
+        }
+        let mut shares = Shares::default();
+        for (_, read) in &self.blocked {
+            shares.add(read.user(), 1);
+        }
+        let user = shares.largest_user()?;
+        let oldest = self.blocked.iter().position(|(_, read)| read.user() == user)?;
+        self.blocked.remove(oldest).map(|(_, read)| read)
     }
 
     /// Removes and returns the reads that no transaction in `table` blocks any longer.
@@ -384,7 +411,26 @@ mod tests {
     use super::*;
 
     fn sample_pending_read(requester: Requester) -> PendingRead {
-        PendingRead { keyspace: KeyspaceId(1), target: ReadTarget::Key(Key::from("k")), requester }
+        let target = ReadTarget::Key(Key::from("k"));
+        PendingRead { keyspace: KeyspaceId(1), target, requester, share: None }
+    }
+
+    #[test]
+    fn blocked_reads_are_evicted_from_the_largest_user() {
+        let mut pending = PendingRequests::default();
+        let mut block = |user, number| {
+            let share = pending.acquire_read_share(user).unwrap();
+            let requester = Requester::Peer(NodeId(1), RequestId(number));
+            let read = PendingRead { share, ..sample_pending_read(requester) };
+            pending.block_read(Revision(1), read)
+        };
+        assert!(block(UserId(1), 0).is_none());
+        let limit = MAX_BLOCKED_READS as u64;
+        for number in 1..limit {
+            assert!(block(UserId(2), number).is_none());
+        }
+        let evicted = block(UserId(2), limit).expect("the table is full");
+        assert!(matches!(evicted.requester, Requester::Peer(_, RequestId(1))), "{evicted:?}");
     }
 
     #[test]

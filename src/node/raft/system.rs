@@ -80,7 +80,8 @@ impl SystemClient {
         let keyspace = KeyspaceId::GROUP;
         let key = SystemStateMachine::system_state_key();
         let consistency = Consistency::Linearizable;
-        let group_request = || GroupRequest::Read { keyspace, key: key.clone(), consistency };
+        let user = UserId::ANONYMOUS;
+        let group_request = || GroupRequest::Read { keyspace, key: key.clone(), consistency, user };
         // The read may need a redirect, a message to the leader, and two heartbeat rounds.
         let network_delay = 4 * self.client.topology.distances().max_round_trip();
         let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT + network_delay;

@@ -15,6 +15,7 @@ use coterie_core::kv::inspection::{
 };
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{
     GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult,
     ReplicaRejection,
@@ -355,7 +356,7 @@ async fn read_copy_from_raft_replica(
     let KeyLookup { keyspace, partition, key, deadline, .. } = lookup.clone();
     let consistency = Consistency::Stale { max_staleness: Duration::MAX };
     let route = GroupRoute { node, relay_to: None };
-    let request = GroupRequest::Read { keyspace, key, consistency };
+    let request = GroupRequest::Read { keyspace, key, consistency, user: UserId::ANONYMOUS };
     match attached
         .groups
         .client

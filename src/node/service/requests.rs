@@ -463,6 +463,7 @@ impl RequestService {
         &'a self,
         attached: &'a ClusterComponents,
         keyspace: &'a Keyspace,
+        user: UserId,
     ) -> StrongKeyspaceCoordinator<'a> {
         StrongKeyspaceCoordinator {
             client: &attached.groups.client,
@@ -470,6 +471,7 @@ impl RequestService {
             limits: &self.config.limits,
             timeout: self.request_timeout(),
             keyspace,
+            user,
         }
     }
 }
@@ -513,7 +515,7 @@ impl<'r> Admitted<'r> {
         keyspace: &'a Keyspace,
     ) -> StrongKeyspaceCoordinator<'a> {
         debug_assert_eq!(keyspace.id, self.keyspace.keyspace_id());
-        self.service.strong_coordinator(self.attached, keyspace)
+        self.service.strong_coordinator(self.attached, keyspace, self.user)
     }
 
     /// Charges the keyspace's rate limits for operations and bytes that were unknown at admission,
@@ -549,6 +551,7 @@ impl<'r> Admitted<'r> {
         AdmittedStream {
             service: Arc::clone(self.service),
             keyspace: keyspace.clone(),
+            user: self.user,
             page_cost: self.request.scope.cost(),
         }
     }
@@ -559,6 +562,7 @@ impl<'r> Admitted<'r> {
 pub(super) struct AdmittedStream {
     service: Arc<RequestService>,
     keyspace: Keyspace,
+    user: UserId,
     page_cost: RequestCost,
 }
 
@@ -566,7 +570,7 @@ impl AdmittedStream {
     /// Returns the coordinator for the keyspace, unless the node has stopped serving.
     pub(super) fn coordinator(&self) -> Result<StrongKeyspaceCoordinator<'_>, RequestError> {
         let attached = self.service.cluster.require_cluster_components()?;
-        Ok(self.service.strong_coordinator(attached, &self.keyspace))
+        Ok(self.service.strong_coordinator(attached, &self.keyspace, self.user))
     }
 
     /// Charges another page read to the keyspace's rate limits, or fails if a limit is exhausted.

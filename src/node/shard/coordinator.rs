@@ -130,7 +130,6 @@ struct PreparedWrite {
     /// Whether other keys belong to other groups.
     spans_shards: bool,
     command: Command,
-    user: UserId,
     deadline: Moment,
     /// Whether the client sent exactly one operation. A request-level condition does not count.
     is_single: bool,
@@ -145,6 +144,8 @@ pub(crate) struct StrongKeyspaceCoordinator<'a> {
     /// The timeout for requests that do not specify one.
     pub(crate) timeout: Duration,
     pub(crate) keyspace: &'a Keyspace,
+    /// The user whose shares of the shards' tables the requests use.
+    pub(crate) user: UserId,
 }
 
 impl StrongKeyspaceCoordinator<'_> {
@@ -229,10 +230,9 @@ impl StrongKeyspaceCoordinator<'_> {
         });
         let user_name = user_name.unwrap_or_default();
         command.set_fingerprint(user_name);
-        let user = UserId::from_name(user_name);
         command.set_seeds(&|| self.client.env.random());
         let deadline = self.request_deadline(options);
-        Ok(PreparedWrite { group, spans_shards, command, user, deadline, is_single, is_single_key })
+        Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
     }
 
     /// Proposes a write, whose operations are applied atomically, and builds the reply.
@@ -242,7 +242,7 @@ impl StrongKeyspaceCoordinator<'_> {
             return self.write_across_shards(write).await;
         }
         let mut proposal = self.new_proposal(group, command, command.session.is_some());
-        proposal.user = write.user;
+        proposal.user = self.user;
         let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
@@ -287,7 +287,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 self.clock,
                 group,
                 command,
-                write.user,
+                self.user,
                 plan,
                 deadline,
             );
@@ -393,8 +393,12 @@ impl StrongKeyspaceCoordinator<'_> {
         consistency: Consistency,
         deadline: Moment,
     ) -> Result<RecordRead, RequestError> {
-        let request =
-            || GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
+        let request = || GroupRequest::Read {
+            keyspace: self.keyspace.id,
+            key: key.clone(),
+            consistency,
+            user: self.user,
+        };
         self.send_point_read(group, &request, deadline).await
     }
 
@@ -415,7 +419,12 @@ impl StrongKeyspaceCoordinator<'_> {
             && requested != Some(id)
         {
             requested = Some(id);
-            let request = || GroupRequest::ReadSet { key: key.clone(), id, consistency };
+            let request = || GroupRequest::ReadSet {
+                key: key.clone(),
+                id: Box::new(id),
+                consistency,
+                user: self.user,
+            };
             read = self.send_point_read(group, &request, deadline).await?;
         }
         Ok(read)
@@ -507,8 +516,12 @@ impl StrongKeyspaceCoordinator<'_> {
         deadline: Moment,
     ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
         let keyspace = self.keyspace.id;
-        let request =
-            || GroupRequest::List { keyspace, range: Box::new(range.clone()), consistency };
+        let request = || GroupRequest::List {
+            keyspace,
+            range: Box::new(range.clone()),
+            consistency,
+            user: self.user,
+        };
         match self.send_read(group, &request, deadline).await? {
             GroupResponse::Listed { page, kinds } => Ok((page, kinds)),
             _ => Err(unknown_response_error(self.group_name(group))),

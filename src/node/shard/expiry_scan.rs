@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use coterie_core::kv::{Operation, Request, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
 use coterie_core::shard::command::Action;
 use coterie_core::shard::expiry::{ExpiryEntry, ExpiryScanEvent};
 use coterie_core::types::{GroupId, Key, Record};
@@ -80,7 +81,9 @@ async fn scan_shard(
     let Some(keyspace) = state.keyspaces().find(|keyspace| keyspace.id == group.keyspace) else {
         return true;
     };
-    let strong = StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace };
+    let user = UserId::ANONYMOUS;
+    let strong =
+        StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace, user };
     let location = group.data_location();
     let mut after = None::<Key>;
     loop {

@@ -143,25 +143,28 @@ fn consistency_strategy() -> impl Strategy<Value = Consistency> {
 }
 
 pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
-    let read = (any::<u32>(), bytes_strategy(), consistency_strategy()).prop_map(
-        |(keyspace, key, consistency)| GroupRequest::Read {
+    let user = || any::<u64>().prop_map(UserId);
+    let read = (any::<u32>(), bytes_strategy(), consistency_strategy(), user()).prop_map(
+        |(keyspace, key, consistency, user)| GroupRequest::Read {
             keyspace: KeyspaceId(keyspace),
             key: Key::from(key),
             consistency,
+            user,
         },
     );
-    let list = (any::<u32>(), listing::list_range_strategy(), consistency_strategy()).prop_map(
-        |(keyspace, range, consistency)| GroupRequest::List {
+    let list = (any::<u32>(), listing::list_range_strategy(), consistency_strategy(), user())
+        .prop_map(|(keyspace, range, consistency, user)| GroupRequest::List {
             keyspace: KeyspaceId(keyspace),
             range: Box::new(range),
             consistency,
-        },
-    );
-    let read_set = (bytes_strategy(), any::<[u8; 16]>(), consistency_strategy()).prop_map(
-        |(key, id, consistency)| GroupRequest::ReadSet {
+            user,
+        });
+    let read_set = (bytes_strategy(), any::<[u8; 16]>(), consistency_strategy(), user()).prop_map(
+        |(key, id, consistency, user)| GroupRequest::ReadSet {
             key: Key::from(key),
-            id: coterie_core::shard::collection::header::CollectionId(id),
+            id: Box::new(coterie_core::shard::collection::header::CollectionId(id)),
             consistency,
+            user,
         },
     );
     let request = prop_oneof![

@@ -326,7 +326,7 @@ impl GroupReplica {
         read: PendingRead,
         fetched: Result<FetchedRead, GroupError>,
     ) -> (Requester, GroupResult) {
-        let PendingRead { keyspace, target, requester } = read;
+        let PendingRead { keyspace, target, requester, .. } = read;
         let applied = self.machine.applied_state();
         let response =
             fetched.and_then(|FetchedRead { record, page, reservation }| match &target {

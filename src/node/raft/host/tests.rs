@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use coterie_core::load::shares::UserId;
+use coterie_core::message::RequestId;
 use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{KeyspaceId, Term, Timestamp};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use tokio::sync::oneshot;
@@ -207,6 +209,22 @@ fn replacement_replica_waits_for_unwritten_rows_of_previous_replica() {
     assert!(node.host.has_written_all_rows(one));
     let group = node.host.group(one).unwrap();
     assert_eq!(group.overlay.published, group.machine.applied_state().revision);
+}
+
+#[test]
+fn one_user_cannot_fill_the_pending_reads() {
+    let [group, _] = GROUPS;
+    let mut node = TestNode::new();
+    let is_accepted = |node: &mut TestNode, user| {
+        let consistency = Consistency::Linearizable;
+        let read =
+            GroupRequest::Read { keyspace: group.keyspace, key: "k".into(), consistency, user };
+        let requester = Requester::Peer(NodeId(2), RequestId(1));
+        node.host.handle_request(group, read, requester).is_none()
+    };
+    let accepted = (0..8192).filter(|_| is_accepted(&mut node, UserId(1))).count();
+    assert_eq!(accepted, 6144);
+    assert!(is_accepted(&mut node, UserId(2)));
 }
 
 /// Regression test: groups used to keep writing regardless of the flush backlog.

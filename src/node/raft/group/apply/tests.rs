@@ -147,7 +147,8 @@ impl TestReplica {
 
     fn start_read(&mut self, target: ReadTarget) -> oneshot::Receiver<GroupResult> {
         let (sender, response) = oneshot::channel();
-        let read = PendingRead { keyspace: KEYSPACE, target, requester: Requester::Local(sender) };
+        let requester = Requester::Local(sender);
+        let read = PendingRead { keyspace: KEYSPACE, target, requester, share: None };
         let applied = self.group.machine.applied_state().position.index;
         self.group.pending.queue_read_until_applied(applied, read);
         self.step_until_idle();
