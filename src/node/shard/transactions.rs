@@ -110,9 +110,9 @@ impl<'a> TransactionCoordinator<'a> {
     }
 
     fn new_transaction_id(&self) -> TransactionId {
-        let now = Timestamp::from_wall_ms(self.clock.corrected_wall_ms());
-        let above_fence = self.client.transaction_fence.load(Ordering::Relaxed).saturating_add(1);
-        TransactionId { started: now.max(Timestamp(above_fence)), nonce: self.client.env.random() }
+        let now_ms = self.clock.corrected_wall_ms();
+        let fence = Timestamp(self.client.transaction_fence.load(Ordering::Relaxed));
+        TransactionId::new(now_ms, fence, self.user, self.client.env.random())
     }
 
     async fn prepare(

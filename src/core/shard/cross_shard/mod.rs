@@ -37,6 +37,7 @@ pub use self::plan::{PreparedParts, TransactionPlan};
 pub use self::queue::{LockQueue, Priority, Reservation, ReservedKeys};
 pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};
 pub use self::table::{PendingTransaction, TransactionRole, TransactionTable};
+use crate::load::shares::UserId;
 use crate::types::{Revision, Timestamp};
 
 /// The maximum number of distinct keys in a transaction across shards.
@@ -46,13 +47,33 @@ pub const MAX_CROSS_SHARD_KEYS: usize = 100;
 /// that it reads from all participants. It must be the same on all replicas.
 pub const MAX_CROSS_SHARD_BYTES: u64 = 4_000_000;
 
+/// The bits of [`TransactionId::started`] that hold the user's tag.
+const USER_TAG_MASK: u64 = (1 << Timestamp::COUNTER_BITS) - 1;
+
 /// Identifies one attempt to commit a transaction. A retry after a cancellation gets a new ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionId {
-    /// When the attempt started. The home shard compares it with its fence.
+    /// When the attempt started. The home shard compares it with its fence. Start times need no
+    /// logical counter, so the counter's bits hold a tag that identifies the user.
     pub started: Timestamp,
     /// A random number that distinguishes attempts with the same start time.
     pub nonce: u64,
+}
+
+impl TransactionId {
+    /// Creates the ID of an attempt that `user` starts at the Unix time `now_ms`. The start time is
+    /// later than `fence`, even if the clock is behind.
+    pub fn new(now_ms: u64, fence: Timestamp, user: UserId, nonce: u64) -> TransactionId {
+        let started = Timestamp::from_wall_ms(now_ms.max(fence.wall_ms() + 1));
+        let tag = if user == UserId::ANONYMOUS { 0 } else { user.0 % USER_TAG_MASK + 1 };
+        TransactionId { started: Timestamp(started.0 | tag), nonce }
+    }
+
+    /// Returns the user's tag, which identifies a share of the prepared transactions. It equals
+    /// [`UserId::ANONYMOUS`] only for that user.
+    fn user_tag(self) -> UserId {
+        UserId(self.started.0 & USER_TAG_MASK)
+    }
 }
 
 impl fmt::Display for TransactionId {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs, encode_to_vec};
 use crate::listing::KeyRange;
+use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::TxnOp;
@@ -146,7 +147,8 @@ pub struct TransactionTable {
     marks: TableEntry<Marks>,
     /// The transactions that lock each key. There are several only if all locks are shared.
     locks: BTreeMap<Key, Vec<(TransactionId, KeyLock)>>,
-    prepared_bytes: usize,
+    /// The size of the prepared transactions, by the user tag in their IDs.
+    prepared_bytes: Shares,
     digest: StateDigest,
 }
 
@@ -280,7 +282,21 @@ impl TransactionTable {
     pub(in crate::shard) fn can_prepare(&self, id: TransactionId, now_ms: u64) -> bool {
         let pause_left_ms = self.marks.state.paused_until_ms.saturating_sub(now_ms);
         let is_paused = (1..=MAX_PAUSE_MS).contains(&pause_left_ms);
-        !is_paused && self.prepared_bytes < MAX_PREPARED_BYTES && !self.prepared.contains_key(&id)
+        let is_full = self.prepared_bytes.total() >= MAX_PREPARED_BYTES;
+        !is_paused && !is_full && !self.prepared.contains_key(&id)
+    }
+
+    /// Returns whether the transaction `id` fits in its user's share of the table. A user's only
+    /// transaction may exceed the share, so that every user can prepare one of any size.
+    pub(in crate::shard) fn fits_in_share(
+        &self,
+        id: TransactionId,
+        state: &PreparedTransaction,
+    ) -> bool {
+        let user = id.user_tag();
+        user == UserId::ANONYMOUS
+            || self.prepared_bytes.held_by(user) == 0
+            || self.prepared_bytes.allows(user, state.memory_bytes(), MAX_PREPARED_BYTES)
     }
 
     pub(in crate::shard) fn digest(&self) -> StateDigest {
@@ -322,7 +338,7 @@ impl TransactionTable {
         for (key, lock) in &entry.state.locks {
             self.locks.entry(key.clone()).or_default().push((id, *lock));
         }
-        self.prepared_bytes += entry.state.memory_bytes();
+        self.prepared_bytes.add(id.user_tag(), entry.state.memory_bytes());
         self.prepared.insert(id, entry);
     }
 
@@ -341,7 +357,7 @@ impl TransactionTable {
                 self.locks.remove(key);
             }
         }
-        self.prepared_bytes -= state.memory_bytes();
+        self.prepared_bytes.remove(id.user_tag(), state.memory_bytes());
         self.delete_row(row_key(ROW_PREPARED, id), digest, revision, changed);
         Some(state)
     }

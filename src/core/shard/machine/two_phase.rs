@@ -119,6 +119,10 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
                 max_bytes,
             }));
         }
+        // The size is known only after execution, because a short append stores the whole value.
+        if !self.machine.transactions.fits_in_share(id, &prepared) {
+            return Ok(CommandReply::Rejected(WriteRejection::Conflict));
+        }
         for (row, replaced) in expired {
             self.machine.add_changed_row(row, replaced, &mut self.changed);
         }

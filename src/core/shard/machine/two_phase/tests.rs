@@ -2,6 +2,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::listing::KeyRange;
+use crate::load::shares::UserId;
 use crate::shard::command::{Action, Operation, SetUpdate};
 use crate::shard::cross_shard::Priority;
 use crate::shard::feed::FeedRow;
@@ -134,6 +135,70 @@ fn expiry_enters_the_feed_once_however_many_commands_see_it() {
             assert_eq!(expiries, [Some(Expiry(EXPIRY_MS))], "{create:?}, {committed_count}");
             let is_set = matches!(create, Action::UpdateSet(_));
             assert_eq!(replica.machine.applied_state().garbage_markers, u64::from(is_set));
+        }
+    }
+}
+
+/// Prepares writes of `bytes` to new keys until one conflicts, and returns the prepared IDs.
+fn prepare_until_conflict(
+    replica: &mut InMemoryReplica,
+    user: UserId,
+    bytes: usize,
+) -> Vec<TransactionId> {
+    let mut ids = Vec::new();
+    loop {
+        let id = TransactionId::new(1, Timestamp(0), user, ids.len() as u64);
+        let key = Key::new(id.to_string().as_bytes());
+        let ops = [TxnOp { key, ..op(Action::Put(vec![7; bytes].into())) }].into();
+        let priority = Priority::default();
+        let prepare = CrossShardCommand::Prepare { id, home: PartitionId(0), priority, ops };
+        let operation = Operation::CrossShard(Box::new(prepare));
+        let command = Command { max_value_bytes: u32::MAX, ..Command::new(operation) };
+        let reply = replica.apply_command(&command);
+        if reply == CONFLICT {
+            return ids;
+        }
+        assert!(matches!(reply, CommandReply::Written { .. }), "{reply:?}");
+        ids.push(id);
+    }
+}
+
+#[test]
+fn one_user_cannot_fill_the_prepared_transactions() {
+    let largest = MAX_CROSS_SHARD_BYTES as usize;
+    // Three quarters of the table are 6,291,456 bytes.
+    for (bytes, count) in [(largest, 1), (1_000_000, 6), (100_000, 62)] {
+        let mut replica = new_replica();
+        let mut ids = prepare_until_conflict(&mut replica, UserId(1), bytes);
+        assert_eq!(ids.len(), count);
+        let restored = replica.table.restore_state_machine(SessionLimits::default());
+        assert!(restored.transactions() == replica.machine.transactions(), "shares are restored");
+
+        let others = prepare_until_conflict(&mut replica, UserId(2), largest);
+        assert_eq!(others.len(), 1, "another user can prepare a transaction of any size");
+
+        ids.extend(others);
+        let cancellations = ids.into_iter().map(|id| Resolution { id, committed: None });
+        step(&mut replica, CrossShardCommand::Resolve(cancellations.collect()));
+        assert_eq!(prepare_until_conflict(&mut replica, UserId(1), bytes).len(), count);
+    }
+}
+
+#[test]
+fn full_table_of_prepared_transactions_rejects_every_user() {
+    let mut replica = new_replica();
+    assert_eq!(prepare_until_conflict(&mut replica, UserId::ANONYMOUS, 1_000_000).len(), 9);
+    assert!(prepare_until_conflict(&mut replica, UserId(1), 1).is_empty());
+}
+
+#[test]
+fn new_transaction_starts_after_the_fence_of_any_user() {
+    let users = [0, 1, 0xfffe, 0xffff, u64::MAX].map(UserId);
+    for earlier in users {
+        let fence = TransactionId::new(9, Timestamp(0), earlier, 0).started;
+        assert_eq!(fence.wall_ms(), 9);
+        for user in users {
+            assert!(TransactionId::new(9, fence, user, 0).started > fence);
         }
     }
 }
