@@ -111,7 +111,7 @@ pub enum Message {
     Broadcast(Box<Broadcast>),
     /// The result of a broadcast operation on the sender.
     BroadcastReply(BroadcastReply),
-    /// Checks whether the receiver responds, while another request to it is slow.
+    /// A liveness probe, sent when another request to the receiver is slow.
     Ping(RequestId),
     /// The reply to a ping.
     Pong(RequestId),

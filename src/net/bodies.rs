@@ -332,7 +332,7 @@ impl ResponseFuture {
         ResponseFuture::with_account(reply, connection, account)
     }
 
-    /// Keeps `charge` until the response has been written.
+    /// Attaches `charge` to the response, so that it is released once the response is written.
     pub(crate) fn with_charge(mut self, charge: RequestCharge) -> ResponseFuture {
         if let Some(request) = &mut self.request {
             request.charge = Some(Arc::new(charge));

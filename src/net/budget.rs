@@ -55,8 +55,11 @@ impl ByteBudget {
         Arc::new(ByteBudget { max_bytes, used, rejected: AtomicU64::new(0), owner })
     }
 
-    /// Returns the [share](coterie_core::load::shares) of `user`. It is a budget of the same size,
-    /// in which the bytes that are kept for other users count as used.
+    /// Returns a view of this budget that is limited to the [share](coterie_core::load::shares) of
+    /// `user`.
+    ///
+    /// The view has the same `max_bytes`. Its usage includes the reservations of all users, and the
+    /// headroom that `user` must leave free for other users.
     pub fn for_user(self: &Arc<Self>, user: UserId) -> Arc<ByteBudget> {
         let mut shares = match &self.owner {
             BudgetOwner::User { whole, .. } => return whole.for_user(user),
@@ -73,7 +76,7 @@ impl ByteBudget {
         share
     }
 
-    /// Returns the user whose share this is, or [`UserId::ANONYMOUS`] for a whole budget.
+    /// Returns the user that owns this share, or [`UserId::ANONYMOUS`] for the whole budget.
     pub fn user(&self) -> UserId {
         match self.owner {
             BudgetOwner::AllUsers(_) => UserId::ANONYMOUS,
@@ -81,7 +84,7 @@ impl ByteBudget {
         }
     }
 
-    /// Returns the size of the largest message that can ever fit.
+    /// Returns the size in bytes of the largest message that fits when nothing else is reserved.
     pub fn max_message_bytes(&self) -> usize {
         self.user().max_share(self.max_bytes)
     }

@@ -32,8 +32,8 @@ mod tests;
 /// not occupy memory for as long as the connection is open.
 const MAX_REUSED_FRAME_BYTES: usize = 64 << 10;
 
-/// The memory that the decoded list items of a frame may occupy, in addition to the frame's size.
-/// Pages of rows, which have the most items, need less than half of this.
+/// The memory limit for the decoded list items of a frame, in addition to the frame's size. Pages
+/// of rows have the most items, and need less than half of this limit.
 const MAX_ITEM_BYTES: usize = 32 << 20;
 
 /// Encodes the frames of one stream. If each frame is dropped before the next one is encoded, they

@@ -1,19 +1,20 @@
 //! Connection tracking, limits and eviction for the client and peer ports.
 //!
 //! * A connection is closed if it leaves a response unread for 30 to 60 seconds, or has no request
-//!   for 5 minutes. Redis connections may be idle indefinitely. So may a *silent* connection, which
-//!   has sent nothing but a TLS handshake, because it may belong to a Redis client.
+//!   for 5 minutes. Redis connections have no idle timeout. Neither do *silent* connections, which
+//!   have sent nothing or only a TLS handshake, because they may belong to Redis clients.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
-//! * A user with more than its share of the limit loses its connections first. Its busy connections
-//!   are closed only to admit another user.
+//! * If a user exceeds its share of the connection limit, that user's idle connections are evicted
+//!   instead of those of other users. Its busy connections are closed only to admit another user.
 //! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
 //!   only operator requests and health checks: for any other request, the handler first checks
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
-//! * When open HTTP requests approach their memory limit, further requests on busy connections are
-//!   rejected. At the limit, the user with the most memory loses its largest connection.
+//! * When open HTTP requests approach their memory limit, new requests are rejected on connections
+//!   that exceed their fair share. At the limit, the port aborts the connection that uses the most
+//!   memory, among those of the user with the highest usage.
 //!
 //! # Unauthenticated clients
 //!
@@ -53,8 +54,8 @@ use crate::tls::peer_certificate::PeerCertificate;
 
 /// How long a connection may be idle, in seconds.
 const MAX_IDLE_SECONDS: u64 = 300;
-/// How many ticks a Redis connection stays idle on a draining node before it is closed. Two ticks
-/// are at least one second.
+/// How long a Redis connection may be idle while the node is draining, in one-second ticks. Two
+/// ticks guarantee at least one full second.
 const REDIS_DRAIN_IDLE_SECONDS: u64 = 2;
 /// How long a client may leave a response unread, in seconds. The check runs only once per period
 /// of this length, so the connection is closed after between one and two such periods.
@@ -88,11 +89,13 @@ const AUTHENTICATED_FAIR_SHARE_BYTES: usize = 16 * FAIR_SHARE_BYTES;
 /// Maximum number of evicted unauthenticated connections that may finish their requests. Others
 /// are closed at once, so that they cannot occupy all spare connections.
 const MAX_GRACEFUL_EVICTIONS: usize = 16;
-/// The limit on the memory of a port's open HTTP requests, as a multiple of its budget for bodies.
+/// The memory limit for a port's open HTTP requests, as a multiple of the port's budget for bodies.
 const REQUEST_MEMORY_FACTOR: usize = 3;
-/// The lower bound of that limit. It fits about 3,000 requests and 5,000 unread rejections.
+/// The minimum memory limit for a port's open HTTP requests. It is enough for about 3,000 requests
+/// and 5,000 unread rejections.
 const MIN_REQUEST_MEMORY_BYTES: usize = 48 << 20;
-/// The memory of open requests that a connection may always use. It fits about 90 requests.
+/// The memory that a connection's open requests may use before new requests can be rejected. It is
+/// enough for about 90 requests.
 const REQUEST_FAIR_SHARE_BYTES: usize = 1 << 20;
 
 /// Tracks the open connections of one listening port, and enforces its connection limit and
@@ -137,8 +140,8 @@ pub struct ConnectionState {
     /// Whether the connection is within the port's connection limit, as opposed to being a spare
     /// connection above it.
     admitted: AtomicBool,
-    /// When the connection last ended its silence, in seconds since the port was opened. It is
-    /// `u64::MAX` until the first byte arrives.
+    /// When the first byte arrived, in seconds since the port was opened, or `u64::MAX` if none
+    /// has. It is set again by the first byte after a TLS handshake.
     started_at: AtomicU64,
     /// Whether the client has sent nothing, or nothing but a complete TLS handshake.
     is_silent: AtomicBool,
@@ -158,8 +161,8 @@ pub struct ConnectionState {
     unyielded_bytes: AtomicUsize,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
-    /// Whether the client uses the Redis protocol. Its connection pools and subscribers stay idle for
-    /// hours, and few clients reconnect silently.
+    /// Whether the client uses the Redis protocol. Redis connection pools and subscribers stay idle
+    /// for hours, and few Redis clients reconnect transparently.
     is_redis: AtomicBool,
     /// The number of requests in flight on this connection.
     requests: AtomicUsize,
@@ -300,8 +303,9 @@ impl PortConnections {
         largest.filter(|user| shares.held_by(*user) > max_held(*user))
     }
 
-    /// Returns whether there is capacity for a spare connection of `user`. If necessary, closes the
-    /// newest connection of another user that holds more than its share.
+    /// Tries to bring a spare connection of `user` within the connection limit, and returns whether
+    /// it succeeded. If necessary, closes the newest connection of another user that exceeds its
+    /// share.
     fn make_space_for(&self, user: UserId) -> bool {
         let mut open = self.open.lock();
         if open.len() <= self.limit() {
@@ -356,7 +360,8 @@ impl PortConnections {
         self.pending.max_bytes.saturating_mul(REQUEST_MEMORY_FACTOR).max(MIN_REQUEST_MEMORY_BYTES)
     }
 
-    /// Aborts the largest connection of the largest user, if open requests exceed their limit.
+    /// Aborts one connection if open requests exceed their memory limit. The victim is the
+    /// connection that uses the most memory, among those of the user with the highest usage.
     ///
     /// Rejecting requests is not enough, because a client can leave the rejections unread too.
     fn reclaim_request_memory(&self) {
@@ -475,7 +480,7 @@ impl ConnectionState {
     }
 
     /// Returns whether a new HTTP request must be rejected for lack of memory. The last third of
-    /// the limit is kept for rejections and for connections within their fair share.
+    /// the limit is reserved for rejection responses and for connections within their fair share.
     fn has_too_many_requests(&self) -> bool {
         let port = &self.connections;
         self.request_bytes.load(Ordering::Relaxed) > REQUEST_FAIR_SHARE_BYTES
@@ -486,7 +491,7 @@ impl ConnectionState {
         self.is_redis.load(Ordering::Relaxed)
     }
 
-    /// Records that input has arrived on a silent connection, which starts its timeouts.
+    /// Records that input has arrived on a silent connection, and starts the connection's timeouts.
     fn end_silence(&self) {
         self.started_at.store(self.connections.seconds.load(Ordering::Relaxed), Ordering::Relaxed);
         self.record_activity();
@@ -610,8 +615,8 @@ impl Drop for UnauthenticatedCharge {
     }
 }
 
-/// The memory of one HTTP request, excluding its bodies. It is charged to the port until the response
-/// has been written.
+/// A guard that charges the memory of one HTTP request, excluding its bodies, to the port. It is
+/// held until the response has been written.
 #[derive(Debug)]
 pub(crate) struct RequestCharge {
     connection: Arc<ConnectionState>,
@@ -619,7 +624,8 @@ pub(crate) struct RequestCharge {
 }
 
 impl RequestCharge {
-    /// Charges `bytes`. This may abort a connection, possibly this one.
+    /// Charges `bytes` to `connection` and its port. If the port's limit is exceeded, this may
+    /// abort any connection, including `connection`.
     fn new(connection: &Arc<ConnectionState>, bytes: usize) -> RequestCharge {
         let port = &connection.connections;
         connection.request_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -1,13 +1,13 @@
-//! The CPU time of threads, and the check that no task blocks an async worker (decision 0110).
+//! Measures thread CPU time, and detects tasks that block an async worker (decision 0110).
 //!
-//! The tasks of a node are spawned through [`check_polls`], which does nothing without the `testing`
-//! feature. With it, and if the test harness sets `TEST_MAX_POLL_CPU_MS`, a poll that uses more CPU
-//! time than that is logged, and the harness then fails the test. Unlike wall-clock time, CPU time
-//! does not grow on a busy machine.
+//! A node wraps its tasks in [`check_polls`], which is a no-op unless the `testing` feature is
+//! enabled. If the test harness sets `TEST_MAX_POLL_CPU_MS`, any poll that exceeds this CPU time is
+//! logged, and the harness fails the test. The check uses CPU time because, unlike wall-clock time,
+//! it does not depend on the machine's load.
 
 use std::time::Duration;
 
-/// Returns the CPU time that the current thread has used. This takes a system call.
+/// Returns the CPU time that the current thread has used. This makes a system call.
 #[allow(unsafe_code, reason = "std cannot read the CPU time of a thread")]
 pub fn thread_cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -17,7 +17,7 @@ pub fn thread_cpu_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Returns `task`. Test builds check the CPU time of its polls.
+/// Returns `task` unchanged. With the `testing` feature, this function logs slow polls instead.
 #[cfg(not(feature = "testing"))]
 pub fn check_polls<F: Future>(task: F) -> impl Future<Output = F::Output> {
     task
@@ -43,7 +43,7 @@ pub fn check_polls<F: Future>(task: F) -> impl Future<Output = F::Output> {
     })
 }
 
-/// The executor for the tasks that hyper spawns, such as one for each HTTP/2 request.
+/// An executor that wraps hyper's tasks, such as HTTP/2 request handlers, in [`check_polls`].
 #[derive(Clone, Copy, Debug)]
 pub struct CheckedExecutor;
 

@@ -19,7 +19,7 @@
 //! * [`gossip`] implements discovery.
 //! * [`tls`] loads certificates, verifies peers and implements the built-in CA.
 //! * [`connections`], [`budget`] and [`bodies`] limit the connections and the memory that clients
-//!   and peers can use. [`cpu_time`] measures threads and tasks.
+//!   and peers can use. [`cpu_time`] measures the CPU time of threads and tasks.
 //!
 //! # Features
 //!

@@ -20,7 +20,7 @@ pub struct Batch {
     pub units: Vec<Unit>,
     /// The limits of scripts, or `None` if scripting is disabled.
     pub script_limits: Option<ScriptLimits>,
-    /// Whether the reports must list the keys that scripts access.
+    /// Whether to report the keys that scripts and `SORT` access, for the audit log.
     pub is_audited: bool,
 }
 
@@ -92,6 +92,6 @@ pub struct BatchReply {
     pub blocked: Option<Blocked>,
     /// The messages that the units published.
     pub publications: Vec<Publication>,
-    /// The reports on the executed units that have one, in order.
+    /// The reports for the executed units, in order. Units with nothing to report are omitted.
     pub reports: Vec<UnitReport>,
 }

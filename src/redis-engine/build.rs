@@ -21,11 +21,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     build
         .files(sources)
         .define("LUA_USE_POSIX", None)
-        // Scripts choose the indices that the table library does `int` arithmetic on.
+        // The table library does `int` arithmetic on indices from scripts, so signed overflow must
+        // be defined.
         .flag("-fwrapv")
         .warnings(false)
-        // `mlua` follows this crate on the linker's command line, so the linker would otherwise
-        // have skipped the objects that only `mlua` needs.
+        // `mlua` comes after this crate on the linker's command line. Without this modifier, the
+        // linker would discard the objects that only `mlua` references.
         .link_lib_modifier("+whole-archive")
         .try_compile("lua")?;
     Ok(())

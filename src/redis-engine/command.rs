@@ -392,7 +392,7 @@ pub struct Context<'a, 'b> {
     pub transaction: &'a mut ShardTransaction<'b>,
     /// The limits of scripts, or `None` if scripting is disabled.
     pub script_limits: Option<ScriptLimits>,
-    /// Whether the reports must list the keys that scripts access.
+    /// Whether to report the keys that scripts and `SORT` access, for the audit log.
     pub(crate) is_audited: bool,
     /// The messages to publish after the commit.
     pub publications: Vec<Publication>,
@@ -405,8 +405,8 @@ pub struct Context<'a, 'b> {
 impl Context<'_, '_> {
     /// Executes a command. If it fails, its writes and publications are discarded.
     ///
-    /// The memory that the command has reserved is released when it returns. A caller that keeps
-    /// the reply must reserve memory for it.
+    /// The working memory that the command reserves is released when this method returns. A caller
+    /// that keeps the reply must reserve memory for the reply.
     ///
     /// # Errors
     /// Fails if the command is unknown or fails.

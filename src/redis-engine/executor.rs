@@ -23,8 +23,8 @@ const MAX_BATCH_REPLY_BYTES: usize = 256 << 10;
 /// A batch ends early once it has run for this long, so that other clients get their turn.
 const MAX_BATCH_TIME_MS: u64 = 50;
 
-/// A command or transaction fails once its batch has used this much CPU time. All other commands
-/// for the shard wait in the meantime, so this is well below their default timeout.
+/// The CPU time limit of a batch, after which the running command or transaction fails. All other
+/// commands for the shard wait for the batch, so the limit is well below their default timeout.
 const MAX_UNIT_TIME_MS: u64 = 5000;
 
 /// The minimum amount by which the time limit of a batch exceeds the time limit of scripts.
@@ -54,7 +54,7 @@ fn is_script(name: &[u8]) -> bool {
     table::find(name).is_some_and(|command| command.route == Route::Script)
 }
 
-/// Decodes a batch, and reserves the memory of its arguments.
+/// Decodes a batch, and reserves working memory for its arguments.
 fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Batch, CommandError> {
     transaction.reserve_memory(input.len())?;
     let batch = Batch::decode(input.clone());

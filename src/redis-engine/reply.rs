@@ -100,9 +100,9 @@ impl RespValue {
             }
     }
 
-    /// Returns an estimate of the memory that the value occupies.
+    /// Returns the estimated memory usage of the value, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        /// The bookkeeping of the allocator, and the reference count of a shared buffer.
+        /// The overhead of one allocation: allocator metadata and the buffer's reference count.
         const ALLOCATION_BYTES: usize = 32;
         size_of::<RespValue>()
             + match self {

@@ -1,8 +1,8 @@
-//! The leader's report on the commands of a batch, for the metrics and the audit log.
+//! Per-command execution reports, which the leader returns for metrics and the audit log.
 //!
-//! The replies cannot serve this purpose, because a script can return any error. The reports are
-//! part of the batch's reply, so a deduplicated retry receives them too. Units and commands that have
-//! nothing to report are omitted.
+//! A command's outcome cannot be inferred from its reply, because a script can return an arbitrary
+//! error. The reports are part of the batch's reply, so a deduplicated retry receives them too.
+//! Commands and transactions with nothing to report are omitted.
 
 use coterie_core::kv::error::{CONDITION_FAILED, INVALID_ARGUMENT, TOO_LARGE};
 use coterie_core::shard::procedure::accesses::{KeyAccesses, shorten_for_audit};
@@ -12,35 +12,38 @@ use coterie_core::types::Key;
 use crate::command::{Argument, Command, CommandError, CommandResult, Context};
 use crate::reply::RespValue;
 
-/// The report on a command or transaction.
+/// The execution report for one unit of a batch: a single command or a `MULTI` transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitReport {
-    /// The position of the unit in its batch.
+    /// The zero-based index of the command or transaction in the batch.
     pub position: usize,
-    /// Set if the unit had no effect. It applies to each command without a failure of its own.
+    /// The reason why the whole unit had no effect, if any. This failure applies to every command
+    /// that does not report its own.
     pub failure: Option<Failure>,
-    /// The reports on the unit's commands, in order.
+    /// The reports for the individual commands, ordered by position.
     pub commands: Vec<CommandReport>,
 }
 
-/// The report on one command. The commands that a script calls are part of the script.
+/// The execution report for one command. A script counts as one command, including all the commands
+/// that it calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommandReport {
-    /// The position of the command in its unit.
+    /// The zero-based index of the command in its `MULTI` transaction, or 0 outside a transaction.
     pub position: usize,
-    /// Set if the reply is an error.
+    /// The cause of the error, if the command failed.
     pub failure: Option<Failure>,
     /// The keys that the command accessed. They are recorded only if the batch is audited and the
     /// command can [access undeclared keys](Command::accesses_undeclared_keys).
     pub accesses: KeyAccesses,
 }
 
-/// The reason that a command failed. Only [`Failure::AfterWrites`] can have changed keys.
+/// The reason why a command failed. A failed command has no effect, except in the case of
+/// [`Failure::AfterWrites`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The caller lacks a permission on this key. The empty key stands for the whole keyspace.
     Denied(Key),
-    /// The key holds a value to which the command does not apply.
+    /// The value has the wrong type, or is not a valid number.
     WrongValue,
     /// A size limit was exceeded.
     TooLarge,
@@ -96,7 +99,7 @@ impl Failure {
 }
 
 impl UnitReport {
-    /// Executes the unit's command at `position`, and adds its report.
+    /// Executes a command, and records its failure and key accesses under the index `position`.
     pub(crate) fn run(
         &mut self,
         context: &mut Context<'_, '_>,
@@ -152,7 +155,7 @@ impl UnitReport {
         if self.is_empty() { 0 } else { bytes(&self.failure) + commands.sum::<usize>() }
     }
 
-    /// Returns the report on the command at `position`, if it has one.
+    /// Returns the report for the command at index `position`, if there is one.
     pub fn command(&self, position: usize) -> Option<&CommandReport> {
         let index = self.commands.binary_search_by_key(&position, |command| command.position);
         self.commands.get(index.ok()?)

@@ -39,12 +39,12 @@ pub static FAMILIES: &[Family] = &[
 /// No command has a longer name.
 const MAX_NAME_BYTES: usize = 32;
 
-/// The number of buckets for each name length. The low five bits of a letter do not depend on its
-/// case.
+/// The number of buckets for each name length. The low five bits of the first letter select the
+/// bucket, because they are the same in upper and lower case.
 const INITIALS: usize = 32;
 
-/// The commands, grouped by [`bucket_of`]. Each command of a pipeline is looked up several times, so
-/// a lookup must compare only a few names.
+/// The commands, grouped by [`bucket_of`]. Each command of a pipeline is looked up several times,
+/// so a lookup must compare only a few names.
 static BUCKETS: LazyLock<Vec<Vec<&'static Command>>> = LazyLock::new(|| {
     let mut buckets = vec![Vec::new(); (MAX_NAME_BYTES + 1) * INITIALS];
     for command in all() {
@@ -53,7 +53,7 @@ static BUCKETS: LazyLock<Vec<Vec<&'static Command>>> = LazyLock::new(|| {
     buckets
 });
 
-/// Combines the length of a name and its first letter into an index.
+/// Returns the bucket index for a command name, based on its length and first letter.
 fn bucket_of(name: &[u8]) -> usize {
     name.len() * INITIALS + name.first().map_or(0, |initial| usize::from(*initial) % INITIALS)
 }

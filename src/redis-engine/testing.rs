@@ -15,7 +15,7 @@ pub struct TestDatabase {
     pub shard: MemoryShard,
     /// The limits of scripts.
     pub script_limits: ScriptLimits,
-    /// Whether the keys of scripts are recorded for the audit log.
+    /// Whether to report the keys that scripts and `SORT` access, for the audit log.
     pub is_audited: bool,
 }
 

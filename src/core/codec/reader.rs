@@ -16,7 +16,8 @@ const MAX_PREALLOCATED_ITEMS: usize = 1024;
 
 /// A cursor over encoded input.
 ///
-/// Each read method takes the name of the field, for use in error messages.
+/// Each read method takes the name of the field, for use in error messages, and returns a
+/// [`DecodeError`] if the input is truncated or malformed.
 #[derive(Debug)]
 pub struct Reader<'a> {
     remaining: &'a [u8],
@@ -25,7 +26,7 @@ pub struct Reader<'a> {
     /// The unread large values, if the writer stored large values outside the buffer.
     large_values: Option<&'a [Bytes]>,
     depth: usize,
-    /// The memory that the items of the remaining lists, sets and maps may occupy.
+    /// The remaining memory budget for the items of lists, sets and maps, in bytes.
     free_item_bytes: usize,
 }
 
@@ -53,8 +54,10 @@ impl<'a> Reader<'a> {
         Reader { large_values: Some(large_values), ..Reader::sharing(buffer) }
     }
 
-    /// Limits the memory of all decoded list items. An item can take a hundred times its encoded
-    /// size.
+    /// Limits the total memory of the decoded items of lists, sets and maps to `max_bytes`.
+    ///
+    /// Limiting the input size is not enough, because a decoded item can be a hundred times larger
+    /// than its encoding.
     #[must_use]
     pub fn with_max_item_bytes(self, max_bytes: usize) -> Reader<'a> {
         Reader { free_item_bytes: max_bytes, ..self }

@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use crate::codec::Codec;
 
-/// The minimum size of a value that [`Writer::with_large_values`] passes by reference instead of
-/// copying. This constant is part of the peer protocol.
+/// The minimum size in bytes of a value that [`Writer::with_large_values`] passes by reference
+/// instead of copying. This constant is part of the peer protocol.
 pub const MIN_LARGE_VALUE_BYTES: usize = 4 << 10;
 
 /// Appends encoded values to a buffer, or measures their encoded length.

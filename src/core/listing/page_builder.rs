@@ -121,7 +121,7 @@ impl<T> PageBuilder<T> {
         self.discard_excess_candidates();
     }
 
-    /// Returns the size of the rows that the builder holds.
+    /// Returns the total size of the buffered rows, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.candidate_bytes
     }

@@ -1,11 +1,12 @@
 //! Decides which writes a node accepts as its disk fills up.
 //!
-//! Every write needs space before it frees any. The disk reserve is therefore divided into tiers,
-//! and the writes of one tier stop before they can use the space of the next. Moves cannot keep
-//! deletes from running, and deletes cannot keep a keyspace from being dropped.
+//! Even a delete consumes disk space before it frees any. The disk reserve is therefore divided
+//! into tiers, and each kind of write is rejected before it can use the next tier. *Rewrites*,
+//! which move data or change its expiry, leave space for deletes. Deletes leave space for dropping
+//! a keyspace.
 
-/// The minimum space that rewrites leave for deletes, in addition to half of the reserve. The last
-/// rewrites may add a segment to both the WAL and the engine.
+/// The minimum space that rewrites leave for deletes, in addition to half of the reserve. It allows
+/// for the last accepted rewrites adding a segment to both the WAL and the engine.
 const MIN_REWRITE_MARGIN_BYTES: u64 = 16 << 20;
 
 /// The maximum space that rewrites leave for deletes, in addition to half of the reserve.
@@ -15,9 +16,10 @@ const MAX_REWRITE_MARGIN_BYTES: u64 = 32 << 20;
 /// sled's file grows by about 2.8 times the size of the rows.
 const FLUSH_SPACE_FACTOR: u64 = 3;
 
-/// The writes for which a disk has space. Each variant allows fewer writes than the previous one.
+/// The level of free disk space, which determines the writes that a node accepts.
 ///
-/// A write is described by the last variant that still allows it.
+/// Each variant allows fewer writes than the previous one. The type also expresses the space that a
+/// write requires, as the last variant that allows the write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
     /// All writes are allowed.
@@ -25,20 +27,21 @@ pub enum DiskSpace {
     Available,
     /// Only the reserve is left. Writes may remove data, move it or change its expiry.
     ReserveOnly,
-    /// Writes must remove more data than they write.
+    /// Only writes that remove more data than they write are allowed.
     DeletesOnly,
     /// No key may be written. Keyspaces can still be dropped.
     Exhausted,
 }
 
 impl DiskSpace {
-    /// Classifies a disk. All arguments are in bytes.
+    /// Computes the level of free disk space. All arguments are in bytes.
     ///
-    /// `free` is the free disk space, `reusable` is the unused space inside the engine's files, and
-    /// `unflushed` is the size of the memtables.
+    /// `free` is the free disk space, `reusable` is the unused space inside the engine's files,
+    /// `unflushed` is the size of the memtables, and `reserve` is the size of the disk reserve.
     ///
-    /// Reusable space lowers the thresholds, because the engine's files then barely grow. They
-    /// never drop to zero, because the engine cannot reuse all the space that it reports.
+    /// Reusable space lowers the thresholds, because the engine fills that space before it grows
+    /// its files. The thresholds never drop to zero, because the engine cannot reuse all the space
+    /// that it reports.
     pub fn classify(free: u64, reusable: u64, unflushed: u64, reserve: u64) -> DiskSpace {
         let flushed_size = FLUSH_SPACE_FACTOR * unflushed;
         let has_some = reusable > flushed_size;
@@ -57,7 +60,7 @@ impl DiskSpace {
         }
     }
 
-    /// Returns whether this much space allows a write that requires `required`.
+    /// Returns whether this level allows a write that needs the level `required`.
     pub fn allows(self, required: DiskSpace) -> bool {
         self <= required
     }

@@ -1,19 +1,19 @@
 //! Divides a shared table or budget among users.
 //!
-//! Every unit that a user holds makes a third of another unit unavailable to that user. A user can
-//! therefore take three quarters of the capacity that the others leave, and the rest stays free for
-//! the next user. Shares need no configuration, and adapt to the number of active users. This is
-//! the dynamic threshold rule for the buffers of packet switches (Choudhury and Hahne, 1998).
+//! A user may hold at most three times the capacity that remains free. Each user can therefore take
+//! three quarters of the capacity not held by other users, and the last quarter stays free for the
+//! next user. Shares need no configuration, and adapt to the number of active users. This is the
+//! dynamic threshold algorithm for the buffers of packet switches (Choudhury and Hahne, 1998).
 //!
-//! A table that evicts entries instead of rejecting them evicts those of
-//! [its largest user](Shares::largest_user).
+//! Tables that evict entries when they are full, instead of rejecting new ones, evict from the
+//! [user with the highest usage](Shares::largest_user).
 
 use std::collections::BTreeMap;
 
 use crate::codec::codec_newtypes;
 use crate::types::Sha256;
 
-/// The most that a user may hold, as a multiple of the capacity that remains free.
+/// The maximum usage of one user, as a multiple of the capacity that remains free.
 const MAX_HELD_PER_FREE: usize = 3;
 
 /// Identifies a user for accounting. It is a hash of the user name, and grants no access.
@@ -23,8 +23,8 @@ pub struct UserId(pub u64);
 codec_newtypes! { UserId }
 
 impl UserId {
-    /// All clients of a cluster without authentication, and the nodes themselves. Its share is the
-    /// whole capacity.
+    /// The ID used for internal requests, and for all clients if authentication is disabled. This
+    /// user may use the whole capacity.
     pub const ANONYMOUS: UserId = UserId(0);
 
     /// Returns the ID of the user `name`, or [`UserId::ANONYMOUS`] if the name is empty.
@@ -36,7 +36,10 @@ impl UserId {
         UserId(u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()))
     }
 
-    /// Returns the usage to compare with the capacity, if this user holds `held` of `total` units.
+    /// Returns the total usage plus the headroom that this user must leave free for other users.
+    ///
+    /// `held` is this user's usage, and `total` is the usage of all users. The user is within its
+    /// share if the result does not exceed the capacity.
     pub fn effective_usage(self, held: usize, total: usize) -> usize {
         match self {
             UserId::ANONYMOUS => total,
@@ -44,7 +47,7 @@ impl UserId {
         }
     }
 
-    /// Returns the most that this user may hold of `capacity`, if no other user holds any.
+    /// Returns this user's maximum share of `capacity`, which applies if there are no other users.
     pub fn max_share(self, capacity: usize) -> usize {
         match self {
             UserId::ANONYMOUS => capacity,
@@ -56,13 +59,13 @@ impl UserId {
 /// The amount of a resource that each user holds, in any unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
-    /// The users that hold more than zero.
+    /// The usage of each user. Users with no usage have no entry.
     by_user: BTreeMap<UserId, usize>,
     total: usize,
 }
 
 impl Shares {
-    /// Returns the amount that all users hold together.
+    /// Returns the total usage of all users.
     pub fn total(&self) -> usize {
         self.total
     }
@@ -72,8 +75,9 @@ impl Shares {
         self.by_user.get(&user).copied().unwrap_or(0)
     }
 
-    /// Returns whether `user` may take `amount` more of a resource with the given capacity. A
-    /// user's first unit only has to fit, so that a tiny capacity remains usable.
+    /// Returns whether `user` may acquire `amount` more of a resource with the given capacity.
+    ///
+    /// A user's first unit requires no headroom, so that very small capacities remain usable.
     pub fn allows(&self, user: UserId, amount: usize, capacity: usize) -> bool {
         let held = self.held_by(user).saturating_add(amount);
         let total = self.total.saturating_add(amount);
@@ -81,7 +85,7 @@ impl Shares {
         amount == 0 || usage <= capacity
     }
 
-    /// Records that `user` has taken `amount`.
+    /// Records that `user` has acquired `amount`.
     pub fn add(&mut self, user: UserId, amount: usize) {
         if amount > 0 {
             *self.by_user.entry(user).or_default() += amount;
@@ -89,7 +93,7 @@ impl Shares {
         }
     }
 
-    /// Records that `user` has returned `amount`, which the user must hold.
+    /// Records that `user` has released `amount`, which must not exceed the user's usage.
     pub fn remove(&mut self, user: UserId, amount: usize) {
         debug_assert!(
             amount <= self.held_by(user),
@@ -108,7 +112,7 @@ impl Shares {
         self.by_user.keys().copied()
     }
 
-    /// Returns the user that holds the most. A tie goes to the higher ID.
+    /// Returns the user with the highest usage. Ties are broken in favor of the higher ID.
     pub fn largest_user(&self) -> Option<UserId> {
         self.by_user.iter().max_by_key(|(_, held)| **held).map(|(user, _)| *user)
     }

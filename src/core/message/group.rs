@@ -117,8 +117,8 @@ pub enum GroupRequest {
     Digests,
     /// Executes a procedure at the leader, and replicates its writes.
     Call(Box<Call>),
-    /// Cancels the sender's earlier call or proposal with this ID, unless it is already in the log.
-    /// There is no response.
+    /// Cancels the sender's earlier call or proposal with this ID, unless it has already been
+    /// appended to the Raft log. This request has no response.
     Cancel(RequestId),
     /// Reserves keys in the leader's lock queue, and waits until they are available.
     Reserve(Box<Reservation>),

@@ -523,8 +523,8 @@ impl WriteQuorum {
             && self.intersects_every_majority(self.superseded_slots | in_flight)
     }
 
-    /// Returns true if full disks have caused all rejections, and the outstanding replies could
-    /// still show that the write had no effect.
+    /// Returns true if every rejection so far was caused by a full disk, and the outstanding
+    /// replies could still prove that the write had no effect.
     ///
     /// Replicas store the same data, so their disks tend to fill up together. Failing early would
     /// then report an unknown outcome for every write.

@@ -96,8 +96,10 @@ impl RequestFingerprint {
 }
 
 impl SessionTag {
-    /// Assigns the session to `user` without hashing its requests. This is for the sessions that a
-    /// node opens itself, because a node never reuses a sequence number.
+    /// Assigns the session to `user` without computing a request fingerprint.
+    ///
+    /// Use this for sessions that a node opens itself. Their requests need no fingerprint, because
+    /// a node never reuses a sequence number.
     pub fn with_user(self, user: UserId) -> SessionTag {
         let fingerprint = RequestFingerprint { user: user.0, operation: 0 };
         SessionTag { request: (user != UserId::ANONYMOUS).then_some(fingerprint), ..self }
@@ -140,7 +142,8 @@ pub enum Operation {
     },
     /// Performs one step of a transaction across shards.
     CrossShard(Box<CrossShardCommand>),
-    /// Expires a bounded number of sessions: idle ones first, and then those of the largest user.
+    /// Expires a bounded number of sessions: first idle sessions, then sessions of the user with
+    /// the highest memory usage.
     ExpireSessions {
         /// Sessions whose last command has a timestamp before this time are expired.
         idle_since: Timestamp,
@@ -385,7 +388,7 @@ impl Action {
         matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
     }
 
-    /// Returns the least disk space with which the action is accepted.
+    /// Returns the lowest level of free disk space at which the action is accepted.
     pub(crate) fn required_disk_space(&self) -> DiskSpace {
         match self {
             Action::Put(_)

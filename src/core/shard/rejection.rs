@@ -49,8 +49,8 @@ pub enum WriteRejection {
         problem: ValueError,
     },
     /// A transaction across shards has locked one of the keys. A prepare is also rejected if an
-    /// older request has reserved a key, or if the shard accepts no prepares at the moment. The
-    /// rejection is not cached in the session, so the command can be sent again.
+    /// older request has reserved a key, or if the shard is not currently accepting prepares. The
+    /// rejection is not cached in the session, so the command can be retried.
     #[error("a key is locked by another transaction")]
     Conflict,
     /// The command failed the deduplication check of its client session.

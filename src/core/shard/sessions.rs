@@ -51,8 +51,8 @@ pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
 
 /// Hard limits on the size of a Raft group's table of client sessions.
 ///
-/// Above them, the least recently used sessions of the user with the largest share are evicted.
-/// Normally the leader expires sessions before these limits are reached. See
+/// When a limit is exceeded, the least recently used sessions of the user with the highest memory
+/// usage are evicted. Normally the leader expires sessions before these limits are reached. See
 /// [`session_expiry`](crate::shard::session_expiry).
 ///
 /// The limits affect which commands are executed, so they must be the same on all replicas. Nodes
@@ -221,8 +221,11 @@ impl SessionTable {
         self.sessions.get(&SessionId { client: *client, user: user.0 })
     }
 
-    /// Returns the session to evict if the table is too large: the least recently used one of the
-    /// user that has the most. If the entry at `revision` uses it, any user's session is returned.
+    /// Returns the session to evict when the table is too large.
+    ///
+    /// This is the least recently used session of the user with the highest memory usage. If the
+    /// entry at `revision` is using that session, the least recently used session of the whole
+    /// table is returned instead.
     fn session_to_evict(&self, revision: Revision) -> Option<&Session> {
         let session = self.lru_session_of(self.shares.largest_user()?);
         session.filter(|session| session.last_used < revision).or_else(|| self.lru_session())
@@ -316,8 +319,9 @@ impl SessionTable {
         );
     }
 
-    /// Expires the sessions that were last used before `idle_since`, and then those of the largest
-    /// user while the table's estimated size exceeds `max_bytes`. Returns their tombstones.
+    /// Expires the sessions that were last used before `idle_since`. Then, while the table's
+    /// estimated size exceeds `max_bytes`, expires sessions of the user with the highest memory
+    /// usage. Returns the tombstones of the expired sessions.
     ///
     /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
     /// entry that is being applied. If that entry used a session, the session is not expired.

@@ -208,7 +208,8 @@ fn log_task_panic(result: Result<(), JoinError>) {
     }
 }
 
-/// Serves one connection, and resets the input limit of its [`MeteredStream`] before every poll.
+/// Serves one connection. Before every poll, resets the byte count that makes the connection's
+/// [`MeteredStream`] yield.
 fn serve_connection(
     stream: TcpStream,
     protocol: HttpServerBuilder,

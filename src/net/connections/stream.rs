@@ -4,8 +4,9 @@
 //! the socket covers that memory for every protocol and route.
 //!
 //! The HTTP/2 server decodes all available input before it dispatches any request, and decoded
-//! headers can take a hundred times their size. The socket therefore makes its task yield after a
-//! limited amount of input, so that each request is dispatched and charged before more are decoded.
+//! headers can be a hundred times larger than their encoding. The socket therefore makes its task
+//! yield after a limited amount of input, so that the decoded requests are dispatched and charged
+//! before more input is read.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,7 +24,7 @@ use crate::tls::MaybeTlsStream;
 /// Maximum size of one read from an unauthenticated client. A typical first request fits.
 const MAX_UNAUTHENTICATED_READ_BYTES: usize = 4 << 10;
 
-/// The task of an authenticated connection yields once it has read this much.
+/// The number of bytes after which the task of an authenticated connection yields.
 const MAX_UNYIELDED_BYTES: usize = 128 << 10;
 
 /// The byte stream of an accepted connection. Once the connection is authenticated, its input is no
@@ -72,8 +73,8 @@ impl AsyncRead for MeteredStream {
             }
             return Poll::Ready(Ok(()));
         }
-        // An unauthenticated connection yields after every read, so that it is authenticated by the
-        // headers of its first request before the body of that request is charged.
+        // An unauthenticated connection yields after every read. This lets the handler authenticate
+        // the first request from its headers before the request's body is charged.
         let is_authenticated = self.connection.is_authenticated();
         let max_bytes = if is_authenticated { MAX_UNYIELDED_BYTES } else { 0 };
         if self.connection.unyielded_bytes.load(Ordering::Relaxed) > max_bytes {

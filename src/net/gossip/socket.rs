@@ -11,8 +11,8 @@
 //!
 //! The datagrams between these two sockets may be large, but never leave the loopback interface.
 //!
-//! Both sockets are connected to each other, so the kernel drops datagrams from other processes.
-//! The codec would otherwise decode them before their sender could be checked.
+//! The two sockets are connected to each other, so the kernel drops datagrams from other processes.
+//! Otherwise the codec would decode such datagrams before their sender could be checked.
 
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -39,7 +39,8 @@ use crate::gossip::sealer::GossipSealer;
 /// it cannot decode, so without a timeout the wait might never end.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The search for the codec's file descriptor ends here. Descriptors are assigned lowest first.
+/// The upper bound of the search for the codec's file descriptor. The kernel assigns the lowest
+/// free number, so the search normally ends much earlier.
 const MAX_DESCRIPTOR: RawFd = 1 << 20;
 
 /// Opens the socket of a chitchat server.

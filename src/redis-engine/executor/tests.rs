@@ -204,7 +204,7 @@ fn replies_are_limited_by_their_size_in_memory() {
     let reads = transaction(Vec::new(), &["GET large"; 20]);
     let replies = rendered(&database.execute(vec![reads]));
     assert!(replies[0].starts_with("!ERR the request needs more than"), "{replies:?}");
-    // Values that are only read are released after each command.
+    // The memory for values that are read but not returned is released after each command.
     let lengths = transaction(Vec::new(), &["STRLEN large"; 20]);
     assert!(rendered(&database.execute(vec![lengths]))[0].starts_with("[100000, "));
     assert_eq!(database.shard.memory.free_bytes(), MAX_BYTES);
@@ -344,7 +344,8 @@ fn full_disk_rejects_each_unit_of_a_batch_separately() {
     assert_eq!(first_words, ["1", "!OOM", "1", "!OOM", "0", "10"]);
 }
 
-/// Returns whether a transaction of `count` commands is aborted. Each takes about 2 ms of CPU time.
+/// Returns whether a transaction of `count` commands exceeds the time limit. Each command takes
+/// about 2 ms of simulated CPU time.
 fn exceeds_time_limit(database: &mut TestDatabase, count: usize) -> bool {
     let lines = vec!["DBSIZE"; count];
     let reply = database.execute(vec![transaction(Vec::new(), &lines)]);

@@ -5,8 +5,8 @@ use super::*;
 use crate::batch::Unit;
 use crate::testing::{TestDatabase, parse_command};
 
-/// Returns an audited database in which no time limit ends a script or a batch. The simulated clock
-/// advances with every command that a script calls.
+/// Returns an audited database with the time limits disabled. The simulated clock would otherwise
+/// reach them, because it advances with every command that a script calls.
 fn audited_database() -> TestDatabase {
     let mut database = TestDatabase { is_audited: true, ..TestDatabase::default() };
     database.script_limits.max_time_ms = u64::MAX;

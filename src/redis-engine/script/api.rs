@@ -146,7 +146,7 @@ fn check_replication_flags(call: &Call<'_>) -> Result<()> {
 pub(super) struct Database<'c, 'a, 'b> {
     context: &'c mut Context<'a, 'b>,
     is_read_only: bool,
-    /// The position of the transaction when the script started.
+    /// The savepoint taken when the script started.
     start: Savepoint,
     /// The size of the undo log at which the script has used up its memory.
     max_undo_bytes: usize,
@@ -246,7 +246,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     }
 }
 
-/// Converts the reply to a command, whose memory is reserved in the meantime.
+/// Converts a command's reply to a Lua value. Reserves memory for the reply during the conversion.
 fn to_lua(lua: &Lua, reply: &RespValue) -> Result<Value> {
     let _reply = Reservation::new(lua, reply.memory_bytes())?;
     ReplyToLua::new(lua, is_resp3(lua)).convert(reply)

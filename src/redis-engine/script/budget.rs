@@ -1,9 +1,9 @@
 //! Enforcement of a script's time and memory limits (decision 0110).
 //!
-//! While a script runs, a [`Budget`] supervises its Lua state. The patched interpreter calls it
-//! every few milliseconds to check the time limit, and whenever the heap needs to grow. Functions
-//! that are written in Rust check the time limit through a [`Meter`], and hold a [`Reservation`]
-//! for the data that they copy out of the heap.
+//! While a script runs, a [`Budget`] supervises its Lua state. The patched interpreter calls the
+//! budget every few milliseconds to check the time limit, and whenever the heap needs to grow.
+//! Library functions written in Rust check the time limit through a [`Meter`], and hold a
+//! [`Reservation`] for the data that they copy out of the heap.
 //!
 //! Exceeding a limit [aborts](abort) the script. The interpreter then raises an error at every
 //! instruction, so the script cannot continue even if it catches the error.
@@ -20,7 +20,8 @@ use crate::command::{CommandError, ScriptLimits};
 /// The heap's reservation grows by at least this much at a time.
 const HEAP_STEP_BYTES: usize = 32 << 10;
 
-/// Caught errors are collected once their size exceeds this plus a quarter of the heap.
+/// Caught errors trigger a garbage collection once their total size exceeds this value plus a
+/// quarter of the heap size.
 const MIN_COLLECTED_ERROR_BYTES: usize = 256 << 10;
 
 /// The initial capacity of a [`Buffer`].
@@ -32,25 +33,27 @@ const METER_CHECK_UNITS: usize = 64 << 10;
 /// The work of reading or creating one Lua value.
 pub(super) const VALUE_UNITS: usize = 64;
 
-/// The limits of one use of a Lua state.
+/// The limits that apply while a Lua state compiles or runs one script.
 pub(super) struct Allowance<'a> {
     pub(super) limits: ScriptLimits,
-    /// The account for the heap and for all copies of its data.
+    /// The working memory to which the heap, and all data copied out of the heap, are charged.
     pub(super) memory: &'a WorkingMemory,
-    /// Returns the reason if the script must stop. It must not use the Lua state.
+    /// Returns an error if the script must stop. This callback must not use the Lua state.
     pub(super) stop_reason: &'a dyn Fn() -> Option<CommandError>,
 }
 
-/// The supervisor of a Lua state. The interpreter can call it during any use of the state, so none
-/// of its cells stays borrowed while the state is used.
+/// Enforces an [`Allowance`] on a Lua state, as the interpreter's *supervisor*.
+///
+/// Any use of the state can call back into the budget, so no `RefCell` borrow may be held while the
+/// state is in use.
 struct Budget<'a> {
     lua: &'a Lua,
     allowance: &'a Allowance<'a>,
     /// The size of the heap at which the script has exceeded its own limit.
     max_heap_bytes: usize,
-    /// The memory of the heap. Its size is the limit of the allocator.
+    /// The reservation for the heap. The Lua allocator is limited to the reserved size.
     heap: RefCell<&'a mut MemoryReservation>,
-    /// The memory of the caught errors that have not been collected.
+    /// The reservation for caught errors that have not been garbage collected.
     errors: RefCell<MemoryReservation>,
     abort_reason: OnceCell<CommandError>,
 }
@@ -158,7 +161,8 @@ mod interpreter {
         lua.exec_raw_lua(|raw| unsafe { lua_interrupt(raw.state()) });
     }
 
-    /// Passes a checkpoint, and returns whether the state is interrupted.
+    /// Runs one of the interpreter's periodic time limit checkpoints, and returns whether the state
+    /// has been interrupted.
     pub(super) fn is_interrupted(lua: &Lua) -> bool {
         // SAFETY: The state is valid and locked, and the function raises no Lua error.
         lua.exec_raw_lua(|raw| unsafe { lua_interrupted(raw.state()) != 0 })
@@ -167,11 +171,12 @@ mod interpreter {
 
 /// Calls `work` while the limits of `allowance` apply to `lua`.
 ///
-/// `heap` grows to cover the whole heap, and should be kept until the state is closed or idle. The
-/// script's own memory limit does not count the memory that is already in use.
+/// The `heap` reservation grows to cover the whole Lua heap. The caller should keep it until the
+/// state is closed or returned to the pool. Memory that is already in use does not count toward the
+/// script's own memory limit.
 ///
 /// # Errors
-/// Returns the reason if the script was aborted. The state must then be discarded.
+/// Returns the abort reason if the script was aborted. The Lua state must then be discarded.
 pub(super) fn enforce<T>(
     lua: &Lua,
     allowance: &Allowance<'_>,
@@ -225,10 +230,10 @@ fn free_bytes(lua: &Lua) -> usize {
     max_heap_bytes.unwrap_or(0).saturating_sub(lua.used_memory())
 }
 
-/// Accounts for a caught error of a Rust function.
+/// Reserves memory for an error that a Rust function raised and the script caught.
 ///
-/// The heap has only a small handle to the error's text and stack trace, so the garbage collector
-/// would let any number of them accumulate.
+/// The Lua heap holds only a small handle to the error's text and stack trace. The garbage
+/// collector does not see their real size, and would let errors accumulate without bound.
 pub(super) fn charge_caught_error(lua: &Lua, error: &Error) -> Result<()> {
     let bytes = size_of::<Error>() + error.to_string().len();
     let max_bytes = MIN_COLLECTED_ERROR_BYTES + lua.used_memory() / 4;
@@ -247,14 +252,14 @@ fn resize(lua: &Lua, reservation: &mut MemoryReservation, bytes: usize) -> Resul
     reservation.resize(bytes).map_err(|error| abort(lua, TransactionError::from(error).into()))
 }
 
-/// Memory for data outside the Lua heap. It is released on drop.
+/// A reservation of working memory for data outside the Lua heap. It is released on drop.
 pub(super) struct Reservation<'a> {
     lua: &'a Lua,
     memory: MemoryReservation,
 }
 
 impl<'a> Reservation<'a> {
-    /// Reserves `bytes`, or aborts the script if the node does not have them.
+    /// Reserves `bytes`, or aborts the script if the memory is not available.
     pub(super) fn new(lua: &'a Lua, bytes: usize) -> Result<Reservation<'a>> {
         let memory =
             interpreter::with_budget(lua, |budget| budget.allowance.memory.new_reservation());
@@ -263,7 +268,7 @@ impl<'a> Reservation<'a> {
         Ok(reservation)
     }
 
-    /// Like [`new`](Self::new), but the data must also fit into the script's free memory.
+    /// Like [`new`](Self::new), but also checks `bytes` against the script's own memory limit.
     pub(super) fn within_script_limit(lua: &'a Lua, bytes: usize) -> Result<Reservation<'a>> {
         if bytes > free_bytes(lua) {
             return Err(abort_out_of_memory(lua));
@@ -271,7 +276,7 @@ impl<'a> Reservation<'a> {
         Reservation::new(lua, bytes)
     }
 
-    /// Reserves `bytes` more, or aborts the script if the node does not have them.
+    /// Reserves `bytes` more, or aborts the script if the memory is not available.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
         let total_bytes = self.memory.bytes().saturating_add(bytes);
         resize(self.lua, &mut self.memory, total_bytes)
@@ -291,7 +296,7 @@ impl<'a> Meter<'a> {
 
     pub(super) fn charge(&mut self, units: usize) -> Result<()> {
         // Accessing a value can take far longer than its units suggest, for example in a table with
-        // colliding keys. The interpreter's checkpoints allow for that.
+        // colliding keys. The interpreter's checkpoints account for that time, so run one too.
         if units >= VALUE_UNITS && interpreter::is_interrupted(self.lua) {
             return Err(aborted());
         }
@@ -309,7 +314,7 @@ pub(super) struct Buffer<'a> {
     pub(super) meter: Meter<'a>,
     bytes: Vec<u8>,
     max_bytes: usize,
-    /// The memory for the capacity of `bytes`.
+    /// The reservation that covers the capacity of `bytes`.
     reservation: Reservation<'a>,
 }
 

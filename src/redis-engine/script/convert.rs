@@ -12,7 +12,8 @@ use crate::wire::MAX_REPLY_DEPTH;
 /// The maximum nesting of a script's reply. The reply to `EXEC` adds one more level.
 const MAX_TABLE_DEPTH: usize = MAX_REPLY_DEPTH - 1;
 
-/// The memory of a value in a reply, besides its text. An array may have spare capacity.
+/// The memory usage of one value in a reply, excluding its text. The size is doubled to allow for
+/// the spare capacity of arrays.
 const VALUE_MEMORY_BYTES: usize = 2 * size_of::<RespValue>();
 
 /// Creates a table with one field, which is how Lua represents the reply types that it lacks.
@@ -186,7 +187,8 @@ impl<'a> LuaToReply<'a> {
         Ok(RespValue::Error(text))
     }
 
-    /// Converts a status, whose invalid bytes become replacement characters of three bytes each.
+    /// Converts a status reply. Each invalid UTF-8 sequence becomes a three-byte replacement
+    /// character.
     fn status(&mut self, bytes: &[u8]) -> Result<RespValue> {
         let parts = || {
             bytes.utf8_chunks().flat_map(|chunk| {

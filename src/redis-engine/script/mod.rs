@@ -8,8 +8,8 @@
 //!
 //! * It raises an error, or does not catch the error of a command. As in Redis, the reply is that
 //!   error, and the earlier writes take effect.
-//! * It is *aborted*, because it exceeds a limit, is killed, or accesses a key that it must not. It
-//!   cannot catch that, and none of its writes or messages take effect.
+//! * It is *aborted*, because it exceeds a limit, is killed, or accesses a forbidden key. A script
+//!   cannot catch an abort, and none of its writes or messages take effect.
 //!
 //! `sandbox` sets up and pools the Lua states, and `budget` enforces the limits. `api` is the
 //! `redis` library, and `convert` translates replies. `json`, `msgpack`, `bit` and `structs` are the
@@ -44,8 +44,10 @@ use crate::script::sandbox::Invocation;
 use crate::script::source::{DeclaredAccess, Source};
 pub use crate::script::source::{MAX_SCRIPT_BYTES, sha1_hex};
 
-/// A script gets its full time limit if its call has used at most this much CPU time since its
-/// first script started. The scripts of one long transaction therefore share a limit.
+/// The maximum CPU time used earlier in a call that does not count toward a script's time limit.
+///
+/// Any time beyond this is deducted from the limit, so the scripts of one long transaction share a
+/// single time limit.
 const MAX_START_DELAY_MS: u64 = 100;
 
 const KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
@@ -64,7 +66,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::local("script", -2, Route::Server(ServerCommand::Script)),
 ];
 
-/// Compiles a script without running it. Blocks for up to the time limit.
+/// Compiles a script without running it. May block the thread for up to the script time limit.
 ///
 /// `cpu_ms` returns the CPU time of the current thread in milliseconds.
 ///
@@ -129,7 +131,8 @@ fn evaluate(
     context.transaction.set_cpu_deadline(None);
     environment.set_killable(false);
     match result {
-        // The script may have had to stop since the last periodic check, or during a command.
+        // The script may have been killed or have timed out after the last periodic check, or while
+        // it was running a command.
         Ok(_) | Err(CommandError::Transaction(TransactionError::DeadlineExceeded)) => {
             stop_reason().map_or(result, Err)
         }

@@ -15,7 +15,7 @@ pub(super) const SCRIPT_CHUNK_NAME: &str = "@user_script";
 /// The number of stack frames that are searched for the script's current line.
 const MAX_SEARCHED_FRAMES: usize = 12;
 
-/// The number of bytes of an error message that are copied out of the Lua heap.
+/// The maximum number of bytes of an error message that are copied out of the Lua heap.
 pub(super) const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// The number of values that Lua lets one function return.

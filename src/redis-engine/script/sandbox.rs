@@ -63,14 +63,15 @@ fn with_sandbox<T>(
     work: impl FnOnce(&Sandbox) -> Result<T>,
 ) -> std::result::Result<T, CommandError> {
     let to_command_error = |error: mlua::Error| CommandError::invalid(describe(&error));
-    // This is declared before the state, so that it is released after the state is closed.
+    // Declared before `sandbox`, so that the reservation is released after the state is closed.
     let mut heap = allowance.memory.new_reservation();
     let idle = IDLE_STATES.lock().pop();
     let sandbox = idle.map_or_else(Sandbox::new, Ok).map_err(to_command_error)?;
     let mut is_reusable = false;
     let result = budget::enforce(&sandbox.lua, allowance, &mut heap, || {
         let result = work(&sandbox);
-        // This can run the garbage collector, which the script may have made slow.
+        // Keep the limits in force, because this can run the garbage collector, and a script can
+        // make collection slow.
         is_reusable = result.is_ok() && sandbox.prepare_for_reuse();
         result
     });
@@ -175,7 +176,8 @@ impl Sandbox {
         Ok(array)
     }
 
-    /// Frees the garbage of a large heap, and returns whether the state can run another script.
+    /// Returns whether the state can be reused for another script. Runs the garbage collector if
+    /// the heap is too large to keep.
     fn prepare_for_reuse(&self) -> bool {
         let is_small = || self.lua.used_memory() <= MAX_IDLE_HEAP_BYTES;
         self.is_unmodified.call(()).unwrap_or(false)

@@ -6,7 +6,8 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::command::CommandError;
 
-/// The maximum size of a script's source. Scripts cannot compile further code.
+/// The maximum size of a script's source, in bytes. Scripts cannot compile code at run time, so
+/// this limits all input to the compiler.
 pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
 
 /// The first byte of precompiled Lua code. Lua does not verify bytecode, so loading it would allow

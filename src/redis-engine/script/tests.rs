@@ -347,7 +347,7 @@ fn time_limit_aborts_the_script() {
     check_all(&mut database, &[(&format!("return {}x", "x or ".repeat(200_000)), TIMEOUT)]);
 }
 
-/// The setup of each script is short, and the rest is one instruction or one call of a C function.
+/// Each script spends almost all its time in a single VM instruction or C function call.
 #[test]
 fn time_limit_interrupts_single_operations() {
     let mut database = TestDatabase::default();
@@ -375,7 +375,8 @@ fn killed_script_is_aborted() {
     check_aborted(&mut database, "!ERR Script killed by user", &["while true do end"]);
 }
 
-/// Covers CVE-2025-49844. The second call of the reader frees a chunk name that is not anchored.
+/// Regression test for CVE-2025-49844. The second call to the reader function runs the garbage
+/// collector, which frees the chunk name unless the parser has anchored it.
 #[test]
 fn chunk_name_survives_garbage_collection_during_compilation() {
     let script = "local reads, strings = 0, {}
@@ -391,8 +392,9 @@ fn chunk_name_survives_garbage_collection_during_compilation() {
     assert!(problem.starts_with("(load):1:"), "{problem}");
 }
 
-/// Covers CVE-2025-46819, which needs a delimiter of 1 GiB. The lexer rejects that too, but such a
-/// test would be too slow. `only_safe_globals_exist` shows that scripts cannot compile other code.
+/// Regression test for CVE-2025-46819, which requires a 1 GiB delimiter. The lexer also rejects
+/// such a delimiter, but testing that would be too slow. `only_safe_globals_exist` checks that
+/// scripts cannot bypass the source size limit by compiling code.
 #[test]
 fn delimiter_of_a_long_string_is_limited_by_the_size_of_the_source() {
     let script = |length| format!("return [{0}[a]{0}]", "=".repeat(length));

@@ -268,8 +268,8 @@ const MAX_GC_TIME: Duration = Duration::from_millis(250);
 /// before it. sled frees a segment only when its log has moved two segments past the last change.
 const LOG_TAIL_BYTES: u64 = 3 * open::SEGMENT_BYTES as u64;
 
-/// The most space that is counted for segments that are empty but cannot be reused yet, in addition
-/// to [`LOG_TAIL_BYTES`].
+/// The upper bound on the estimated size of segments that are empty but not yet reusable, excluding
+/// [`LOG_TAIL_BYTES`].
 const MAX_PENDING_GARBAGE_BYTES: u64 = 40 << 20;
 
 /// Runs sled's pending garbage collection, for at most `MAX_GC_TIME`. Every checkpoint calls this.
@@ -303,8 +303,9 @@ const MIN_RESERVE_BYTES: u64 = 32 << 20;
 /// Returns a lower bound on the space in sled's file that new rows can use before the file grows.
 ///
 /// sled compacts a segment only once it is half empty, so the estimate assumes that live rows
-/// occupy twice their size. Pending garbage comes from rewriting live rows, so a nearly empty file
-/// has little of it. A fixed margin would hide all the space that a drop frees in a small file.
+/// occupy twice their size. Segments that are not yet reusable result from rewriting live rows, so
+/// the margin for them scales with the stored data. In a small file, a fixed margin would hide all
+/// the space freed by dropping a keyspace.
 fn reusable_bytes(disk_bytes: u64, stored_bytes: u64) -> u64 {
     let margin = LOG_TAIL_BYTES + stored_bytes.min(MAX_PENDING_GARBAGE_BYTES);
     disk_bytes.saturating_sub(stored_bytes.saturating_mul(2)).saturating_sub(margin)

@@ -128,11 +128,14 @@ impl Store {
 }
 
 impl Store {
-    /// Drops the keyspaces from the engine whose drops are still in a memtable, without writing any
-    /// rows. Returns whether there were any. Blocks on disk I/O.
+    /// Applies unflushed keyspace drops to the engine, without writing any rows. Returns whether
+    /// any keyspace was dropped. Blocks on disk I/O.
     ///
-    /// A flush does this only after it has written the rows of all other keyspaces, which a full
-    /// disk may prevent. The drops are durable in the WAL, so the engine may apply them early.
+    /// A flush applies the drops only after it has written the rows of all other keyspaces, which a
+    /// full disk may prevent. Applying them early is safe, because they are durable in the WAL.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot drop a keyspace.
     pub fn drop_keyspaces_early(&self) -> Result<bool, StoreError> {
         let mut flush_state = self.flush_state.lock();
         let dropped = &self.unflushed_keyspace_drops() & &self.engine.keyspaces();

@@ -1,9 +1,9 @@
-//! Converts the sorted sets in backups of format 3 while they are restored.
+//! Converts sorted sets from backup format 3 during a restore.
 //!
-//! The maps of these sets have the current format. Their indexes stored the members in row keys,
-//! which are not encrypted at rest, so those rows must not be restored. A new index is built from
-//! the rows of the map instead. The old index also appended its state to the header, which is how
-//! such a set is recognized.
+//! In format 3, the member map of a sorted set already has the current layout, but the index stores
+//! members in row keys. Row keys are not encrypted at rest, so the index rows must not be restored.
+//! A new index is built from the map rows instead. A format 3 set is recognized by its longer
+//! header, which also contains the state of the old index.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use crate::shard::collection::sorted_set::ScoredMember;
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::types::Key;
 
-/// Converts the header of an old sorted set, or returns `None` for any other collection. The set's
-/// rows must be restored with
+/// Converts the header of a format 3 sorted set, or returns `None` for any other collection. The
+/// set's rows must be restored with
 /// [`StagingStep::Convert`](crate::shard::collection::staging::StagingStep::Convert).
 pub fn convert_header(header: &CollectionHeader) -> Option<CollectionHeader> {
     let is_old =
@@ -30,8 +30,8 @@ pub fn convert_header(header: &CollectionHeader) -> Option<CollectionHeader> {
     })
 }
 
-/// Writes the map rows among `rows` in order, and updates the indexes of their sets. `None` deletes
-/// a row. The rows of the old indexes are skipped.
+/// Writes the map rows in `rows` in order, and updates the index of each affected set. A value of
+/// `None` deletes the row. Format 3 index rows are skipped.
 pub(super) fn convert_rows(
     transaction: &mut ShardTransaction<'_>,
     rows: Vec<(Key, Option<Bytes>)>,

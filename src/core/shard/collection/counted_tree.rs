@@ -1,9 +1,10 @@
 //! A counted B+tree: a sequence of short byte strings that are addressed by rank.
 //!
-//! Each node is one element row. Its key is a random number, so the keys reveal nothing about the
-//! entries or their order. A branch stores the first entry and the number of entries below each
-//! child. Finding a rank, or the boundary of a predicate, therefore reads one node per level, and a
-//! change rewrites one node per level. The tree never compares entries. Its owner sorts them.
+//! Each node is stored in one element row. Nodes are numbered randomly, so row keys reveal nothing
+//! about the entries or their order. For each child, a branch stores the first entry and the number
+//! of entries in the child's subtree. A search by rank or by predicate therefore reads one node per
+//! level, and an update rewrites one node per level. The tree never compares entries: the caller is
+//! responsible for keeping them sorted.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
@@ -14,10 +15,10 @@
 //! child, because searches never need it. The root has the number 0, so the tree needs no state in
 //! the collection's header. An empty tree has no rows.
 //!
-//! A removal merges a sparse node with a sibling if the result has spare capacity. It does not
-//! redistribute entries or split nodes, so it never adds rows, and is possible on a full disk. The
-//! height remains logarithmic in the number of insertions (Sen and Tarjan, "Deletion Without
-//! Rebalancing in Multiway Search Trees", 2014).
+//! A removal merges a sparse node with a sibling if the merged node would have spare capacity. A
+//! removal never redistributes entries or splits nodes, so it adds no rows and can run on a full
+//! disk. The height remains logarithmic in the number of insertions (Sen and Tarjan, "Deletion
+//! Without Rebalancing in Multiway Search Trees", 2014).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -43,13 +44,13 @@ const FAN_OUT: usize = 32;
 /// The maximum height of a stored node. It bounds the recursion in a corrupt tree.
 const MAX_HEIGHT: u8 = 64;
 
-/// The stored size of a count.
+/// The encoded size of a child's entry count.
 const COUNT_BYTES: usize = 6;
 
 /// The tree flushes automatically once it has this many changed nodes.
 const MAX_CHANGED_NODES: usize = 4096;
 
-/// The estimated memory of a changed node: its slots, and the row that they refer to.
+/// The estimated memory usage of a changed node, including the row buffer that its slots share.
 const NODE_MEMORY_BYTES: usize = FAN_OUT * (size_of::<Slot>() + 48);
 
 const MALFORMED_NODE: CollectionError = CollectionError::Corrupt("malformed index node");
@@ -59,8 +60,8 @@ const MISSING_RANK: CollectionError = CollectionError::Corrupt("the index has to
 /// An entry of a leaf, or a child of a branch.
 #[derive(Clone, Debug)]
 struct Slot {
-    /// The entry, or the first entry below the child. It is not maintained in the first slot of a
-    /// branch, unless the branch has been [taken](CountedTree::take_child).
+    /// In a leaf, the entry. In a branch, the first entry in the child's subtree. The first slot of
+    /// a branch has a valid entry only after [`CountedTree::take_child`] has returned the branch.
     entry: Bytes,
     /// The number of entries, which is 1 in a leaf.
     count: u64,
@@ -159,8 +160,8 @@ impl CountedTree {
         CountedTree { id, fan_out: FAN_OUT, changed: BTreeMap::new(), reserved_nodes: 0 }
     }
 
-    /// Returns the number of leading entries for which `is_before` is true. It must be false for
-    /// all entries after those.
+    /// Returns the rank of the first entry for which `is_before` is false. As with
+    /// `slice::partition_point`, the entries must be partitioned by the predicate.
     pub(super) fn partition_point(
         &self,
         transaction: &ShardTransaction<'_>,
@@ -182,7 +183,8 @@ impl CountedTree {
             if node.is_leaf() {
                 return Ok(rank + low as u64);
             }
-            // The boundary is in the last child that starts before it, or else in the first child.
+            // Descend into the last child whose first entry satisfies `is_before`, or into the
+            // first child if there is none.
             rank += node.count_before(low - 1);
             node = self.read_child(transaction, &node, low - 1)?;
         }
@@ -198,7 +200,7 @@ impl CountedTree {
         Entries { tree: self, transaction, ranks, direction, path: Vec::new() }
     }
 
-    /// Inserts an entry of at most 255 bytes, so that `rank` entries precede it.
+    /// Inserts `entry` at `rank`. The entry must not be longer than 255 bytes.
     pub(super) fn insert(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -244,7 +246,7 @@ impl CountedTree {
         Ok(removed)
     }
 
-    /// Writes the changed nodes.
+    /// Writes the changed nodes to the transaction.
     pub(super) fn flush(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -255,7 +257,8 @@ impl CountedTree {
         Ok(())
     }
 
-    /// Inserts an entry at a rank within `node`, which may then have one slot too many.
+    /// Inserts `entry` at `rank` in the subtree of `node`. The caller must split `node` if it
+    /// overflows.
     fn insert_below(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -334,8 +337,10 @@ impl CountedTree {
         Ok(())
     }
 
-    /// Merges the child at `index` into its left sibling, and returns whether that was possible. A
-    /// quarter of the result must be free, so that the next insertions do not split it again.
+    /// Tries to merge the child at `index` into its left sibling, and returns whether it did.
+    ///
+    /// The merged node must be at most three quarters full, so that the next few insertions do not
+    /// split it again.
     fn try_merge(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -393,7 +398,8 @@ impl CountedTree {
         Ok(self.read(transaction, ROOT)?.unwrap_or_default())
     }
 
-    /// Reads a child, and checks that it matches its slot. All indexing by rank relies on this.
+    /// Reads a child, and validates its height and entry count against `parent`. Indexing by rank
+    /// relies on this check to stay in bounds.
     fn read_child(
         &self,
         transaction: &ShardTransaction<'_>,
@@ -408,7 +414,7 @@ impl CountedTree {
         Ok(child)
     }
 
-    /// Returns the root for modification. The caller passes it to [`put_root`](Self::put_root).
+    /// Takes the root for modification. The caller must return it with [`Self::put_root`].
     fn take_root(&mut self, transaction: &ShardTransaction<'_>) -> Result<Node, CollectionError> {
         match self.changed.remove(&ROOT) {
             Some(root) => Ok(root),
@@ -416,7 +422,8 @@ impl CountedTree {
         }
     }
 
-    /// Returns a child for modification. The caller [puts](Self::put) it back, or deletes its row.
+    /// Takes a child for modification. The caller must return it with [`Self::put`], or delete its
+    /// row.
     fn take_child(
         &mut self,
         transaction: &ShardTransaction<'_>,
@@ -434,7 +441,7 @@ impl CountedTree {
         Ok(child)
     }
 
-    /// Records a changed node that is not empty, and returns the slot that refers to it.
+    /// Marks a non-empty node as changed, and returns the slot for its parent.
     fn put(&mut self, number: u64, node: Node) -> Slot {
         let slot = Slot { entry: node.slots[0].entry.clone(), count: node.count(), child: number };
         self.changed.insert(number, node);
@@ -551,8 +558,8 @@ mod tests {
         shard
     }
 
-    /// Checks the structure below `node`, and returns the number of nodes. `expected` are its
-    /// entries.
+    /// Checks that the subtree of `node` is well formed and contains the entries `expected`.
+    /// Returns the number of nodes in the subtree.
     fn check_subtree(
         tree: &CountedTree,
         transaction: &ShardTransaction<'_>,

@@ -265,8 +265,9 @@ mod tests {
         }
     }
 
-    /// Row keys are readable on an encrypted disk. If two collections with equal elements share a
-    /// key, that key must not depend on the elements, or it would confirm a guess.
+    /// Encryption at rest does not cover row keys. Apart from the collection ID, any row key that
+    /// two equal collections have in common must be independent of the elements. Otherwise an
+    /// attacker could use the key to confirm a guessed element.
     #[test]
     fn row_keys_do_not_reveal_elements() {
         for collection_type in CollectionType::ALL {

@@ -145,8 +145,8 @@ impl Map {
         Map { header, seed, next_sequence: 0, removals: 0 }
     }
 
-    /// Creates an empty map with a new ID, to replace this one. It has the same TTL and the same
-    /// digests, so cursors remain valid.
+    /// Creates an empty map with a new ID to replace this map. The new map keeps the TTL and the
+    /// hash key, so scan cursors remain valid.
     pub(super) fn empty_replacement(&self, transaction: &mut ShardTransaction<'_>) -> Map {
         let id = CollectionId::generate(transaction);
         Map::with_seed(CollectionHeader { id, len: 0, ..self.header.clone() }, self.seed)
@@ -592,7 +592,8 @@ pub(super) fn digest_key(id: CollectionId, digest: &Digest) -> Key {
     id.element_key(&[ENTRY_TAG, digest])
 }
 
-/// Splits the key of an entry into the ID and the digest. Returns `None` for any other row.
+/// Parses the row key of a map entry into the collection ID and the digest. Returns `None` if the
+/// key belongs to another kind of row.
 pub(super) fn parse_digest_key(key: &Key) -> Option<(CollectionId, Digest)> {
     let digest = key.as_bytes().get(CollectionId::BYTES..)?.strip_prefix(ENTRY_TAG)?;
     Some((CollectionId::of_element_key(key)?, digest.try_into().ok()?))

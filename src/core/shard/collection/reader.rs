@@ -8,7 +8,8 @@ use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
-/// The number of rows in the first page of a [`RowReader`]. Many callers stop early.
+/// The number of rows in the first page of a [`RowReader`]. The page is small because many callers
+/// stop early.
 const MIN_PAGE_ROWS: usize = 16;
 
 /// The maximum number of rows in a page.
@@ -105,7 +106,8 @@ impl Iterator for RowReader<'_> {
 }
 
 /// Limits the total size of the elements that an operation collects in memory. The limit is the
-/// maximum size of a reply. The elements are also reserved in the current scope of working memory.
+/// maximum size of a reply. The budget also reserves working memory for the elements, until the
+/// innermost memory scope ends.
 #[derive(Debug)]
 pub struct ReadBudget {
     used_bytes: usize,
@@ -117,10 +119,10 @@ impl ReadBudget {
     /// The cost of an element in addition to its bytes. It also bounds the number of elements.
     const ELEMENT_OVERHEAD_BYTES: usize = 12;
 
-    /// The memory that a collected element needs for its allocation and for the lists that hold it.
+    /// The memory overhead of a collected element: its allocation and its slots in result lists.
     const ELEMENT_MEMORY_BYTES: usize = 128;
 
-    /// The memory for the rank of a sampled element, in a list and in a set.
+    /// The memory used to track the rank of a sampled element, which is stored in a list and a set.
     const RANK_MEMORY_BYTES: usize = 32;
 
     /// Creates an unused budget.
@@ -133,7 +135,7 @@ impl ReadBudget {
     /// Accounts for one element of the given size.
     ///
     /// # Errors
-    /// Fails if the budget is exceeded.
+    /// Fails if the budget is exceeded, or if working memory cannot be reserved.
     pub fn charge(&mut self, bytes: usize) -> Result<(), CollectionError> {
         self.used_bytes = self.used_bytes.saturating_add(bytes + Self::ELEMENT_OVERHEAD_BYTES);
         self.check_count(0)?;
@@ -144,11 +146,11 @@ impl ReadBudget {
         Ok(self.memory.reserve_in_scope(bytes).map_err(TransactionError::from)?)
     }
 
-    /// Checks that `count` more elements would fit if they were all empty, and reserves the memory
-    /// for choosing them.
+    /// Checks that `count` more elements would fit if they were all empty, and reserves working
+    /// memory for sampling their ranks.
     ///
     /// # Errors
-    /// Fails if they would not.
+    /// Fails if the elements would exceed the budget, or if the memory cannot be reserved.
     pub fn check_count(&self, count: u64) -> Result<(), CollectionError> {
         let bytes = count.saturating_mul(Self::ELEMENT_OVERHEAD_BYTES as u64);
         if bytes.saturating_add(self.used_bytes as u64) > self.max_bytes as u64 {

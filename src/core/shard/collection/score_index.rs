@@ -1,10 +1,10 @@
 //! The index that orders the members of a sorted set by score, and then by their bytes.
 //!
-//! The index is a [`CountedTree`]. A member's *sort key* is its encoded score followed by its
-//! bytes. The entry of a short member is its sort key. The entry of a long member is a prefix of
-//! its sort key followed by its digest, which locates the whole member in the set's map. Nodes
-//! therefore stay small, and a long member is stored only once. A search reads a long member only
-//! if its score and its prefix are both equal to those of the target.
+//! The index is a [`CountedTree`] with one entry per member. A member's *sort key* is its encoded
+//! score followed by its bytes. The entry of a short member is the whole sort key. The entry of a
+//! long member is a prefix of the sort key followed by the member's digest, which locates the full
+//! member in the set's map. Nodes therefore stay small, and a long member is stored only once. A
+//! search reads a long member from the map only if the search key starts with the stored prefix.
 
 use std::ops::Range;
 
@@ -20,10 +20,12 @@ const SIGN_BIT: u64 = 1 << 63;
 
 const SCORE_BYTES: usize = size_of::<u64>();
 
-/// The maximum length of a sort key that is stored whole. It is part of the stored format.
+/// The maximum length of a sort key that is stored inline. This constant is part of the on-disk
+/// format.
 const MAX_INLINE_BYTES: usize = SCORE_BYTES + 48;
 
-/// The stored length of a longer sort key. With the digest, its entry is longer than any other.
+/// The length of the prefix that is stored for a long sort key. The prefix and the digest together
+/// exceed [`MAX_INLINE_BYTES`], so the two kinds of entry are distinguished by length.
 const PREFIX_BYTES: usize = MAX_INLINE_BYTES + 1 - DIGEST_BYTES;
 
 const MALFORMED_SCORE: CollectionError = CollectionError::Corrupt("malformed score");
@@ -97,8 +99,10 @@ impl ScoreIndex {
         self.tree.partition_point(transaction, &|entry| self.is_below(transaction, entry, bound))
     }
 
-    /// Moves a member from the score `from` to the score `to`. `None` means that the member is not
-    /// in the index. `digest` returns the member's digest.
+    /// Changes the score of a member from `from` to `to`.
+    ///
+    /// The member is inserted if `from` is `None`, and removed if `to` is `None`. `digest` computes
+    /// the member's digest.
     pub(super) fn update(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -113,7 +117,7 @@ impl ScoreIndex {
         if let Some(score) = from {
             let key = sort_key(score, member);
             let own = to_entry(&key, digest);
-            // The member may no longer be in the map, so its own entry must not be resolved.
+            // The member may already have been removed from the map, so do not look up its entry.
             let rank = self.tree.partition_point(transaction, &|entry| {
                 Ok(entry != &own[..] && self.is_below(transaction, entry, &key)?)
             })?;
@@ -148,7 +152,7 @@ impl ScoreIndex {
         self.tree.iter(transaction, ranks, direction)
     }
 
-    /// Returns the whole member of an entry.
+    /// Returns the member that `entry` refers to. A long member is read from the map.
     pub(super) fn read_member(
         &self,
         transaction: &ShardTransaction<'_>,

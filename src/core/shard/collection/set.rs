@@ -11,7 +11,7 @@ use crate::types::{Expiry, Key};
 /// The maximum number of set members that a get can return. Larger sets must be read in pages.
 pub const MAX_INLINE_MEMBERS: usize = 10_000;
 
-/// The maximum total size of the set members that a get can return.
+/// The maximum total size in bytes of the set members that a get can return.
 pub const MAX_INLINE_BYTES: usize = 1 << 20;
 
 /// The set stored at a key. The default value is the empty set and represents a missing key.

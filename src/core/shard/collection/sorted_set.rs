@@ -1,9 +1,10 @@
 //! A set of members that are ordered by a score, and by their bytes if the scores are equal.
 //!
-//! A [`Map`] finds the score of a member, and an index holds the members in order. The index is a
-//! counted B+tree, so every range is first converted to ranks. That conversion, and adding or
-//! removing a member, cost a logarithmic number of rows. Members and scores occur only in the
-//! values of rows, where encryption at rest covers them. See decision 0115 in `docs/decisions`.
+//! A [`Map`] stores the score of each member, and an index keeps the members in order. The index is
+//! a counted B+tree, so every range query is first converted to a range of ranks. That conversion,
+//! an insertion and a removal each access a logarithmic number of rows. Members and scores are
+//! stored only in row values, which encryption at rest covers. See decision 0115 in
+//! `docs/decisions`.
 
 use std::ops::{Bound, Range, RangeBounds};
 
@@ -19,7 +20,7 @@ use crate::shard::collection::score_index::{
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
-/// The number of entries that a range removal takes from the index at a time.
+/// The maximum number of index entries that a range removal processes in one batch.
 const REMOVAL_BATCH_ENTRIES: u64 = 1024;
 
 /// A member and its score.
@@ -91,7 +92,8 @@ impl SortedSet {
         Map::load_or_new(transaction, key, CollectionType::SortedSet).map(SortedSet::from_map)
     }
 
-    /// Writes the changes to the index, and returns the header, which the caller must store.
+    /// Writes the pending index changes, and returns the updated header. The caller must store the
+    /// header.
     ///
     /// # Errors
     /// Fails if a limit is exceeded.
@@ -103,7 +105,7 @@ impl SortedSet {
         Ok(self.members.to_header())
     }
 
-    /// Writes the changes to the index and the header, or deletes `key` if the set is empty.
+    /// Writes the pending index changes and the header, or deletes `key` if the set is empty.
     ///
     /// # Errors
     /// Fails if the key cannot be written, or if a limit is exceeded.
@@ -179,7 +181,7 @@ impl SortedSet {
         Ok(previous)
     }
 
-    /// Removes the members with the given ranks, and returns their number.
+    /// Removes the members with the given ranks, and returns how many were removed.
     ///
     /// # Errors
     /// Fails if a limit is exceeded.
@@ -208,9 +210,11 @@ impl SortedSet {
         Ok(count)
     }
 
-    /// Copies the members outside `removed` to a new ID. The old rows become garbage.
+    /// Rebuilds the set under a new collection ID, without the ranks in `removed`. The old rows are
+    /// left to garbage collection.
     ///
-    /// Returns false without a change if deleting the members in `removed` writes fewer bytes.
+    /// Returns `false` and leaves the set unchanged if deleting the members would write fewer
+    /// bytes.
     fn try_rebuild_without(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
@@ -239,7 +243,8 @@ impl SortedSet {
         Ok(true)
     }
 
-    /// Iterates over the members with the given ranks. `direction` only determines their order.
+    /// Iterates over the members with the given ranks. `direction` determines the iteration order,
+    /// but not how ranks are counted.
     pub fn iter<'t>(
         &'t self,
         transaction: &'t ShardTransaction<'t>,
@@ -253,7 +258,8 @@ impl SortedSet {
         })
     }
 
-    /// Returns the members at `positions` within `ranks`. The positions count in `direction`.
+    /// Returns a slice of the members in `ranks`. `positions` are offsets into that range, counted
+    /// in `direction`.
     ///
     /// # Errors
     /// Fails if the result exceeds the size limit of a reply.
@@ -288,7 +294,7 @@ impl SortedSet {
         self.select(transaction, 0..self.len(), direction, ranks)
     }
 
-    /// Returns the number of members that are ordered before `member` with `score`.
+    /// Returns the rank of `member`, given its `score`.
     ///
     /// # Errors
     /// Fails if a row cannot be read.
@@ -349,8 +355,10 @@ impl SortedSet {
         })
     }
 
-    /// Converts bounds to ranks. `rank_at` returns the number of members below a value. If its
-    /// second argument is true, it also counts the members at that value.
+    /// Converts a pair of bounds to a range of ranks.
+    ///
+    /// `rank_at(value, inclusive)` must return the number of members below `value`, plus the
+    /// members equal to `value` if `inclusive` is true.
     fn ranks_between<T>(
         &self,
         lower: Bound<T>,
@@ -389,7 +397,7 @@ impl SortedSet {
         Ok(run)
     }
 
-    /// Limits a range to the ranks of the set. The start of the result is at most its end.
+    /// Clamps `ranks` to the length of the set. An inverted range becomes empty.
     fn clamp(&self, ranks: Range<u64>) -> Range<u64> {
         let end = ranks.end.min(self.len());
         ranks.start.min(end)..end
@@ -445,8 +453,8 @@ mod tests {
         first
     }
 
-    /// Generates members that share long prefixes, and that end on and around the limits of
-    /// an index entry.
+    /// Generates members with long common prefixes, and with lengths near the size limits of an
+    /// index entry.
     fn any_member() -> impl Strategy<Value = Vec<u8>> {
         let run = (select(&[0, b'a', b'a', b'a', 0xff][..]), select(&[1, 12, 35, 36, 48, 256][..]));
         proptest::collection::vec(run, 0..5).prop_map(|runs| {

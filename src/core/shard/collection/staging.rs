@@ -45,7 +45,7 @@ pub enum StagingStep {
     },
     /// Marks a batch of the shard's unpublished collections as garbage.
     DiscardAll,
-    /// Writes the rows of [old sorted sets](crate::shard::collection::backup_format_3), and
+    /// Writes the rows of [format 3 sorted sets](crate::shard::collection::backup_format_3), and
     /// rebuilds their indexes.
     Convert(Vec<(Key, Option<Bytes>)>),
 }

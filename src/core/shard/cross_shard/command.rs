@@ -19,8 +19,8 @@ pub enum CrossShardCommand {
         id: TransactionId,
         /// The shard that decides the transaction.
         home: PartitionId,
-        /// The request's priority. The leader compares it with those in its lock queue before it
-        /// proposes the command.
+        /// The request's priority. Before proposing the command, the leader checks its lock queue
+        /// for conflicting reservations of older requests.
         priority: Priority,
         /// The operations on this shard's keys.
         ops: TxnOps,

@@ -13,8 +13,8 @@
 //! 4. **Forget.** Once all participants have resolved the transaction, the decision is removed.
 //!
 //! All locks are held at the commit point, which makes transactions strictly serializable. A
-//! request that meets a lock waits in a [`LockQueue`], without holding any lock, and is then
-//! retried.
+//! request that conflicts with a lock waits in a [`LockQueue`], without holding any locks, and is
+//! then retried.
 //!
 //! The node that receives the request performs steps 1 to 3. It stores nothing, so if it fails, the
 //! leader of each participant asks the home shard for the decision ([`CrossShardCommand::Recover`]).

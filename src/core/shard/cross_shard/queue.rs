@@ -1,16 +1,17 @@
 //! The queue of requests that wait for the locks of prepared transactions.
 //!
-//! A request that meets a lock *reserves* its keys at the leader of each of its shards. The leader
-//! then rejects the prepares of younger transactions that conflict with the reservation. The
-//! existing locks drain, and only older transactions can replace them, so every request eventually
-//! finds its keys unlocked. A request holds no lock while it waits, and waits only for the
-//! reservations of older requests, so there are no deadlocks. This resembles wait-die (Rosenkrantz
-//! et al., "System Level Concurrency Control for Distributed Database Systems", TODS 1978).
+//! A request that conflicts with a lock *reserves* its keys at the leader of each shard that it
+//! accesses. The leader then rejects conflicting prepares from younger transactions. As the
+//! existing locks are released, only older transactions can acquire them, so every request
+//! eventually finds its keys unlocked. A waiting request holds no locks and never waits for a
+//! younger reservation, so there are no deadlocks. This resembles wait-die (Rosenkrantz et al.,
+//! "System Level Concurrency Control for Distributed Database Systems", TODS 1978).
 //!
-//! Reservations hold back only prepares, because no other command acquires locks.
+//! Reservations block only prepares, because no other command acquires locks.
 //!
-//! The queue is not replicated, and safety does not depend on it. After a change of leader, each
-//! request reserves its keys again with its original priority. All times are in ticks.
+//! The queue is not replicated, and safety does not depend on it. After a leader change, each
+//! request reserves its keys again with its original priority. Reservation expiry is measured in
+//! ticks.
 
 #[cfg(test)]
 mod tests;
@@ -38,8 +39,8 @@ const KEY_OVERHEAD_BYTES: usize = 512;
 /// All attempts of a request have the same priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Priority {
-    /// The start of a transaction across shards, or the first conflict of any other request, in
-    /// Unix milliseconds.
+    /// The time from which the request's age is measured, in Unix milliseconds. This is the start
+    /// time of a cross-shard transaction, or the time of the first conflict for other requests.
     pub since_ms: u64,
     /// A random number that distinguishes requests of the same age.
     pub nonce: u64,
@@ -48,7 +49,7 @@ pub struct Priority {
 /// The keys that a request needs in one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReservedKeys {
-    /// Individual keys, each with whether the request may write it.
+    /// Individual keys. The value is `true` if the request may write the key.
     Keys(BTreeMap<Key, bool>),
     /// A range of keys that the request may write.
     Range(KeyRange),
@@ -64,7 +65,7 @@ impl ReservedKeys {
         ReservedKeys::Keys(keys)
     }
 
-    /// Returns the estimated memory use.
+    /// Returns the estimated memory usage in bytes.
     pub fn size_bytes(&self) -> usize {
         let key_bytes = |key: &Key| key.as_bytes().len() + KEY_OVERHEAD_BYTES;
         match self {
@@ -89,12 +90,12 @@ impl ReservedKeys {
 /// A request's entry in the lock queue of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reservation {
-    /// Identifies the request, and determines its position.
+    /// The request's position in the queue, which also identifies the request.
     pub priority: Priority,
     /// The keys that younger transactions must not lock.
     pub keys: ReservedKeys,
-    /// Whether the request will prepare in this shard, and so must also wait for older
-    /// reservations.
+    /// Whether the request will send a prepare to this shard. If so, the request waits for older
+    /// conflicting reservations as well as for locks.
     pub will_prepare: bool,
     /// The user whose share of the queue the reservation uses.
     pub user: UserId,
@@ -120,7 +121,7 @@ struct QueueEntry {
 #[derive(Debug)]
 pub struct LockQueue<R> {
     entries: BTreeMap<Priority, QueueEntry>,
-    /// The reservations of each individual key, each with whether it is for a write.
+    /// The reservations of each individual key. The flag is `true` for a write reservation.
     by_key: BTreeMap<Key, BTreeMap<Priority, bool>>,
     ranges: BTreeMap<Priority, KeyRange>,
     /// The number of each user's reservations.
@@ -130,7 +131,7 @@ pub struct LockQueue<R> {
     /// The requesters that wait for their keys. A reservation outlasts the wait, because it must
     /// also protect the request's next attempt.
     waiting: BTreeMap<Priority, R>,
-    /// The requesters whose wait has ended, until [`Self::take_woken`] returns them.
+    /// The requesters that have been woken but not yet returned by [`Self::take_woken`].
     woken: Vec<R>,
 }
 
@@ -154,7 +155,8 @@ impl<R> LockQueue<R> {
         self.entries.is_empty() && self.woken.is_empty()
     }
 
-    /// Adds a reservation, or replaces the previous one of the same request.
+    /// Adds a reservation that expires at tick `expires_at`, replacing any previous reservation of
+    /// the same request.
     ///
     /// A full queue drops the youngest reservations of the user who holds the most. Their requests
     /// retry with backoff until they are old enough to stay.
@@ -221,10 +223,10 @@ impl<R> LockQueue<R> {
         ops.iter().any(|op| self.is_reserved_before(priority, &op.key, !op.action.is_read_only()))
     }
 
-    /// Removes and returns the requesters whose wait has ended.
+    /// Removes and returns the requesters that no longer need to wait.
     ///
-    /// A wait ends when the keys are available or the reservation is removed. `time_ms` is the
-    /// group's time.
+    /// A requester is woken when its keys become available or its reservation is removed. `time_ms`
+    /// is the group's time in Unix milliseconds.
     pub fn take_woken(&mut self, table: &TransactionTable, time_ms: u64) -> Vec<R> {
         let can_proceed = |priority: &Priority| {
             let reservation = &self.entries[priority].reservation;
@@ -242,7 +244,7 @@ impl<R> LockQueue<R> {
         self.woken.into_iter().chain(self.waiting.into_values()).collect()
     }
 
-    /// Returns whether an older reservation would hold back the request's prepare.
+    /// Returns whether an older reservation would block the request's prepare.
     fn must_yield(&self, reservation: &Reservation) -> bool {
         let Reservation { priority, keys: ReservedKeys::Keys(keys), will_prepare: true, .. } =
             reservation

@@ -102,8 +102,9 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             let lock = KeyLock { is_exclusive: false, expires_at };
             locks.entry(op.key.clone()).or_insert(lock).is_exclusive |= !op.action.is_read_only();
         }
-        // A key that is only read changes if its value has expired. Write that tombstone now. If it
-        // were stored for later, each transaction that shares the lock would write it again.
+        // Reading a key whose value has expired produces a tombstone. Write that tombstone now. If
+        // it were deferred until the commit, every transaction that shares the lock would write it
+        // again.
         let (expired, writes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|(row, _)| {
             row.keyspace != KeyspaceId::ELEMENTS && !locks[&row.key].is_exclusive
         });

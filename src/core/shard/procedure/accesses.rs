@@ -9,27 +9,31 @@ use crate::types::Key;
 /// The maximum length of a key in the audit log. It equals the default of `--max-key-size`.
 pub const MAX_AUDITED_KEY_BYTES: usize = 2048;
 
-/// The maximum size of the keys that one call records. They fit beside a value of the maximum size
-/// in a [cached reply](crate::shard::command::max_cached_call_reply_bytes).
+/// The maximum total size of the keys that one call records. The limit leaves space for a
+/// maximum-size value in a [cached reply](crate::shard::command::max_cached_call_reply_bytes).
 pub(super) const MAX_RECORDED_BYTES: usize = 192 << 10;
 
 /// The per-key overhead that counts toward [`MAX_RECORDED_BYTES`].
 const KEY_OVERHEAD_BYTES: usize = 32;
 
-/// Shortens a key for the audit log. It keeps one more byte, so that the log can mark the key as
-/// truncated.
+/// Truncates a key for the audit log.
+///
+/// Keeps one byte more than [`MAX_AUDITED_KEY_BYTES`], so that the audit log can detect the
+/// truncation.
 pub fn shorten_for_audit(key: &Key) -> Key {
     key.as_bytes().get(..=MAX_AUDITED_KEY_BYTES).map_or_else(|| key.clone(), Key::new)
 }
 
-/// The keys that a part of a call has accessed, even if its writes were rolled back.
+/// The keys accessed during one part of a call, such as a script. Includes keys whose writes were
+/// rolled back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyAccesses {
     /// The [shortened](shorten_for_audit) keys that were accessed with the read permission.
     pub read: BTreeSet<Key>,
     /// The shortened keys that were accessed with the write permission.
     pub written: BTreeSet<Key>,
-    /// Whether the part tried to write the whole keyspace. It is set even if no keys are recorded.
+    /// Whether a write to the whole keyspace was attempted. This is set even if recording is
+    /// disabled.
     pub writes_all_keys: bool,
 }
 
@@ -38,7 +42,7 @@ codec_structs! {
 }
 
 impl KeyAccesses {
-    /// Returns an upper bound on the encoded size of the keys.
+    /// Returns an upper bound on the encoded size of the keys, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.read.iter().chain(&self.written).map(recorded_bytes).sum()
     }
@@ -57,7 +61,8 @@ pub(super) struct AccessRecorder {
 }
 
 impl AccessRecorder {
-    /// Records an access. Returns `false` if the record is full, and the access must then fail.
+    /// Records an access. Returns `false` if the size limit would be exceeded, in which case the
+    /// caller must reject the access.
     #[must_use]
     pub(super) fn try_record(&mut self, permission: Permission, key: &Key) -> bool {
         if !self.is_enabled {

@@ -33,7 +33,7 @@ pub struct Call {
     pub input: Bytes,
     /// The keys that the caller may access. A read-only call may write none.
     pub permissions: KeyPermissions,
-    /// The user whose share of the leader's queues the call uses.
+    /// The user to whom the call is charged in the leader's queues.
     pub user: UserId,
     /// The tag by which retries are recognized. A session has one call in flight at a time.
     pub session: Option<SessionTag>,

@@ -26,12 +26,13 @@ pub(super) struct RowChange<'a> {
     pub(super) after: Option<Value>,
 }
 
-/// Returns the least disk space with which `changes` are accepted. `rows` must include them.
+/// Returns the lowest level of free disk space at which `changes` are accepted. `rows` must already
+/// reflect the changes.
 pub(super) fn required_disk_space(
     changes: &[RowChange<'_>],
     rows: &dyn ShardRows,
 ) -> Result<DiskSpace, ReadFailed> {
-    // The size of the rows whose data does not change. They are written again with a new expiry.
+    // The total size of the rows that are rewritten with the same data, such as to change a TTL.
     let mut rewritten = 0;
     let mut added = 0;
     let mut removed = 0;

@@ -37,13 +37,14 @@ pub struct MemoryShard {
     pub awaited: BTreeSet<Key>,
     /// Whether the keyspace has no other shards.
     pub is_only_shard: bool,
-    /// The writes for which there is disk space.
+    /// The simulated level of free disk space.
     pub disk_space: DiskSpace,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
-    /// The ratio of a call's running time to its CPU time, which is high on a busy machine.
+    /// The ratio of a call's wall-clock time to its CPU time. A high value simulates a busy
+    /// machine.
     pub slowdown: u64,
-    /// The CPU time at which a killable call is killed.
+    /// The CPU time in milliseconds at which a killable call is killed.
     pub kill_at_cpu_ms: u64,
     /// The CPU time of the current call. It advances by 1 ms whenever a clock is read.
     cpu_ms: Cell<u64>,

@@ -7,7 +7,7 @@
 //!
 //! * [`rows`] defines the rows that a procedure reads and writes.
 //! * [`transaction`] is the interface that a procedure uses. It checks permissions and limits, and
-//!   buffers the writes. [`accesses`] records its keys for the audit log.
+//!   buffers the writes. [`accesses`] records the accessed keys for the audit log.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
 //!   parks those that wait for a key, and [`turn`] executes them.
 //! * [`working_memory`] limits the memory that calls allocate.

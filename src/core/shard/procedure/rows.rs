@@ -11,10 +11,11 @@ use crate::types::{Expiry, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision};
 /// The number of rows at which the pages of a scan stop growing. Any row may have the maximum size.
 const MAX_GROWN_PAGE_ROWS: usize = 64;
 
-/// A scan ends early once its values have reached this size.
+/// The total size of values, in bytes, at which a scan stops early.
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
-/// Returns whether the result of a scan for `limit` rows may be followed by more rows.
+/// Returns whether a scan reached its row limit or [`MAX_SCAN_BYTES`], in which case the range may
+/// contain more rows.
 pub fn is_full_page(rows: &[(Key, Value)], limit: usize) -> bool {
     let bytes = rows.iter().map(|(_, value)| value.bytes.len());
     rows.len() >= limit || bytes.sum::<usize>() >= MAX_SCAN_BYTES

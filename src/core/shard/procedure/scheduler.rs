@@ -193,7 +193,8 @@ impl<R, P> Default for CallScheduler<R, P> {
 }
 
 impl<R, P> CallScheduler<R, P> {
-    /// Queues a call for the next turn, or rejects it if its user's share of the queue is full.
+    /// Queues a call for the next turn, or rejects the call if its user's share of the queue is
+    /// full.
     pub fn submit(&mut self, pending: PendingCall<R>) {
         if !self.queued_shares.allows(pending.call.user, pending.call.input.len(), MAX_QUEUED) {
             return self.reject(pending, ForwardRejection::Overloaded);
@@ -204,8 +205,10 @@ impl<R, P> CallScheduler<R, P> {
         self.queue.push_back(scheduled);
     }
 
-    /// Rejects the queued and parked calls that `is_abandoned` selects, and
-    /// [cancels the running ones](Self::cancel_running).
+    /// Cancels every call for which `is_abandoned` returns `true`.
+    ///
+    /// Queued and parked calls are rejected immediately. For running calls, see
+    /// [`Self::cancel_running`].
     pub fn cancel(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for ticket in self.parked.find(|scheduled| is_abandoned(&scheduled.pending)) {
             self.reject_parked(ticket);
@@ -222,7 +225,7 @@ impl<R, P> CallScheduler<R, P> {
         self.cancel_running(is_abandoned);
     }
 
-    /// Cancels the calls of the running turn that `is_abandoned` selects.
+    /// Marks each running call as cancelled if `is_abandoned` returns `true` for it.
     ///
     /// They are not parked. Their writes are discarded, unless the previous turn was discarded and
     /// this turn also executes a call that is not cancelled.
@@ -439,8 +442,10 @@ impl<R, P> CallScheduler<R, P> {
         !self.queue.is_empty() || self.parked.has_ready_keys()
     }
 
-    /// Reorders the queue so that it has one call of each user in each round. A turn ends after a
-    /// slow call, so a call could otherwise expire behind the backlog of another user.
+    /// Reorders the queue round-robin by user.
+    ///
+    /// A slow call ends its turn, so in FIFO order a call could time out behind another user's
+    /// backlog.
     fn interleave_users(&mut self) {
         if self.queued_shares.count.users().len() <= 1 {
             return;

@@ -21,18 +21,18 @@ use crate::types::{Key, Sha256};
 /// A transaction compares the time with its deadline after the work of reading this many rows.
 const DEADLINE_CHECK_ROWS: usize = 1024;
 
-/// The running time after which a call's CPU time counts toward its deadline. Reading the CPU time
-/// takes a system call, so short calls avoid it.
+/// The wall-clock time after which deadline checks start to measure a call's CPU time. Reading the
+/// CPU time requires a system call, which this threshold avoids for short calls.
 const UNMETERED_TIME_MS: u64 = 50;
 
-/// The limit on a call's running time, as a multiple of its limit on CPU time. It stops calls that
-/// mostly wait for the disk.
+/// The limit on a call's wall-clock time, as a multiple of its CPU time limit. This stops calls
+/// that spend most of their time waiting for the disk.
 const MAX_SLOWDOWN: u64 = 6;
 
 /// Processing this many bytes counts as much work as reading one row.
 const BYTES_PER_ROW: usize = 256;
 
-/// A write is reserved this many times: in the write buffer, and in the log entry.
+/// The number of in-memory copies of each write: one in the write buffer and one in the log entry.
 const WRITE_COPIES: usize = 2;
 
 /// The undo log is compacted only if it is larger than this.
@@ -83,19 +83,19 @@ pub trait CallEnvironment {
     /// Returns whether a parked call waits for `key` to be written.
     fn is_awaited(&self, key: &Key) -> bool;
 
-    /// Returns the writes for which the shard has disk space.
+    /// Returns the level of free disk space, which determines the writes that are accepted.
     fn disk_space(&self) -> DiskSpace;
 
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
 
-    /// Returns the CPU time in milliseconds that the call has used since it first called this.
+    /// Returns the call's CPU time in milliseconds, measured from the first use of this method.
     fn cpu_ms(&self) -> u64;
 
-    /// Starts or ends a part of the call that an operator can kill, such as a script.
+    /// Enters or leaves a section that an operator can kill, such as a script.
     fn set_killable(&self, is_killable: bool);
 
-    /// Returns whether the latest killable part of the call has been killed.
+    /// Returns whether the call was killed during its most recent killable section.
     fn is_killed(&self) -> bool;
 }
 
@@ -166,7 +166,7 @@ pub enum TransactionError {
         /// The limit.
         max_bytes: usize,
     },
-    /// The call needs more working memory than a call may use.
+    /// The call exceeds the per-call limit on working memory.
     #[error(
         "the request needs more than {max_bytes} bytes of working memory and had no effect; split \
          it into smaller requests, or raise --memory"
@@ -197,7 +197,7 @@ pub enum AbortReason {
     Locked(Key),
     /// The call adds data, and the disk is full.
     DiskFull,
-    /// Other calls hold the node's working memory. The call is executed again later.
+    /// The node's working memory is in use by other calls. The call is retried later.
     MemoryUnavailable,
 }
 
@@ -264,7 +264,7 @@ pub struct ShardTransaction<'a> {
     undo_bytes: usize,
     /// The size of the undo log after its last compaction.
     compacted_undo_bytes: usize,
-    /// Covers the writes, the undo log and the log entry.
+    /// The memory reserved for the writes, the undo log and the log entry.
     write_memory: MemoryReservation,
     /// The savepoint after the last write that [`Self::check_disk_space`] has accepted.
     admitted: Savepoint,
@@ -302,16 +302,19 @@ impl<'a> ShardTransaction<'a> {
         }
     }
 
-    /// Sets the [CPU time](CallEnvironment::cpu_ms) after which reads fail.
+    /// Sets the limit on the call's [CPU time](CallEnvironment::cpu_ms), in milliseconds.
     ///
-    /// They also fail once the [running time](CallEnvironment::elapsed_ms) is several times as
-    /// long. A new transaction has no deadline.
+    /// Reads fail once this limit is exceeded, or once the [wall-clock
+    /// time](CallEnvironment::elapsed_ms) exceeds a fixed multiple of the limit. A new transaction
+    /// has no deadline.
     pub fn set_deadline(&mut self, deadline_ms: u64) {
         self.deadline_ms = deadline_ms;
     }
 
-    /// Sets or removes an additional deadline in [CPU time](CallEnvironment::cpu_ms). It also counts
-    /// as passed once the call is [killed](CallEnvironment::is_killed).
+    /// Sets or clears a second [CPU time](CallEnvironment::cpu_ms) deadline, in milliseconds.
+    ///
+    /// While this deadline is set, reads also fail if the call is
+    /// [killed](CallEnvironment::is_killed).
     pub fn set_cpu_deadline(&mut self, deadline_ms: Option<u64>) {
         self.cpu_deadline_ms = deadline_ms;
     }
@@ -355,7 +358,8 @@ impl<'a> ShardTransaction<'a> {
         self.environment
     }
 
-    /// Reserves [working memory](CallEnvironment::memory) until the innermost scope ends.
+    /// Reserves `bytes` of [working memory](CallEnvironment::memory) until the innermost scope
+    /// ends.
     ///
     /// # Errors
     /// Fails if the call exceeds its memory limit, or is aborted for lack of memory.
@@ -534,7 +538,8 @@ impl<'a> ShardTransaction<'a> {
         Ok(rows)
     }
 
-    /// Returns the first element rows in a range: at most `limit`, and about [`MAX_SCAN_BYTES`].
+    /// Returns one page of the element rows in a range. The page ends after `limit` rows, or once
+    /// its values reach [`MAX_SCAN_BYTES`].
     ///
     /// # Errors
     /// Fails if the call is aborted.
@@ -593,12 +598,13 @@ impl<'a> ShardTransaction<'a> {
 
     /// Records the keys that pass [`Self::check_access`], until [`Self::take_accesses`] is called.
     ///
-    /// An access that exceeds the size limit of the record fails, so that no key goes unrecorded.
+    /// Once the recorded keys reach their size limit, accesses to further keys fail, so that no key
+    /// is missing from the audit log.
     pub fn record_accesses(&mut self) {
         self.recorder.get_mut().is_enabled = true;
     }
 
-    /// Stops recording keys, and returns the accesses since the previous call.
+    /// Stops recording keys, and returns the accesses recorded since this method was last called.
     pub fn take_accesses(&mut self) -> KeyAccesses {
         let recorder = self.recorder.get_mut();
         recorder.is_enabled = false;
@@ -617,7 +623,7 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
-    /// Checks that there is disk space for the writes since the previous check, taken together.
+    /// Checks that there is disk space for the net effect of all writes since the previous check.
     ///
     /// [`finish`](Self::finish) performs the same check, and aborts the call if it fails. A
     /// procedure that executes several requests calls this method after each request, so that the
@@ -686,12 +692,12 @@ impl<'a> ShardTransaction<'a> {
         self.write_memory.shrink_to(self.write_memory_bytes());
     }
 
-    /// Releases the versions of element rows that a rollback to `savepoint` does not need. Later
-    /// savepoints become invalid.
+    /// Discards the undo records of element rows that are not needed to roll back to `savepoint`.
+    /// This invalidates all later savepoints.
     ///
-    /// Each command on a sorted set rewrites the upper nodes of its index, so a long sequence of
-    /// commands calls this after each one. The cost is amortized: the log is only compacted once it
-    /// has doubled in size.
+    /// Every write to a sorted set rewrites the upper nodes of its index, so call this method
+    /// between the commands of a long transaction or script. The cost is amortized, because the
+    /// undo log is compacted only after it has doubled in size.
     pub fn compact_undo_log(&mut self, savepoint: Savepoint) {
         if self.undo_bytes <= MIN_COMPACTED_UNDO_BYTES.max(2 * self.compacted_undo_bytes) {
             return;

@@ -84,10 +84,10 @@ pub struct TurnContext {
     pub time: TurnTime,
     /// The limits of each call.
     pub limits: CallLimits,
-    /// The writes for which the shard has disk space.
+    /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
-    /// The seed from which the calls' random numbers are derived. It must be too long to guess,
-    /// because the hash keys of collections depend on it.
+    /// The seed for the calls' random numbers. It must be unpredictable, because the hash keys of
+    /// collections are derived from it.
     pub seed: u128,
 }
 
@@ -99,11 +99,12 @@ pub trait TurnResources {
     /// Returns the CPU time of the turn's thread in milliseconds.
     fn cpu_ms(&self) -> u64;
 
-    /// Allows the call that started at the given monotonic time to be killed, or with `None`,
-    /// rejects further kills.
+    /// Marks the running call as killable, or as not killable if `call_started_ms` is `None`.
+    ///
+    /// `call_started_ms` is the call's start time on the clock of [`Self::now_ms`].
     fn set_killable(&self, call_started_ms: Option<u64>);
 
-    /// Returns whether the call was killed since kills were last allowed.
+    /// Returns whether the call has been killed since it was last marked as killable.
     fn is_killed(&self) -> bool;
 
     /// Returns the turn's working memory.
@@ -134,8 +135,9 @@ pub enum CallOutcome {
 /// The result of a turn.
 #[derive(Clone, Debug, Default)]
 pub struct TurnOutput {
-    /// The outcomes of the first calls. The others were not executed, because the turn had reached
-    /// its limit on size or time, or had run out of memory. Only in the last case can it be empty.
+    /// The outcomes of the calls that were executed, in order. The remaining calls were skipped
+    /// because the turn reached its size or time limit, or ran out of memory. The list is empty
+    /// only if the turn ran out of memory.
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
@@ -176,7 +178,8 @@ impl TurnContext {
         let mut now_ms = started_ms;
         let mut slow_call = None;
         for call in calls {
-            // The earlier calls have left their entries, and their writes for this call to read.
+            // Reserve memory for two copies of the earlier calls' writes: their log entries, and
+            // the write set that this call reads.
             if retained.resize(2 * turn.writes.cost_bytes()).is_err() {
                 break;
             }
@@ -329,7 +332,8 @@ struct Environment<'a> {
     call: &'a Call,
     resources: &'a dyn TurnResources,
     started_ms: u64,
-    /// The first reading of the CPU time. It takes a system call, which most calls do not need.
+    /// The thread's CPU time when the call first requested it. It is read lazily, to save most
+    /// calls a system call.
     first_cpu_ms: OnceCell<u64>,
     /// Whether the call may have started a TTL, which requires a confirmed time.
     has_read_ttl_start: Cell<bool>,

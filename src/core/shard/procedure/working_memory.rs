@@ -1,16 +1,16 @@
-//! Accounting of the memory that calls use while they are executed (decision 0111).
+//! Memory accounting for running calls (decision 0111).
 //!
 //! A procedure reserves memory from the turn's [`WorkingMemory`] before it allocates an amount that
 //! depends on its input or on stored data. There are two ways to reserve:
 //!
 //! * A [`MemoryReservation`] has an owner that resizes it, such as the write buffer or a Lua heap.
 //! * [`WorkingMemory::reserve_in_scope`] covers data without a single owner, such as the elements
-//!   of a reply. The innermost [`MemoryScope`] releases it.
+//!   of a reply. The memory is released when the innermost [`MemoryScope`] is dropped.
 //!
-//! A reservation never blocks. If the node has no memory to spare, it fails with
-//! [`MemoryError::Unavailable`] and the call is aborted. The node frees the memory of that call, and
-//! executes it again once it can grant the maximum. A call therefore never waits while it holds
-//! memory, so calls cannot deadlock.
+//! Reserving memory never blocks. If the node has no free memory, the reservation fails with
+//! [`MemoryError::Unavailable`] and the call is aborted. The node releases the call's memory, and
+//! retries the call once it can grant the full per-call limit. A call therefore never waits while
+//! it holds memory, so calls cannot deadlock.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 /// Memory is requested from the node in multiples of this size.
 pub const GRANT_BYTES: usize = 128 << 10;
 
-/// The part of a node's memory budget that one turn draws on.
+/// Grants memory from the node's budget to one turn.
 pub trait MemorySource: Debug + Send + Sync {
     /// Raises the turn's grant to `total_bytes`. Returns false if the memory is not available now.
     fn try_grant(&self, total_bytes: usize) -> bool;
@@ -29,13 +29,14 @@ pub trait MemorySource: Debug + Send + Sync {
 /// The reason why memory cannot be reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemoryError {
-    /// The call needs more memory than any call may use. It can release memory and continue.
+    /// The reservation would exceed the per-call limit. The call can release memory and continue.
     #[error("the limit of {max_bytes} bytes of working memory is exceeded")]
     LimitExceeded {
         /// The limit.
         max_bytes: usize,
     },
-    /// Other calls hold the memory. The call has been aborted, and should return promptly.
+    /// The node's memory is in use by other calls. The call has been aborted, and should return
+    /// promptly.
     #[error("the node has no working memory available")]
     Unavailable,
 }
@@ -57,7 +58,9 @@ pub enum MemoryError {
 #[derive(Clone, Debug)]
 pub struct WorkingMemory(Arc<Account>);
 
-/// One thread uses an account at a time. The fields are atomic only to make handles `Send`.
+/// The shared state of a [`WorkingMemory`].
+///
+/// Only one thread uses an account at a time. The fields are atomic only to make handles `Send`.
 #[derive(Debug)]
 struct Account {
     source: Option<Arc<dyn MemorySource>>,
@@ -76,7 +79,7 @@ impl WorkingMemory {
         WorkingMemory::from_parts(Some(source), max_bytes)
     }
 
-    /// Creates an account that competes with no other.
+    /// Creates a standalone account of `max_bytes` that does not use a node's memory budget.
     pub fn with_limit(max_bytes: usize) -> WorkingMemory {
         WorkingMemory::from_parts(None, max_bytes)
     }

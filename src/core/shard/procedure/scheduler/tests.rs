@@ -430,7 +430,8 @@ fn parked_calls_of_one_user_leave_space_for_others() {
     assert!(park(2, 10));
 }
 
-/// Returns a leader on which user 1 has used up a turn with call 1, and has queued calls 2 and 3.
+/// Returns a leader whose last turn reached its time limit during call 1 of user 1. Calls 2 and 3
+/// of the same user are still queued.
 fn leader_after_slow_turn() -> Leader {
     let mut leader = Leader::new();
     (1..=3).for_each(|id| leader.scheduler.submit(pending_call(1, id, Bytes::new())));
