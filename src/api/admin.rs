@@ -466,7 +466,8 @@ fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::Keyspac
     }
 }
 
-/// Checks that a keyspace has the requested settings that cannot be changed after its creation.
+/// Checks that an existing keyspace matches the requested mode, merge strategy and shard count.
+/// These settings cannot be changed after creation.
 fn check_fixed_settings(
     keyspace: &Keyspace,
     mode: Mode,

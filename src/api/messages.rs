@@ -50,7 +50,8 @@ const NUMBER_ELEMENT_BYTES: usize = 8;
 /// Maximum memory of all elements of one message, unless `--max-batch-keys` requires more. This is
 /// 29,127 messages or 131,072 strings.
 const MAX_ELEMENT_BYTES: usize = 8 << 20;
-/// Elements up to this size are covered by the estimate for an open request.
+/// Decoded elements up to this total size need no reservation, because the fixed memory estimate
+/// for each open request covers them.
 const MAX_UNRESERVED_ELEMENT_BYTES: usize = 4 << 10;
 
 /// The fields of a message type that are repeated or contain a repeated field, by field number.
@@ -309,8 +310,8 @@ impl MessageReader {
         available.len() == missing
     }
 
-    /// Returns a body that yields each message once it has been checked, and once its elements have
-    /// been reserved in `memory`.
+    /// Returns a body that yields each message after checking it and reserving `memory` for its
+    /// decoded elements.
     pub(crate) fn into_body(self, memory: Arc<ElementMemory>) -> Body {
         Body::from_stream(try_unfold(self, move |mut reader| {
             let memory = Arc::clone(&memory);
@@ -323,8 +324,10 @@ impl MessageReader {
     }
 }
 
-/// The memory of the decoded elements of a request. It must be kept until the handler has finished,
-/// whereas the body is dropped once the message has been decoded.
+/// The memory reservation for the decoded elements of a request.
+///
+/// The caller must keep it until the handler has finished. The body cannot be its only owner,
+/// because the body is dropped as soon as the message is decoded.
 pub(crate) struct ElementMemory {
     reservation: Mutex<ByteReservation>,
     max_budget_bytes: usize,
@@ -336,7 +339,7 @@ impl ElementMemory {
         Arc::new(ElementMemory { reservation, max_budget_bytes: budget.max_bytes })
     }
 
-    /// Reserves the elements of `message` in place of those of the previous message.
+    /// Releases the previous reservation, and reserves memory for the elements of `message`.
     fn reserve_for(&self, message: &CheckedMessage) -> Result<(), Status> {
         let mut reservation = self.reservation.lock();
         reservation.release_all();

@@ -277,9 +277,9 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
         }
     }
 
-    /// Ends the stream because of a message that cannot be accepted, and records the rejection.
+    /// Ends the stream with `status` after an unacceptable message, and records the rejection.
     fn reject_message(&mut self, status: Status) {
-        // A caller that is no longer authenticated has been logged as denied.
+        // Authentication and permission failures have already been logged.
         let is_denied = matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
         if let Some(code) = rejection_code(&status).filter(|_| !is_denied) {
             let rejected = RejectedRequest::new(OperationKind::Unparsed, self.caller.clone());
@@ -461,7 +461,7 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     };
     if !progress.is_recorded
         && let Some(code) = outcome.as_ref().err().and_then(rejection_code)
-        // A drained node redirects its clients, which is not a failure of their requests.
+        // A drained node returns this code to redirect clients, so it is not counted as a failure.
         && code != NOT_SERVING
     {
         let keyspace = progress.keyspace();

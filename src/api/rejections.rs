@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use crate::auth;
 use crate::http::{self, ErrorCode};
 
-/// The operation of each method of the `Kv` service, except `Pipeline`.
+/// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
 const KV_OPERATIONS: [(&str, OperationKind); 18] = [
     ("Append", OperationKind::Transact),
     ("BatchGet", OperationKind::Get),
@@ -62,7 +62,8 @@ impl RequestHead {
         }
     }
 
-    /// Wraps the request's handler, and records its error unless the admission path has done so.
+    /// Wraps `handler` so that an error response is recorded in the metrics and the audit log,
+    /// unless the admission path has already recorded the request.
     pub(crate) fn record_rejection_by(self, handler: ServiceFuture) -> ServiceFuture {
         Box::pin(async move {
             let (response, progress) = track_handler(handler).await;
@@ -100,7 +101,7 @@ fn grpc_error_code(headers: &HeaderMap) -> Option<&'static str> {
 /// reports that the client has cancelled the request or lost its connection.
 pub(crate) fn rejection_code(status: &Status) -> Option<&'static str> {
     let code = status.metadata().get(CODE_TRAILER).and_then(|code| known_code(code.as_bytes()));
-    // The gRPC library reports messages that it cannot decode without a Coterie error code.
+    // Tonic's decoding errors carry no Coterie error code, so they are identified by their status.
     let is_malformed = matches!(
         status.code(),
         Code::InvalidArgument | Code::Internal | Code::OutOfRange | Code::Unimplemented

@@ -224,8 +224,8 @@ impl RequestRouter {
         Some(error.into_response().map(Body::new))
     }
 
-    /// Passes a request to its service, with `limits` applied to its body. If the request is a gRPC
-    /// message with repeated fields, also limits and reserves its decoded size.
+    /// Passes a request to its service, with `limits` applied to its body. For a gRPC message with
+    /// repeated fields, also limits the decoded size and reserves memory for it.
     fn call_service(&self, request: Request<Incoming>, limits: &Arc<BodyLimits>) -> ServiceFuture {
         let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
         let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());

@@ -39,8 +39,9 @@ const OLDEST_BACKUP_FORMAT: u32 = 2;
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
 
-/// Maximum number of array elements in a JSON file. The largest manifest has about 300,000. Short
-/// elements take ten times their size once they are decoded.
+/// Maximum number of array elements in a JSON file. The largest manifest has about 300,000.
+///
+/// The file size limit alone is not enough, because a short element grows tenfold when decoded.
 const MAX_DOCUMENT_ELEMENTS: usize = 500_000;
 
 /// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
@@ -281,8 +282,8 @@ pub(crate) fn decode_document<T: DeserializeOwned>(
 
 /// Counts the elements of all arrays in `json` without decoding them. An empty array counts as one.
 fn count_array_elements(json: &[u8]) -> usize {
-    // One bit for each open container, which is set for an array. The decoder rejects a document
-    // that is nested more deeply than this.
+    // A stack with one bit per open container: 1 for an array and 0 for an object. 128 bits are
+    // enough, because the decoder rejects deeper nesting.
     let mut containers = 0_u128;
     let mut count = 0;
     let mut is_in_string = false;

@@ -160,8 +160,8 @@ impl Admin {
     /// name.
     ///
     /// # Errors
-    /// As for [`Admin::create_keyspace`], except that the name may be in use by a keyspace that has
-    /// the same mode and the default merge strategy.
+    /// Returns the same errors as [`Admin::create_keyspace`], except that a name conflict is an
+    /// error only if the existing keyspace has a different mode or a non-default merge strategy.
     ///
     /// # Examples
     ///

@@ -255,8 +255,9 @@ impl IntoFuture for Lock {
 
 /// Runs `write` in a task that continues if the returned future is dropped.
 ///
-/// A write that is abandoned in flight may still take effect, and nothing would then delete its
-/// key. The task instead waits for the result and drops it, and a dropped guard deletes its keys.
+/// A write that is abandoned in flight may still take effect, and its key would then not be
+/// deleted. The task therefore waits for the resulting guard and drops it, which deletes the
+/// guard's keys.
 pub(super) async fn run_to_completion<T: Send + 'static>(
     write: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {

@@ -96,8 +96,9 @@ pub struct Evicted;
 /// Receives all messages of a namespace. Unlike a [`Subscriber`], a listener has handled a message
 /// by the time that the node acknowledges it to the publisher.
 pub trait Listener: Send + Sync {
-    /// Handles a message, and returns a number that is added to the message's deliveries. Must not
-    /// block, publish or subscribe.
+    /// Handles a message, and returns the amount to add to the message's delivery count.
+    ///
+    /// Implementations must not block, publish or subscribe.
     fn on_message(&self, message: &TopicMessage) -> u64;
 }
 
@@ -118,7 +119,8 @@ struct MailboxState {
 /// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
 type SubscribersByName = BTreeMap<Key, BTreeMap<u64, Arc<Mailbox>>>;
 
-/// The distinct patterns of a node. Each counts toward the shares of its first subscriber's user.
+/// Per-user accounting for the distinct patterns on a node. Each pattern is charged to the user who
+/// subscribed to it first.
 #[derive(Default)]
 struct PatternShares {
     owners: BTreeMap<(Scope, Key), UserId>,
@@ -158,7 +160,7 @@ pub(crate) struct SubscriptionRegistry {
     next_subscriber_id: AtomicU64,
     mailbox_budget: Arc<ByteBudget>,
     subscription_budget: Arc<ByteBudget>,
-    /// Changes only while `scopes` is locked for writing.
+    /// Modified only while the write lock on `scopes` is held.
     patterns: Mutex<PatternShares>,
     metrics: Arc<Metrics>,
 }

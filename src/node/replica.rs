@@ -72,7 +72,7 @@ pub struct LocalNode {
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
     pub(crate) hot_keys: HotKeySampler,
-    /// The turns that the leaders of shards are executing on this node.
+    /// The turns (batches of procedure calls) that are running on this node.
     pub turns: RunningTurns,
     encryption: EncryptionState,
     pub(crate) metrics: Arc<Metrics>,

@@ -1,9 +1,10 @@
 //! Cancels the requests of a client that has closed its connection.
 //!
-//! A client that has given up usually sends its commands again, so a request that took effect later
-//! would be a duplicate. TCP does not show whether a client has closed the whole connection, or only
-//! its sending side to wait for the replies (a *half-close*). The timing does: a half-close follows
-//! the last command at once, whereas a client that gives up has waited first.
+//! A client that times out usually resends its commands, so a request that took effect later would
+//! be applied twice. TCP does not reveal whether a client has closed the whole connection, or has
+//! closed only its sending side and still waits for the replies (a *half-close*). This module
+//! distinguishes the two by timing: a half-close immediately follows the last command, whereas a
+//! client that times out is idle for a while before it closes the connection.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,8 @@ use coterie_core::plant;
 use coterie_node::context::env::Env;
 use tokio::sync::Notify;
 
-/// A client whose input ends after this much silence is assumed to have given up.
+/// A client that is idle for at least this long before it closes its input is assumed to have timed
+/// out.
 const MIN_CLIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long each request may take after a half-close. This equals the default request timeout.
@@ -30,7 +32,7 @@ pub(crate) struct Abandonment {
 }
 
 impl Abandonment {
-    /// Records that the client's input has ended, after it had sent nothing for `silence`.
+    /// Records the end of the client's input. `silence` is how long the client was idle before it.
     pub(crate) fn on_end_of_input(&self, silence: Duration) {
         plant!(AbandonedRequestRetried, return);
         let has_given_up = silence >= MIN_CLIENT_TIMEOUT;
@@ -42,7 +44,7 @@ impl Abandonment {
     /// Cancels all later requests if the client has given up.
     ///
     /// Call this after a long wait outside of [`Self::run`]. Otherwise the next request would be
-    /// executed, although the client may have resent it.
+    /// executed even though the client may already have resent it.
     pub(crate) fn cancel_if_given_up(&self) {
         if self.max_request_time.get() == Some(&MIN_CLIENT_TIMEOUT) {
             self.has_cancelled.store(true, Ordering::Relaxed);
@@ -73,7 +75,7 @@ impl Abandonment {
         }
     }
 
-    /// Waits until a request that starts now must be cancelled, and returns its error.
+    /// Waits until a request that starts now must be cancelled, and returns the cancellation error.
     async fn wait_until_abandoned(&self, env: &dyn Env) -> RequestError {
         let started = env.now();
         let max_time = loop {

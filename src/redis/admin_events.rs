@@ -1,5 +1,7 @@
-//! Audit events for administrative commands: those that delete whole databases, or change state
-//! that other connections share. They are logged even if no keyspace is audited.
+//! Audit events for administrative commands.
+//!
+//! A command is administrative if it deletes whole databases, or changes state that is shared with
+//! other connections. These commands are logged even if no keyspace is audited.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use coterie_redis_engine::table;
 
 use crate::errors::{INCOMPLETE_FLUSH, UNKNOWN_OUTCOME, error_code};
 
-/// The event for `FLUSHDB`, which transactions and scripts can run too.
+/// The event name for `FLUSHDB`, which can also run inside a transaction or a script.
 pub(crate) const FLUSHDB: &str = "FLUSHDB";
 
 /// The maximum number of arguments that an event lists.
@@ -24,7 +26,7 @@ const MAX_ARGUMENTS: usize = 32;
 /// The maximum length of an argument in an event.
 const MAX_ARGUMENT_BYTES: usize = 128;
 
-/// The events for subcommands. Those that this server does not implement are logged as failed.
+/// The event names for subcommands. Unimplemented subcommands are logged as failed.
 const SUBCOMMAND_EVENTS: [&str; 9] = [
     "CLIENT KILL",
     "CLIENT PAUSE",
@@ -56,7 +58,8 @@ fn event_name(arguments: &[Argument]) -> Option<&'static str> {
     }
 }
 
-/// Returns the arguments that may be logged. A script or the value of a setting may be a secret.
+/// Returns the arguments to log. Script sources and setting values are omitted, because they may
+/// contain secrets.
 fn logged_arguments(event: &str, arguments: &[Argument]) -> Vec<String> {
     let rest = arguments.iter().skip(event.split(' ').count()).take(MAX_ARGUMENTS);
     let text = |argument: &Argument| {
@@ -90,8 +93,8 @@ impl AdminEvent {
         Some(AdminEvent { name, event })
     }
 
-    /// Starts the event for a command, if the command is administrative. `keyspace` is the selected
-    /// one.
+    /// Starts the event for a command, if the command is administrative. `keyspace` is the keyspace
+    /// of the selected database.
     pub(crate) fn for_command(
         node: &Node,
         caller: &Caller,
@@ -112,8 +115,8 @@ impl AdminEvent {
         self.event.outcome = Some(outcome);
     }
 
-    /// Logs the event with the outcome of the command's reply. A command that a transaction has
-    /// queued is not logged until it runs.
+    /// Logs the event with the outcome that `reply` indicates. A command that is queued in a
+    /// transaction is not logged until it runs.
     pub(crate) fn finish_with_reply(mut self, reply: &RespValue) {
         match reply {
             RespValue::Integer(count) => self.event.count = Some(*count),
@@ -140,8 +143,8 @@ impl AdminEvent {
 mod tests {
     use super::*;
 
-    /// The commands without keys, and their subcommands, that only read or affect only their own
-    /// connection, or that access channels.
+    /// The keyless commands and subcommands that need no audit event, because they are read-only,
+    /// affect only their own connection, or access pub/sub channels.
     const NOT_ADMINISTRATIVE: &str = "\
         ASKING, AUTH, DBSIZE, DISCARD, ECHO, EXEC, HELLO, INFO, KEYS, MULTI, PING, PSUBSCRIBE, \
         PUBLISH, PUBSUB, PUNSUBSCRIBE, QUIT, RANDOMKEY, READONLY, READWRITE, RESET, SCAN, SELECT, \
@@ -163,8 +166,11 @@ mod tests {
         line.split(' ').map(|word| Argument::new(word.as_bytes())).collect()
     }
 
-    /// Returns a command, or all of its subcommands. Those are the strings in match arms such as
-    /// `("KILL", _)` that precede the arm for unknown subcommands.
+    /// Expands a command name to one `COMMAND SUBCOMMAND` string per subcommand. A command without
+    /// subcommands is returned unchanged.
+    ///
+    /// The subcommands are extracted from the dispatcher's source code, by scanning for match arms
+    /// such as `("KILL", _)`.
     fn with_subcommands(name: String) -> Vec<String> {
         let Some([_, source, function]) = DISPATCHERS.iter().find(|entry| entry[0] == name) else {
             return vec![name];

@@ -1,9 +1,9 @@
 //! Checks the syntax of scripts on the blocking pool, before they enter the cache.
 //!
-//! Some sources take quadratic time to compile, and their size does not show which. Every script
-//! therefore first gets a short attempt. The few that need longer wait in a second queue, where they
-//! cannot delay the others. Each queue runs one compilation at a time, and serves users in
-//! round-robin order.
+//! Some scripts take quadratic time to compile, and cannot be recognized by their size. Every
+//! script is therefore first compiled with a short time limit. Scripts that exceed it are compiled
+//! again in a second queue, where they cannot delay other scripts. Each queue runs one compilation
+//! at a time, and serves users in round-robin order.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use parking_lot::Mutex;
 
 use crate::errors::error_reply;
 
-/// The CPU time of the first attempt to compile a script.
+/// The CPU time limit for the first attempt to compile a script, in milliseconds.
 const SHORT_ATTEMPT_MS: u64 = 20;
 
-/// Returns the configured limits of scripts.
+/// Returns the configured CPU time and memory limits for scripts.
 pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
     ScriptLimits {
         max_time_ms: config.redis.script_timeout.as_millis() as u64,
@@ -32,7 +32,7 @@ pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
     }
 }
 
-/// The two queues of scripts to compile.
+/// Schedules script compilations on two queues: one for short attempts and one for long attempts.
 pub(crate) struct Compiler {
     node: Arc<Node>,
     short_attempts: FairSemaphore,
@@ -48,7 +48,8 @@ impl Compiler {
         }
     }
 
-    /// Checks that a script compiles within the limits of scripts, and within `budget`.
+    /// Checks that a script compiles within the configured limits. The compiler's memory is charged
+    /// to `budget`.
     pub(crate) async fn check(
         &self,
         source: &Argument,
@@ -82,7 +83,8 @@ impl Compiler {
         let env = Arc::clone(&self.node.local.env);
         let heap = CompilerHeap(Mutex::new(budget.new_reservation()));
         run_blocking(&*self.node.local.env, move || {
-            // The job holds the permit, because it continues if the client disconnects.
+            // Move the permit into the job, because the job keeps running if the client
+            // disconnects.
             let _permit = permit;
             let memory = WorkingMemory::new(Arc::new(heap), usize::MAX);
             check_syntax(&source, limits, &memory, &|| env.thread_cpu_time().as_millis() as u64)
@@ -91,7 +93,7 @@ impl Compiler {
     }
 }
 
-/// The memory of one compilation, as a share of the budget for client requests.
+/// Charges the memory of one compilation to the budget for client requests.
 #[derive(Debug)]
 struct CompilerHeap(Mutex<ByteReservation>);
 

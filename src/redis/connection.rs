@@ -7,9 +7,10 @@
 //! While commands are executed or blocked, the connection reads ahead, so that it notices a
 //! disconnect. While it is idle, it sends the messages of its subscriptions.
 //!
-//! When the node is drained or shuts down, a pipeline that has partly taken effect is finished first.
-//! To find its end, the connection withholds the last replies for a moment. A client that has sent
-//! its whole pipeline waits for them, so any input during that moment belongs to the same pipeline.
+//! When the node is drained or shuts down, it first finishes any pipeline that has partly taken
+//! effect. To detect the end of the pipeline, the connection briefly withholds the last replies. A
+//! client that has sent its whole pipeline waits for those replies, so any input that arrives in
+//! the meantime belongs to the same pipeline.
 //!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
 //! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
@@ -58,16 +59,16 @@ const READ_SIZE_RANGE: (usize, usize) = (4 << 10, 256 << 10);
 /// of a long pipeline into each batch.
 const MAX_PIPELINE_READ_BYTES: usize = 64 << 10;
 
-/// Maximum size of the input that is buffered to find a disconnect behind a stalled batch.
+/// Maximum amount of input that is buffered to detect a disconnect while a batch is stalled.
 const MAX_READ_AHEAD_BYTES: usize = 4 << 20;
 
-/// A batch that takes this long is stalled.
+/// The time after which a running batch is considered stalled.
 const STALL_TIME: Duration = Duration::from_millis(500);
 
 /// The size of the first read while commands are in flight.
 const PROBE_BYTES: usize = 128;
 
-/// How long input is discarded after the last reply, until the client closes its end.
+/// How long a closing connection discards input while it waits for the client to close its end.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 
 /// The size of the RESP header and terminator of a short argument.
@@ -153,7 +154,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let node = self.node;
         let env = &*node.local.env;
         let max_time = node.limits().max_request_timeout;
-        // Exists for a whole burst, so that the port does not close the connection between batches.
+        // The request guard is held for a whole burst, so that the listener does not close the
+        // connection between batches.
         let mut request = None;
         loop {
             self.session.update_user();
@@ -291,8 +293,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         Ok(error_reply(RequestError::not_serving("the node is shutting down")))
     }
 
-    /// Sends the replies to commands. On a node that is drained or shutting down, closes the
-    /// connection if they end the pipeline.
+    /// Sends `replies`. If the node is drained or shutting down and the pipeline has ended, also
+    /// closes the connection.
     async fn send_replies(
         &mut self,
         replies: ReplyBuffer,
@@ -314,7 +316,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 is_finished = !has_more;
                 tracker.reset_burst_size();
             } else {
-                // The client gets a few rejections, which explain why its connection is closed.
+                // Keep rejecting commands briefly, so that the client learns why its connection is
+                // closed.
                 is_finished = elapsed >= MAX_PIPELINE_GAP;
             }
         }
@@ -353,8 +356,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         self.stream.flush().await
     }
 
-    /// Ends the output, and discards input until the client closes its end. Closing a socket that has
-    /// unread input would reset the connection, and the last replies could be lost.
+    /// Shuts down the write half, and discards input until the client closes its end. Closing a
+    /// socket that has unread input would reset the connection, and the last replies could be lost.
     async fn close_gracefully(&mut self) {
         let discard_input = async {
             let mut is_open = self.stream.shutdown().await.is_ok();
@@ -366,7 +369,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         let _timed_out = tokio::time::timeout(LINGER_TIME, discard_input).await;
     }
 
-    /// Returns whether a command that has not been parsed yet has started to arrive.
+    /// Returns whether there is unparsed input or a partially parsed command.
     fn has_input(&self) -> bool {
         !self.buffer.is_empty() || self.parser.has_partial_command()
     }
@@ -395,10 +398,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         std::future::pending().await
     }
 
-    /// Buffers input until it ends, and returns for how long the client was silent before that.
+    /// Buffers input until the client disconnects, and returns how long the client was idle before
+    /// it disconnected.
     ///
-    /// Once a small amount is buffered, this continues only after [`STALL_TIME`], and only while
-    /// `reservation` can grow. Otherwise it never returns. This method is cancel safe.
+    /// Reading beyond [`MAX_PIPELINE_READ_BYTES`] starts only after [`STALL_TIME`]. If the buffer
+    /// reaches [`MAX_READ_AHEAD_BYTES`] or `reservation` cannot grow, the future never completes.
+    /// This method is cancel safe.
     async fn wait_for_disconnect(
         &mut self,
         env: &dyn Env,

@@ -32,14 +32,14 @@ use crate::shard;
 /// returning the value. A returned value would count against the transaction's size limit.
 const ALWAYS_TRUE: Precondition = Precondition::UnmodifiedSince(Revision(u64::MAX));
 
-/// The maximum number of attempts of a transaction. Other nodes may keep relaying attempts to a
-/// failed leader until they also detect the failure.
+/// The maximum number of attempts per transaction. Several may be needed, because other nodes can
+/// keep relaying attempts to a failed leader until they also detect the failure.
 const MAX_ATTEMPTS: u32 = 4;
 
 /// The minimum remaining time that is required to retry a transaction.
 const MIN_RETRY_TIME: Duration = Duration::from_secs(2);
 
-/// The bounds of the delay before `MGET` reads large values again because one has changed.
+/// The bounds of the backoff before `MGET` rereads large values after a concurrent change.
 const MIN_REREAD_DELAY: Duration = Duration::from_millis(5);
 const MAX_REREAD_DELAY: Duration = Duration::from_millis(200);
 

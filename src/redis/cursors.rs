@@ -11,7 +11,8 @@ use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::types::{Key, Sha256};
 use parking_lot::Mutex;
 
-/// Maximum number of cached cursors. The oldest of the user with the most is evicted first.
+/// Maximum number of cached cursors. When the cache is full, it evicts the oldest cursor of the
+/// user who holds the most cursors.
 const MAX_CURSORS: usize = 4096;
 
 /// Returns the cursor that continues after `key`. It is not 0, which starts and ends a scan, and it
@@ -30,7 +31,7 @@ pub(crate) struct CursorCache(Mutex<CachedCursors>);
 #[derive(Debug, Default)]
 struct CachedCursors {
     keys: BTreeMap<u64, Key>,
-    /// The cursors of each user in `shares`.
+    /// Each user's cursors, in insertion order. `shares` counts them.
     oldest_first: BTreeMap<UserId, VecDeque<u64>>,
     shares: Shares,
 }

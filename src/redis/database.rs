@@ -29,9 +29,9 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Extra time added to the timeout of every request to a strong keyspace, so that the request can
 /// complete after a leader failover.
 ///
-/// A Redis client cannot safely retry a write, so its node must get the outcome from the next
-/// leader. If the previous leader has lost power or is cut off, the election takes up to two
-/// seconds, and as long again after each split vote.
+/// A Redis client cannot safely retry a write, so this node must get the outcome from the next
+/// leader. If the previous leader has lost power or is partitioned, the election takes up to two
+/// seconds, plus up to two more seconds for each split vote.
 const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
 
 /// Maximum number of keys of a strong keyspace that one command reads concurrently.
@@ -267,8 +267,9 @@ impl<'a> Database<'a> {
         Recorder { node, caller, keyspace: self.options.keyspace_name() }
     }
 
-    /// Checks the sizes in a command that is divided into requests, so that it is not applied in
-    /// part. Each group is a key and, optionally, its value.
+    /// Checks all key and value sizes of a command before it is split into requests, so that an
+    /// oversized argument cannot leave it partially applied. Each group is a key and, optionally,
+    /// its value.
     pub(crate) fn check_sizes(
         &self,
         name: &Argument,
@@ -288,8 +289,8 @@ impl<'a> Database<'a> {
         Ok(())
     }
 
-    /// Checks the permissions for `operation` on all keys of a command that is divided into
-    /// requests, so that it is not applied in part. Each group starts with a key.
+    /// Checks the permissions for `operation` on all keys of a command before it is split into
+    /// requests, so that a denial cannot leave it partially applied. Each group starts with a key.
     pub(crate) fn authorize_each_key(
         &self,
         operation: &Operation,

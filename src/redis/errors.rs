@@ -40,8 +40,9 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
 const TOO_LARGE_PREFIXES: [&str; 3] =
     ["ERR request too large", "ERR transaction exceeds", "ERR Protocol error: command exceeds"];
 
-/// Returns the error code for an error that this node has created. It must not be used for the reply
-/// of a script, which can imitate any error.
+/// Returns the Coterie error code for an error reply that this node has created.
+///
+/// Do not use this function for the reply of a script, because a script can imitate any error.
 pub(crate) fn error_code(error: &RespValue) -> &'static str {
     let text = error.error_text().unwrap_or_default();
     if TOO_LARGE_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {

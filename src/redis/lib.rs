@@ -21,10 +21,9 @@
 //!   cancels the requests of clients that have given up.
 //!
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
-//! `clients`, `info`, `command_info` and `server_info`. `state` holds what they share between
-//! connections.
-//! `records` describes commands for the metrics and the audit log, and `admin_events` logs the
-//! administrative ones.
+//! `clients`, `info`, `command_info` and `server_info`. `state` holds the state that is shared
+//! between connections. `records` describes commands for the metrics and the audit log, and
+//! `admin_events` logs administrative commands.
 
 mod abandonment;
 mod admin_events;

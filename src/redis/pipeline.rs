@@ -4,9 +4,9 @@
 //! connection closes. Neither may happen once a command of the pipeline may have taken effect.
 //!
 //! RESP does not mark the end of a pipeline, so this module infers it. A *burst* is a sequence of
-//! commands, each of which had started to arrive before the previous one was replied to. A burst
-//! belongs to one pipeline. That pipeline may continue in the next burst if the first is large
-//! enough to have filled a TCP segment. See decision 0113 in `docs/decisions`.
+//! commands in which each command started to arrive before the reply to the previous one was sent.
+//! All commands of a burst belong to one pipeline. If a burst is large enough to have filled a TCP
+//! segment, its pipeline may continue in the next burst. See decision 0113 in `docs/decisions`.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::errors::{LOADING, TRY_AGAIN};
 /// The longest pause that is assumed to occur within a pipeline.
 pub(crate) const MAX_PIPELINE_GAP: Duration = Duration::from_secs(1);
 
-/// A burst below this size was not split by the network or by the client's write buffer.
+/// A burst below this size is assumed not to have been split by the network or the client's write
+/// buffer.
 const MIN_SPLIT_BYTES: usize = 512;
 
 /// How long a stopping node withholds the replies to a large burst while it waits for more input.
@@ -27,12 +28,13 @@ const MIN_SPLIT_BYTES: usize = 512;
 /// clients.
 const LARGE_BURST_HOLD: Duration = Duration::from_millis(500);
 
-/// Like [`LARGE_BURST_HOLD`], for any other burst.
+/// Like [`LARGE_BURST_HOLD`], but for small bursts.
 const SMALL_BURST_HOLD: Duration = Duration::from_millis(50);
 
 /// The time after which a stopping node no longer withholds the replies to small bursts.
 ///
-/// A client that is still sending by then does not wait for replies, so its input has no end.
+/// A client that is still sending by then is not waiting for replies, so withholding them cannot
+/// reveal the end of its pipeline.
 const MAX_SMALL_BURST_TIME: Duration = Duration::from_secs(2);
 
 /// How long a stopping node keeps executing a pipeline before it rejects the remaining commands.
@@ -44,7 +46,8 @@ const MAX_FINISH_TIME: Duration = Duration::from_secs(7);
 #[derive(Default)]
 pub(crate) struct ReplyBuffer {
     encoded: Vec<u8>,
-    /// The replies that contain a retryable error. Their wording depends on the later commands.
+    /// The replies that contain a retryable error. They are encoded last, because their error
+    /// prefix depends on the later commands of the pipeline.
     deferred: Vec<DeferredReply>,
 }
 
@@ -68,7 +71,8 @@ impl ReplyBuffer {
         }
     }
 
-    /// Returns the bytes to send. Unless `may_retry`, retryable errors get the prefix `ERR`.
+    /// Returns the bytes to send. If `may_retry` is `false`, the prefix of each retryable error is
+    /// replaced with `ERR`.
     fn encode(self, may_retry: bool) -> Vec<u8> {
         if self.deferred.is_empty() {
             return self.encoded;
@@ -138,14 +142,15 @@ pub(crate) struct PipelineTracker {
     has_transaction: bool,
     burst_commands: usize,
     burst_bytes: usize,
-    /// [`MAX_PIPELINE_GAP`] after the last replies to a pipeline that had an effect.
+    /// The time at which the last replies to a pipeline with an effect were sent, plus
+    /// [`MAX_PIPELINE_GAP`].
     effect_recent_until: Moment,
     /// When this connection first noticed that the node is drained or shutting down.
     stopping_since: Option<Moment>,
 }
 
 impl PipelineTracker {
-    /// Records that input has arrived after all earlier commands were replied to.
+    /// Starts a new burst. Call this when input arrives after all earlier replies have been sent.
     pub(crate) fn start_burst(&mut self, now: Moment) {
         self.follows_effect = now < self.effect_recent_until;
         self.has_effect &= self.follows_effect && self.is_large_burst();
@@ -169,7 +174,8 @@ impl PipelineTracker {
         self.has_transaction = true;
     }
 
-    /// Records the reply to a command that may write. Only a retryable error rules out an effect.
+    /// Records the reply to a command that may write. The command is assumed to have taken effect
+    /// unless the reply is a retryable error.
     pub(crate) fn record_write(&mut self, reply: &RespValue) {
         self.has_effect |= reply.error_text().and_then(retryable_cause).is_none();
     }
@@ -188,7 +194,8 @@ impl PipelineTracker {
 
     /// Returns whether the node must finish the pipeline before it closes the connection.
     ///
-    /// Finishing is harmless, so this includes any burst that closely follows a write.
+    /// Finishing a pipeline unnecessarily is harmless, so this also returns `true` for any burst
+    /// that closely follows a write.
     pub(crate) fn must_finish(&self) -> bool {
         self.has_effect || self.follows_effect
     }
@@ -198,7 +205,8 @@ impl PipelineTracker {
         self.effect_recent_until
     }
 
-    /// Records whether the node is drained or shutting down. If so, returns for how long.
+    /// Records whether the node is drained or shutting down. Returns the time since this connection
+    /// first noticed that state, or `None` if the node is not stopping.
     pub(crate) fn update_stopping(&mut self, is_stopping: bool, now: Moment) -> Option<Duration> {
         self.stopping_since = is_stopping.then(|| self.stopping_since.unwrap_or(now));
         self.stopping_since.map(|since| now.since(since))
@@ -222,12 +230,13 @@ impl PipelineTracker {
 
     /// Encodes replies, and replaces the errors that could make the client repeat a write.
     ///
-    /// `has_more` is whether further commands have arrived.
+    /// `has_more` indicates whether further commands have arrived.
     pub(crate) fn encode(&self, replies: ReplyBuffer, has_more: bool) -> EncodedReplies {
         let may_continue = has_more || self.is_large_burst();
-        // The rest of the pipeline must not take effect after a retryable error either. `LOADING`
-        // sends the client to another node, so the connection can be closed to ensure that. A client
-        // resends a transaction on its own, and the error has aborted the rest of it.
+        // A retryable error is safe only if the rest of the pipeline has no effect either. After
+        // `LOADING`, the client moves to another node, so closing the connection guarantees this.
+        // In a transaction, the error aborts the remaining commands, and the client resends only
+        // that transaction.
         let is_loading = replies.deferred.iter().any(|one| contains_error(&one.reply, LOADING));
         let may_retry = !self.has_effect && (is_loading || self.has_transaction || !may_continue);
         let must_close = may_retry && is_loading && may_continue;

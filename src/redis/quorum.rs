@@ -1,7 +1,7 @@
 //! The commands that quorum keyspaces support.
 //!
 //! A quorum keyspace has no leader that could execute a command. It supports only the commands that
-//! are equivalent to one of its single-key requests, and multi-key commands that repeat one.
+//! map to a single-key request, and multi-key commands that map to one such request per key.
 //! Commands for the same partition run in order.
 //!
 //! The command table maps each command to a request, and the engine parses the command's arguments.
@@ -178,7 +178,8 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
     if let Err(error) = database.check_sizes(&command.arguments[0], &mut command.groups.clone()) {
         return error;
     }
-    // The requests that the command makes for each key. A denied read-only command has no effect.
+    // Authorize all keys of a write first, so that a denial cannot leave it partially applied. A
+    // read needs no such check, because it has no effect.
     let operations = match command.operation {
         QuorumOperation::Read(_) => Vec::new(),
         QuorumOperation::Write(KeyWrite::Delete) => {

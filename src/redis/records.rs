@@ -30,8 +30,8 @@ pub(crate) struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
-    /// Returns one part for each command that a call has executed, or for all commands if the call
-    /// has no reply. The units that the leader has not executed are sent again.
+    /// Returns one part for each command that a call has executed, or for every command if the call
+    /// has no reply. Units that the leader did not execute are omitted, because they are resent.
     pub(crate) fn describe_call(self, units: &[Unit], reply: Option<&BatchReply>) -> Vec<CallPart> {
         let needs_keys = reply.is_none() || self.node.audit().is_keyspace_audited(self.keyspace);
         let executed = reply.map_or(units.len(), |reply| reply.replies.len());
@@ -69,7 +69,7 @@ impl Recorder<'_> {
     /// Logs an event for each `FLUSHDB` that a transaction or script has run.
     pub(crate) fn log_nested_flushes(self, units: &[Unit], reply: &BatchReply) {
         for report in &reply.reports {
-            // The session logs a `FLUSHDB` that is a command of its own.
+            // A top-level `FLUSHDB` is logged by the session.
             if let Some(Unit::Command(arguments)) = units.get(report.position)
                 && table::find(&arguments[0]).is_some_and(|command| command.route != Route::Script)
             {

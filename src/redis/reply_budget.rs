@@ -33,7 +33,7 @@ impl ReplyBudget {
         ReplyBudget { budget: Arc::clone(budget), reservation: budget.new_reservation().into() }
     }
 
-    /// Returns the budget, which is the share of the connection's user.
+    /// Returns the connection user's share of the node's memory budget.
     pub(crate) fn budget(&self) -> &Arc<ByteBudget> {
         &self.budget
     }
@@ -64,8 +64,9 @@ impl ReplyBudget {
             let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
             return error_reply(response_dropped_error(dropped));
         }
-        // Small elements occupy several times their encoded size. This part does not decide whether
-        // the reply fits, so that a reply of the size of the budget is possible. It delays others.
+        // Small elements occupy several times their encoded size in memory. This overhead is
+        // charged unconditionally, so that a reply as large as the budget still fits. It can only
+        // delay other requests.
         reservation.force_grow(reply.memory_bytes().saturating_sub(bytes));
         reply
     }

@@ -26,7 +26,8 @@ use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::{INCOMPLETE_FLUSH, combine_parts, error_reply, read_error_reply};
 use crate::shard;
 
-/// Matching lets other tasks run after it may have made this many comparisons.
+/// Pattern matching yields to other tasks after this many comparisons, estimated for the worst
+/// case.
 const MAX_MATCH_STEPS_WITHOUT_YIELD: usize = 1 << 20;
 
 /// A glob pattern. The listing filters by its literal prefix, and the rest is matched here.
@@ -44,7 +45,7 @@ impl<'a> KeyPattern<'a> {
         Ok(KeyPattern { prefix, rest })
     }
 
-    /// Returns the keys of the rows that match. Lets other tasks run if that takes long.
+    /// Returns the keys of the matching rows. Yields to other tasks periodically.
     async fn select(&self, rows: &[ListedRow]) -> Vec<RespValue> {
         let mut keys = Vec::new();
         let mut steps = 0;
@@ -274,8 +275,9 @@ async fn delete_all_keys(
     database: &Database<'_>,
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
-    // Fall back to batches only after an error reply of the leader. A call that failed may still
-    // take effect, and could then delete keys that were written after a successful fallback.
+    // Fall back to batches only if the leader has replied with an error. A call that failed without
+    // a reply may still take effect, and could then delete keys that were written after the
+    // fallback.
     if database.layout.shard_count() == 1
         && shard::try_execute_one(database, PartitionId(0), bare_command("flushdb")).await? == OK
     {

@@ -36,14 +36,15 @@ const MAX_CACHE_BYTES: usize = 32 << 20;
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_LENGTH: usize = 40;
 
-/// The broadcast topics. The first two are followed by a [`UserId`], and their payload is the
-/// source of a script.
+/// The broadcast topics. The `load` and `eval` topics have a [`UserId`] as a suffix, and their
+/// payload is the source of a script.
 const LOAD_TOPIC: &[u8] = b"load";
 const EVAL_TOPIC: &[u8] = b"eval";
 const FLUSH_TOPIC: &[u8] = b"flush";
 const KILL_TOPIC: &[u8] = b"kill";
 
-/// Hashing a larger script lets other tasks run, because a transaction can contain many scripts.
+/// The task yields after it hashes a script larger than this, because a transaction can contain
+/// many scripts.
 const MAX_HASHED_BYTES_WITHOUT_YIELD: usize = 4 << 10;
 
 const SCRIPT_HELP: [&str; 4] = [
@@ -58,7 +59,7 @@ pub(crate) struct ScriptCache {
     node: Arc<Node>,
     scripts: Arc<SharedScripts>,
     compiler: Compiler,
-    /// The broadcast holds only a weak reference to this listener.
+    /// Keeps the listener alive, because the broadcast service holds only a weak reference to it.
     _killer: Arc<ScriptKiller>,
 }
 
@@ -112,7 +113,7 @@ impl ScriptCache {
             ));
         }
         if subcommand.eq_ignore_ascii_case(b"flush") || subcommand.eq_ignore_ascii_case(b"kill") {
-            // These affect the scripts of all databases.
+            // These subcommands affect the scripts of all databases.
             let required = RequiredAccess::Cluster(Permission::Write);
             self.node.access().authorize(Some(caller), required).map_err(error_reply)?;
         }
@@ -190,13 +191,14 @@ impl ScriptCache {
         self.compiler.check(source, &memory_share(&self.node, Some(caller))).await
     }
 
-    /// Appends the caller's user to a topic, so that all nodes charge the script to that user.
+    /// Appends the caller's user ID to a topic, so that all nodes charge the script to that user.
     fn topic_for(&self, topic: &[u8], caller: &Caller) -> Vec<u8> {
         let user = self.node.access().user_id(Some(caller));
         [topic, user.0.to_be_bytes().as_slice()].concat()
     }
 
-    /// Kills the scripts on all nodes, because the leader of a shard can be on any of them.
+    /// Broadcasts `SCRIPT KILL` to all nodes, because any node may lead the shard that runs a
+    /// script.
     async fn kill(&self) -> Result<RespValue, RespValue> {
         match self.broadcast(KILL_TOPIC, b"").await? {
             0 => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
@@ -282,15 +284,18 @@ struct Script {
 }
 
 impl Script {
-    /// Returns the script's part of the cache. A small script uses up more of the limit on the
-    /// number of scripts than of the limit on their size.
+    /// Returns the number of bytes that are charged to the user's share of the cache. A small
+    /// script is charged a minimum size, because it also counts toward the limit on the number of
+    /// scripts.
     fn share_bytes(&self) -> usize {
         self.source.len().max(MAX_CACHE_BYTES / MAX_SCRIPTS)
     }
 }
 
-/// A bounded set of scripts. It evicts from the user with the largest share, starting with the
-/// least recently used script of the lowest origin.
+/// A bounded script cache.
+///
+/// Eviction selects the user with the largest share. Among that user's scripts, it evicts scripts
+/// from `EVAL` before scripts from `SCRIPT LOAD`, and the least recently used script first.
 #[derive(Default)]
 struct Scripts {
     by_digest: BTreeMap<Digest, Script>,

@@ -144,7 +144,8 @@ impl<'a> Session<'a> {
             tracker: PipelineTracker::default(),
             must_close: false,
         };
-        // A client certificate may already identify the user, whose share decides on admission.
+        // A client certificate may already identify the user. Set the user now, because each user
+        // has a share of the connection limit.
         connection.set_user(server.node.access().user_id(Some(&session.caller)));
         session.denial = session.check_may_send_commands().err();
         session
@@ -158,8 +159,8 @@ impl<'a> Session<'a> {
         connection.is_authenticated() && !matches!(self.denial, Some(RequestError::Denied(_)))
     }
 
-    /// Charges the connection to the user that it is logged in as. A connection whose credentials
-    /// are no longer valid stays with its previous user.
+    /// Charges the connection's memory to its authenticated user. If the credentials are no longer
+    /// valid, the previous user is still charged.
     pub(crate) fn update_user(&mut self) {
         let user = self.server.node.access().user_id(Some(&self.caller));
         if user != UserId::ANONYMOUS {
@@ -181,7 +182,7 @@ impl<'a> Session<'a> {
         self.transaction.reject(name, rejection)
     }
 
-    /// Records input that is malformed or too large in the metrics and the audit log.
+    /// Records the rejection of malformed or oversized input in the metrics and the audit log.
     pub(crate) fn record_rejected_input(&self, error: &RespValue) {
         if let Some(recorder) = self.recorder() {
             recorder.reject_input(error);
@@ -215,15 +216,16 @@ impl<'a> Session<'a> {
         self.must_close || self.abandonment.has_cancelled()
     }
 
-    /// Wraps the reply to a command that was handled outside of [`Session::execute`].
+    /// Returns a buffer with the reply to a command that was handled outside of
+    /// [`Session::execute`].
     pub(crate) fn buffer_reply(&self, reply: RespValue) -> ReplyBuffer {
         let mut out = ReplyBuffer::default();
         out.push(reply, self.is_resp3);
         out
     }
 
-    /// Returns the reply to a blocking pop whose outcome is unknown, or `None` if the connection must
-    /// be closed instead.
+    /// Returns the reply to a blocking pop whose outcome is unknown, or `None` if the connection
+    /// must be closed instead.
     pub(crate) fn unknown_pop_reply(&self) -> Option<RespValue> {
         let reason = "the reply to the blocking command is not available".to_owned();
         self.tracker.has_effect().then(|| error_reply(RequestError::Unfinished { reason }))
@@ -237,8 +239,8 @@ impl<'a> Session<'a> {
     }
 
     /// Checks that this client may send commands: its connection is within the connection limit,
-    /// the node is not drained or must finish the client's pipeline, and the client is authenticated
-    /// if the node requires it.
+    /// the node is not drained or must finish the client's pipeline, and the client is
+    /// authenticated if the node requires it.
     fn check_may_send_commands(&self) -> Result<(), RequestError> {
         let node = &self.server.node;
         check_connection_limit(node, &self.client.connection)?;

@@ -53,8 +53,9 @@ pub(crate) enum Attempt {
 
 /// A blocking command may have popped an element, but the shard's reply is not available.
 ///
-/// The connection is then closed without a reply, unless the client would resend earlier writes.
-/// Workers reconnect and continue after that, whereas many of them exit on an error reply.
+/// The connection is then closed without a reply, unless that would make the client resend earlier
+/// writes. Job queue workers reconnect after a disconnect, whereas many of them exit on an error
+/// reply.
 pub(crate) struct PopOutcomeUnknown;
 
 /// Executes units in order on one shard, and appends one reply for each to `replies`.
@@ -95,8 +96,8 @@ pub(crate) async fn execute_one(
     replies.pop().unwrap_or_default()
 }
 
-/// Like [`execute_one`], but distinguishes a failed call from an error reply by the leader. Only an
-/// error reply proves that the unit has finished.
+/// Like [`execute_one`], but distinguishes a failed call from an error reply by the leader. After a
+/// failed call, the unit may still take effect.
 pub(crate) async fn try_execute_one(
     database: &Database<'_>,
     shard: PartitionId,
@@ -163,7 +164,7 @@ async fn call(
 ) -> Result<BatchReply, RequestError> {
     let client = &database.client;
     let bytes = units[0].size_bytes();
-    // Only the expansion of scripts can make a unit much larger than the budget for commands.
+    // A unit can far exceed the memory budget only after script digests are replaced with sources.
     let max = MAX_UNIT_BYTES.min(client.node.clients.pending.max_bytes.saturating_mul(2));
     if bytes > max {
         let limit = "the size limit of a transaction and its scripts";
@@ -182,7 +183,8 @@ async fn call(
     let must_finish = call.mode == CallMode::Write && has_audited_script(database, units);
     let execute = || client.node.procedures().call(&call, &parts);
     let result = if must_finish {
-        // Only the reply has the script's keys, so a client could hide them by disconnecting.
+        // Do not cancel the call once it has started. Only the reply lists the keys that the script
+        // accessed, so a client could otherwise evade the audit log by disconnecting.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
         Box::pin(execute()).await
     } else {

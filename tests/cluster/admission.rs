@@ -136,7 +136,8 @@ impl Rules {
 
         let forwarded = "A full disk on the replica rejects exactly the requests that add data";
         let local = "A full disk on the replica does the same for requests that it coordinates";
-        // A pass flushes the keys of all passes, so each needs free space to create its own.
+        // Each pass also flushes the keys of other passes, so a pass must create its keys just
+        // before it runs, while the disk has free space.
         for (rule, node) in [(forwarded, Node::Coordinator), (local, Node::Replica)] {
             let pass = self.prepare(rule, Options { node, ..Options::default() }, &by_effect);
             self.testbed.set_full_disk(Some(Node::Replica));

@@ -1,4 +1,4 @@
-//! Requests that are small but make a node allocate much memory (decision 0111).
+//! Tests that small requests cannot make a node allocate excessive memory (decision 0111).
 //!
 //! The node runs under a limit on its data segment, and its peak resident memory is checked too.
 
@@ -28,10 +28,10 @@ use crate::admission::protobuf;
 use crate::memory::peak_memory_mib;
 use crate::redis::{RespConnection, RespReply, encode_command};
 
-/// The peak memory that a node with `--memory 256MiB` may reach, including its test binary.
+/// The maximum resident memory of a node with `--memory 256MiB`, including the executable.
 const MAX_PEAK_MIB: u64 = 320;
 
-/// Limits the node's data segment to 1 GiB. That also counts thread stacks and untouched buffers.
+/// Limits the node's data segment to 1 GiB. The limit includes thread stacks and untouched buffers.
 const MEMORY_LIMIT_WRAPPER: &[&str] = &["sh", "-c", r#"ulimit -d 1048576 && exec "$0" "$@""#];
 
 const COMMANDS: &str = include_str!("amplification/commands.txt");
@@ -46,8 +46,8 @@ const FATAL_COMMAND: &str = "SETRANGE string 1000000000 x";
 /// A script whose reply is much larger than the script.
 const SCRIPT: &str = "return(redis.call('lrange','list',0,-1))";
 
-/// The methods that would disturb the test if they succeeded. Their requests end with a truncated
-/// field.
+/// The methods that would disrupt the test if they succeeded. Their requests end with a truncated
+/// field, so that decoding fails.
 const DISRUPTIVE_METHODS: [&str; 8] = [
     "Admin/ChangeRing",
     "Admin/Deny",
@@ -89,7 +89,7 @@ fn connect_to_database(node: &NodeProcess, database: usize) -> RespConnection {
     connection
 }
 
-/// Sends a pipeline to a database, reads all replies, and returns the first of them.
+/// Sends a pipeline to a database, reads all replies, and returns their first 1,024 bytes.
 fn run_pipeline(address: SocketAddr, database: usize, commands: &[u8]) -> String {
     let socket = TcpStream::connect(address).expect("the node is running");
     socket.set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("a nonzero timeout");
@@ -189,7 +189,7 @@ fn encode_long_strings(message: &DescriptorProto) -> Vec<u8> {
     encoded
 }
 
-/// Returns requests for every gRPC method, and further ones that read much stored data.
+/// Returns requests for every gRPC method, plus requests that read large amounts of stored data.
 fn grpc_requests() -> Vec<(String, Bytes)> {
     let mut requests = Vec::new();
     for (method, message) in protobuf::methods() {
@@ -226,7 +226,7 @@ struct HttpRequest {
     body: String,
 }
 
-/// Returns HTTP requests that read much stored data from a quorum keyspace and a strong keyspace.
+/// Returns HTTP requests that read large amounts of data from a quorum and a strong keyspace.
 fn http_requests() -> Vec<HttpRequest> {
     let get = |path: String| HttpRequest { method: "GET", path, body: String::new() };
     let post = |path: String, operations: Vec<Value>| HttpRequest {
@@ -332,7 +332,7 @@ fn transactions_in_all_databases_share_the_working_memory() {
     });
     assert_survived(&mut cluster.nodes[0]);
 
-    // A transaction that needs more than the shared pool succeeds once it is alone.
+    // A transaction that needs more than the shared pool succeeds when nothing else is running.
     let mut connection = connect_to_database(&cluster.nodes[0], 0);
     assert_eq!(connection.call("MULTI"), "+OK");
     for _ in 0..40 {
@@ -390,7 +390,7 @@ fn call_is_not_sent_to_a_third_leader() {
     for index in replicas {
         cluster.nodes[index].kill();
     }
-    // Without the limit, the coordinator would look for another leader for more than a minute.
+    // Without the limit on lost leaders, the coordinator would keep retrying for over a minute.
     let mut marker = [0];
     socket.read_exact(&mut marker).expect("a reply before the deadline");
     assert_eq!(&marker, b"-");

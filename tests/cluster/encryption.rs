@@ -164,10 +164,11 @@ fn encrypted_node_stores_no_plaintext_values() {
     assert_no_plaintext(&cluster);
 }
 
-/// Occurs in every value, field and member that [`write_every_data_type`] writes.
+/// A marker that occurs in every value, field and member that [`write_every_data_type`] writes.
 const SECRET: &str = "Zq7xK2w";
 
-/// Returns a Redis command that stores `$`, the secret, in every part of a collection's elements.
+/// Returns a Redis command that stores the secret in every part of a collection's elements. `$` is
+/// the placeholder for the secret.
 fn command_for_collection(collection_type: CollectionType) -> String {
     match collection_type {
         CollectionType::Hash => "HSET hash $ $".to_owned(),
@@ -181,8 +182,8 @@ fn command_for_collection(collection_type: CollectionType) -> String {
     }
 }
 
-/// Returns Redis commands that store `$` for a family of the command table.
-/// A new family fails the test until it is added here.
+/// Returns Redis commands that store the secret (`$`) for one family of the command table. A new
+/// family fails the test until it is added here.
 fn commands_for_family(title: &str) -> Vec<String> {
     let commands: &[&str] = match title {
         "Strings" => &["SET string $", "APPEND string $", "GETSET string $"],
@@ -200,7 +201,7 @@ fn commands_for_family(title: &str) -> Vec<String> {
     commands.iter().map(|command| (*command).to_owned()).collect()
 }
 
-/// Returns a CLI command that stores `$` in a quorum keyspace.
+/// Returns a CLI command that stores the secret (`$`) in a quorum keyspace.
 fn command_for_merge_strategy(merge: MergeStrategy) -> &'static str {
     match merge {
         MergeStrategy::Lww | MergeStrategy::Siblings => "put key $",
@@ -242,7 +243,7 @@ fn write_every_data_type(node: &NodeProcess) {
             let command = command_for_merge_strategy(merge).replace('$', &secret);
             run(format!("{command} -k {}", merge.name()));
         }
-        // A transaction across shards stores its operations in records of its own.
+        // A transaction across shards also stores its operations in separate transaction records.
         let puts: String = (0..8).map(|key| format!(" put key{key} {secret}")).collect();
         run(format!("transact -k sharded{puts} insert tags {secret} read key0"));
     }

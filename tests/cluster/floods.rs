@@ -196,8 +196,8 @@ fn health_watches_without_token_stay_within_memory_limit() {
     secure.assert_serves_operators();
 }
 
-/// Encodes the start of an HTTP/2 connection with 900 writes that never send their bodies. Each has
-/// 350 header fields that take one byte each.
+/// Encodes the start of an HTTP/2 connection with 900 `PUT` requests that never send their bodies.
+/// Each request has 350 header fields, which HPACK compresses to about one byte each.
 fn encode_requests_with_compressed_headers() -> Vec<u8> {
     const NEWEST_DYNAMIC_FIELD: u8 = 0x80 | 62;
     let mut block = Vec::new();

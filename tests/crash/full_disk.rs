@@ -142,8 +142,9 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
     assert_eq!(dropped.0, 0, "{dropped:?}");
 }
 
-/// Regression test: with sled's minimum reserve, changes of TTLs made the file grow until a drop
-/// could not be flushed, and the space of a small file never counted as reusable.
+/// Regression test: with sled's minimum reserve, TTL updates grew the data file until a keyspace
+/// drop could not be flushed. In addition, free space inside a small file never counted as
+/// reusable.
 #[test]
 fn small_disk_recovers_after_large_values_were_rewritten() {
     let root = tempfile::tempdir().expect("a temporary directory");

@@ -189,7 +189,7 @@ const RAFT_SAFETY_INVARIANTS: &[&str] = &[
 /// Bugs to plant in the Raft core and the layers above it, each with the invariants that should
 /// detect it. Only bugs that a simulation of complete nodes can observe are listed.
 ///
-/// The number is the seed at which the search starts.
+/// The third element of each entry is the first seed to try.
 pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str], u64); 11] = [
     (NodePlanted::CommitBeforeMajority, &["committed_is_on_a_quorum"], 0),
     (NodePlanted::AckBeforeSync, &["durable_before_acknowledged"], 0),

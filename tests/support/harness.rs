@@ -34,10 +34,10 @@ pub const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines per node that a failed test prints.
 const LOG_LINES_SHOWN: usize = 40;
 
-/// The environment variable that limits the CPU time of one poll of a node's tasks, in milliseconds.
+/// The environment variable that limits the CPU time of a single task poll, in milliseconds.
 pub const MAX_POLL_VARIABLE: &str = "TEST_MAX_POLL_CPU_MS";
-/// The limit in tests. An unoptimized build needs about 0.7 s for the largest request. The rest is
-/// a margin for slow machines.
+/// The value of [`MAX_POLL_VARIABLE`] in tests. An unoptimized build needs about 0.7 s for the
+/// largest request, and the remainder is a margin for slow machines.
 const MAX_POLL_CPU_MS: &str = "5000";
 /// The message with which a node logs a poll that exceeded the limit.
 const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
@@ -104,7 +104,7 @@ pub fn engine_under_test() -> Option<String> {
     std::env::var("COTERIE_TEST_ENGINE").ok()
 }
 
-/// A node process, which is killed on drop. The drop panics if the node has logged a slow poll.
+/// A node process that is killed on drop. Dropping it panics if the node has logged a slow poll.
 pub struct NodeProcess {
     /// The configuration for the next start.
     pub spec: NodeSpec,

@@ -261,8 +261,8 @@ async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Respo
 
 /// Encodes the results of a transaction as JSON.
 ///
-/// Unlike a page or a batch, the results have no size limit of their own. Large values are
-/// therefore encoded on a blocking thread, and count against `memory` in the meantime.
+/// Unlike a page or a batch, transaction results have no size limit. Large results are therefore
+/// encoded on a blocking thread, and are charged to `memory` during encoding.
 async fn encode_results(
     executed: Arc<Reply>,
     is_read_only: bool,

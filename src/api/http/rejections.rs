@@ -1,4 +1,4 @@
-//! Describes a rejected request to the data API by its method and URI.
+//! Derives the operation, keyspace and key of a rejected HTTP request from its method and URI.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use coterie_node::telemetry::OperationKind;
 
 use crate::http::uri;
 
-/// The operation for each value of the `op` parameter of a request for one key.
+/// Maps the `op` query parameter of a single-key `POST` request to its operation.
 const POST_OPERATIONS: [(&str, OperationKind); 4] = [
     ("append", OperationKind::Transact),
     ("get-and-set", OperationKind::Transact),
@@ -18,7 +18,7 @@ const POST_OPERATIONS: [(&str, OperationKind); 4] = [
     ("update", OperationKind::UpdateSet),
 ];
 
-/// Returns the operation, keyspace and key of a request, as far as its URI is valid.
+/// Extracts the operation, keyspace and key of a request. Parts that cannot be parsed are omitted.
 pub(crate) fn describe_rejected_request(
     method: &Method,
     target: &Uri,

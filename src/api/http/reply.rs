@@ -138,7 +138,7 @@ impl From<RequestError> for HttpError {
     }
 }
 
-/// The code of an error, as an extension of its response.
+/// A response extension that carries the error code of a failed request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ErrorCode(pub(crate) &'static str);
 

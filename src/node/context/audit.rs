@@ -1,10 +1,10 @@
 //! The audit log: records changes and rejected requests as one JSON object per line.
 //!
 //! * Requests never wait for the disk. Events are queued in memory and written by a dedicated
-//!   thread. If the queue is full, audited data requests are rejected before they run, so the lines
-//!   of those that run are never dropped.
-//! * Administrative events and rejections each have their own space in the queue. If it is full,
-//!   they are dropped and a `lines_lost` event counts their lines.
+//!   thread. If the queue is full, audited data requests are rejected before they run, so the event
+//!   of an executed data request is never dropped.
+//! * Administrative events and rejections each have a separate capacity in the queue. Events that
+//!   exceed it are dropped, and a `lines_lost` event reports the number of dropped lines.
 //! * Any client can trigger rejections, so the logging of rejections is rate limited per user, with
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
@@ -47,20 +47,20 @@ use crate::context::env::Env;
 
 /// Limit on the total size of the queued events of one [`EventClass`], excluding the largest.
 ///
-/// The size limit of requests bounds the largest event. It is excluded so that one large request
-/// cannot fill the queue and cause the loss of its own lines or of the following ones.
+/// The largest event is already bounded by the request size limit. Excluding it prevents a single
+/// large request from filling the queue, which would drop that event or the events that follow.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
 
-/// The size of the data events that each user may queue even if other users have filled the queue.
+/// The bytes of data events that each user may queue even if other users have filled the queue.
 const USER_RESERVE_BYTES: usize = 256 << 10;
 
-/// The writer thread writes its formatted lines once they reach this size.
+/// The writer thread buffers formatted lines up to this size before writing them.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum size of the `request` field before its control characters are escaped.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 
-/// Maximum length of a user name, and of each string in a `request` field that is too large.
+/// Maximum size of a user name, and of each string in an oversized `request` field.
 const MAX_TEXT_BYTES: usize = 256;
 
 /// Maximum number of rejections logged per second for one user, or for all unauthenticated clients
@@ -88,9 +88,9 @@ const MAX_WRITE_BYTES: usize = 4096;
 
 /// Outcome of a successful request.
 pub const OUTCOME_DONE: &str = "done";
-/// The outcome of a call part that failed without changing anything.
+/// The logged outcome of a command in a procedure call that failed without changing any key.
 pub const OUTCOME_FAILED: &str = "failed";
-/// The outcome of a call part that returned an error but may have changed keys.
+/// The logged outcome of a command in a procedure call that failed but may have changed keys.
 pub const OUTCOME_PARTIAL: &str = "partial";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub const OUTCOME_REJECTED: &str = "rejected";
@@ -108,11 +108,11 @@ const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, OUTCOME_UNAUTHENTICATED
 /// the queue was full. The second reports rejections that were omitted by the rate limit.
 const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
 
-/// The kinds of events that have separate space in the queue.
+/// A category of events. Each category has a separate capacity in the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventClass {
-    /// A data request that started while the queue had space. Its event is never dropped. The limits
-    /// on requests in flight bound the excess over [`MAX_QUEUE_BYTES`].
+    /// A data request that started while the queue had space. Its event is never dropped, so the
+    /// queue can exceed [`MAX_QUEUE_BYTES`]. The limits on requests in flight bound the excess.
     Data,
     /// An administrative action. It runs even if its event must be dropped.
     Admin,
@@ -127,7 +127,7 @@ pub struct AuditEvent {
     class: EventClass,
     /// The RPC name, or a lowercase name for other events.
     event: &'static str,
-    /// The name of the Redis command, if the event is about one.
+    /// The name of the Redis command, or `None` for other requests.
     pub(crate) command: Option<&'static str>,
     address: Option<SocketAddr>,
     /// The name of the user who performed the action, or `None` if no user was identified.
@@ -221,8 +221,8 @@ impl AuditEvent {
         self.outcome = self.outcome.and(Some(code));
     }
 
-    /// Creates the event for a part of this event's request, with the same caller and keyspace. It
-    /// has no outcome yet.
+    /// Creates an event for one command of a procedure call. The new event inherits the caller and
+    /// the keyspace, and has no outcome yet.
     pub(crate) fn for_part(&self, event: &'static str, command: &'static str) -> AuditEvent {
         let mut part = AuditEvent::new(&self.log, event, self.address);
         part.class = self.class;
@@ -233,7 +233,7 @@ impl AuditEvent {
         part
     }
 
-    /// Formats the fields that all lines of the event share.
+    /// Converts the event to its queued form, formatting the fields that all its lines share.
     fn to_queued(&self, wall_ms: u64) -> QueuedEvent {
         // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
         // fill the disk by sending huge names.
@@ -326,7 +326,7 @@ impl QueuedEvent {
         self.keys.len().max(1)
     }
 
-    /// Formats the lines on demand.
+    /// Returns an iterator that formats the event's lines lazily.
     fn lines(&self) -> impl Iterator<Item = String> {
         (0..self.line_count()).map(move |index| self.format_line(self.keys.get(index)))
     }
@@ -346,12 +346,13 @@ impl QueuedEvent {
     }
 }
 
-/// Returns the name of the field for a key, and the key's first bytes.
+/// Returns the field name (`key` or `key_hex`) and the field value for a key. The key is truncated
+/// to [`MAX_AUDITED_KEY_BYTES`].
 fn format_key(key: &[u8]) -> (&'static str, String) {
     let prefix = &key[..key.len().min(MAX_AUDITED_KEY_BYTES)];
     let text_bytes = match std::str::from_utf8(prefix) {
         Ok(_) => prefix.len(),
-        // The prefix ends within a character.
+        // The truncation split a multi-byte character.
         Err(error) if error.error_len().is_none() && prefix.len() < key.len() => {
             error.valid_up_to()
         }
@@ -366,10 +367,11 @@ fn text_prefix(text: &str, max_bytes: usize) -> &str {
     &text[..ends.find(|end| text.is_char_boundary(*end)).unwrap_or(0)]
 }
 
-/// Returns a shorter form of a request message, or `None` if the message is within its limit.
+/// Truncates a request message. Returns `None` if it already fits in [`MAX_REQUEST_BYTES`].
 ///
-/// The strings are shortened first, so that padding one field does not hide the others. If that is
-/// not enough, the result is a string with the start of the JSON text.
+/// Individual strings are truncated first, so that a client cannot hide other fields by padding
+/// one. If the message is still too large, the result is a string that holds a prefix of the JSON
+/// text.
 fn shorten_request(request: &Value) -> Option<Value> {
     if request.to_string().len() <= MAX_REQUEST_BYTES {
         return None;
@@ -401,7 +403,7 @@ fn format_line_start(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)])
     format!("{{\"time\":\"{time}\"{node}{}", format_fields(fields))
 }
 
-/// Formats the fields that have a value as JSON, each preceded by a comma.
+/// Formats `fields` as JSON object members, each preceded by a comma. Skips `None` values.
 fn format_fields(fields: &[(&str, Option<Value>)]) -> String {
     let pairs =
         fields.iter().filter_map(|(name, value)| Some(format!(",\"{name}\":{}", value.as_ref()?)));
@@ -550,8 +552,8 @@ impl AuditLog {
         Activity::new("audit log", state, detail)
     }
 
-    /// Queues an event for the writer thread. If its class has no space and may be dropped, counts
-    /// its lines as lost instead.
+    /// Queues an event for the writer thread. If the event exceeds the capacity of its class, it is
+    /// dropped and its lines are counted as lost. Data events are never dropped.
     fn push(&self, event: QueuedEvent, class: EventClass, user: &str) {
         let bytes = event.size_bytes();
         let line_count = event.line_count() as u64;
@@ -617,7 +619,8 @@ impl AuditLog {
         true
     }
 
-    /// Waits for queued events and takes them. Returns no events once the log is closed and drained.
+    /// Waits for queued events and takes them. Returns no events once the log is closed and
+    /// drained.
     ///
     /// If lines were dropped or suppressed, appends an event that reports how many. This happens at
     /// most once per second, and on close. `last_report_s` is the Unix time in seconds of the

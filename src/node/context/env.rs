@@ -31,7 +31,8 @@ pub trait Env: Send + Sync {
         self.wall_ms().saturating_mul(1000)
     }
 
-    /// Returns the CPU time that the current thread has used. Simulations do not model it.
+    /// Returns the CPU time that the current thread has used. The default implementation returns
+    /// zero, because simulations do not model CPU time.
     fn thread_cpu_time(&self) -> Duration {
         Duration::ZERO
     }

@@ -7,7 +7,7 @@ use coterie_core::load::shares::UserId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A semaphore on which the backlog of one user does not delay other users.
+/// A semaphore that prevents one user's backlog from starving other users.
 ///
 /// Only the first waiter of each user queues for a permit. The user's other waiters queue behind
 /// it, in order of arrival.

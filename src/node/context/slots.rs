@@ -6,11 +6,11 @@ use coterie_core::kv::RequestError;
 use coterie_core::load::shares::{Shares, UserId};
 use parking_lot::Mutex;
 
-/// The slots that are in use, by user.
+/// A concurrency limiter that tracks how many slots each user holds.
 #[derive(Debug, Default)]
 pub struct Slots(Arc<Mutex<Shares>>);
 
-/// One or more slots. They are released on drop.
+/// A guard for one or more acquired slots. Dropping it releases them.
 #[derive(Debug)]
 pub struct Slot {
     shares: Arc<Mutex<Shares>>,
@@ -22,7 +22,7 @@ pub struct Slot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoSlot {
     max: usize,
-    /// The number of slots that the user holds, if other users could still get one.
+    /// The number of slots that the user holds, or `None` if all slots are in use.
     held: Option<usize>,
 }
 
@@ -30,7 +30,7 @@ impl Slots {
     /// Takes one of `max` slots for `user`.
     ///
     /// # Errors
-    /// Fails if all slots are in use, or if the user already holds its share.
+    /// Returns [`NoSlot`] if all slots are in use, or if `user` already holds its full share.
     pub fn acquire(&self, user: UserId, max: usize) -> Result<Slot, NoSlot> {
         let mut shares = self.0.lock();
         if !shares.allows(user, 1, max) {
@@ -40,8 +40,9 @@ impl Slots {
         Ok(Slot { shares: Arc::clone(&self.0), user, count: 1 })
     }
 
-    /// Takes `count` of `max` slots for `user`, unless that exceeds the user's share. A user that
-    /// holds no slots always succeeds, so that no count is too large.
+    /// Acquires `count` of `max` slots for `user`, or returns `None` if that would exceed the
+    /// user's share. Always succeeds if the user holds no slots, so that a request of any size can
+    /// proceed.
     pub(crate) fn acquire_many(&self, user: UserId, count: usize, max: usize) -> Option<Slot> {
         let mut shares = self.0.lock();
         if shares.held_by(user) > 0 && !shares.allows(user, count, max) {
@@ -71,7 +72,7 @@ impl Drop for Slot {
 }
 
 impl NoSlot {
-    /// Returns the error for the client. `limit` is the name of the limit.
+    /// Converts this error to a [`RequestError`]. `limit` names the limit in the error message.
     pub fn into_error(self, limit: &'static str, user_name: Option<String>) -> RequestError {
         let max = self.max;
         match self.held.zip(user_name) {

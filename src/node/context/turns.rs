@@ -1,7 +1,8 @@
-//! The turns that are being executed on this node.
+//! Tracks the turns that are running on this node.
 //!
-//! A shard serves no other calls or writes during a turn. The registry lets the node report a turn
-//! that takes too long, and lets an operator kill the script that it runs.
+//! A *turn* is a batch of procedure calls that a shard's leader executes in order. The shard serves
+//! no other calls or writes during a turn. The registry lets the node report a turn that takes too
+//! long, and lets an operator kill the running script.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use parking_lot::Mutex;
 /// limit of a script.
 pub(crate) const STUCK_TURN_TIME: Duration = Duration::from_secs(2);
 
-/// A call is killed only once it has run for this long, which spares the short calls of other
-/// clients that happen to be running.
+/// The minimum time that a call must have run before it can be killed. This protects short calls
+/// from other clients that happen to be running at the time of the kill.
 const MIN_KILLED_CALL_TIME: Duration = Duration::from_millis(50);
 
 /// Whether the current call of a turn can be killed.
@@ -37,7 +38,7 @@ struct Turn {
 pub struct RunningTurns(Mutex<Vec<Arc<Turn>>>);
 
 impl RunningTurns {
-    /// Adds a turn until the returned guard is dropped.
+    /// Registers a turn. It stays registered until the returned guard is dropped.
     pub(crate) fn register(&self, group: GroupId, now: Moment) -> RunningTurn<'_> {
         let kill_state = Mutex::new(KillState::Unkillable);
         let turn = Arc::new(Turn { group, started: now, kill_state });
@@ -45,7 +46,7 @@ impl RunningTurns {
         RunningTurn { registry: self, turn }
     }
 
-    /// Returns the groups whose turns have run for at least [`STUCK_TURN_TIME`], in order.
+    /// Returns the sorted IDs of the groups whose turn has run for at least [`STUCK_TURN_TIME`].
     pub(crate) fn stuck_groups(&self, now: Moment) -> Vec<GroupId> {
         let turns = self.0.lock();
         let stuck = turns.iter().filter(|turn| now.since(turn.started) >= STUCK_TURN_TIME);
@@ -55,7 +56,7 @@ impl RunningTurns {
         groups
     }
 
-    /// Kills the long-running calls that allow it, and returns their number.
+    /// Kills all long-running calls that are killable, and returns the number of calls killed.
     pub fn kill_calls(&self, now: Moment) -> u64 {
         let mut count = 0;
         for turn in self.0.lock().iter() {
@@ -78,12 +79,12 @@ pub(crate) struct RunningTurn<'a> {
 }
 
 impl RunningTurn<'_> {
-    /// Allows the current call to be killed, and forgets any earlier kill.
+    /// Marks the current call as killable, and clears any earlier kill.
     pub(crate) fn allow_kill(&self, call_started: Moment) {
         *self.turn.kill_state.lock() = KillState::Killable { call_started };
     }
 
-    /// Rejects further kills. A kill that has already been counted stays in effect.
+    /// Marks the current call as unkillable, unless it has already been killed.
     pub(crate) fn forbid_kill(&self) {
         let mut state = self.turn.kill_state.lock();
         if *state != KillState::Killed {

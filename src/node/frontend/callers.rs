@@ -28,7 +28,8 @@ pub fn identify_caller(
     Arc::new(Caller { certificate, token, names, address, ..Caller::default() })
 }
 
-/// Returns the caller's share of the memory for partially received requests and unread responses.
+/// Returns the caller's share of the memory budget for partially received requests and unread
+/// responses.
 pub fn memory_share(node: &Node, caller: Option<&Caller>) -> Arc<ByteBudget> {
     node.clients.pending.for_user(node.access().user_id(caller))
 }

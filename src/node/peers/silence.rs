@@ -1,12 +1,13 @@
 //! Detects peers that are connected but have stopped responding.
 //!
-//! A hung process or a broken link closes no connection, and the transport needs seconds to notice
-//! either. A node therefore pings a peer while one of its requests to that peer is slow. The peer
-//! becomes *silent* if neither a ping nor any other call gets a reply in time, and stays silent
-//! until the next reply. Only replies count, because they show that both directions work.
+//! A hung process or a broken link does not close the connection, and the transport needs seconds
+//! to detect either failure. A node therefore pings a peer while a request to that peer is slow.
+//! The peer becomes *silent* if it replies to neither a ping nor any other call in time, and stays
+//! silent until its next reply. Other incoming messages are ignored, because only a reply shows
+//! that the link works in both directions.
 //!
-//! Silence affects only the routing of requests. It closes no connection and starts no election, so
-//! a false alarm is cheap, and the timeout can be short.
+//! Silence affects only request routing. It does not close connections or start elections, so a
+//! false positive is cheap and the timeout can be short.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ pub(crate) struct SilenceDetector {
     env: Arc<dyn Env>,
     transport: Arc<dyn Transport>,
     unanswered: RwLock<BTreeMap<NodeId, UnansweredPings>>,
-    /// One permit for each peer. Only its holder runs a timer, however many requests are slow.
+    /// A single-permit semaphore for each peer. Only the permit holder runs a timer, so there is
+    /// one timer per peer regardless of the number of slow requests.
     monitors: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
@@ -90,10 +92,10 @@ impl SilenceDetector {
         }
     }
 
-    /// Returns the time at which `peer` became silent, if it is.
+    /// Returns the time at which `peer` became silent, or `None` if it is not silent.
     ///
-    /// Also sends the next ping if one is due. Requests avoid a silent peer, so it would otherwise
-    /// stay silent after the loss of its last ping.
+    /// Also sends the next ping if one is due. Requests avoid a silent peer, so without further
+    /// pings the peer would stay silent forever if the last ping was lost.
     fn silent_since(&self, peer: NodeId) -> Option<Moment> {
         let pings = self.unanswered.read().get(&peer).copied()?;
         let now = self.env.now();
@@ -105,7 +107,8 @@ impl SilenceDetector {
         Some(pings.silent_at).filter(|silent_at| *silent_at <= now)
     }
 
-    /// Schedules the next ping. Returns `false` if another thread has just sent the current one.
+    /// Claims the ping that is due, and schedules the next one. Returns `false` if no ping is due
+    /// anymore, for example because another thread has claimed it.
     fn claim_ping(&self, peer: NodeId, now: Moment) -> bool {
         let mut unanswered = self.unanswered.write();
         let due = unanswered.get_mut(&peer).filter(|pings| now >= pings.next_ping_at);
@@ -122,7 +125,7 @@ impl SilenceDetector {
         }
     }
 
-    /// Forgets `peer`, so that its next connection does not start out as silent.
+    /// Clears the state for `peer`, so that it is not considered silent when it reconnects.
     pub(super) fn on_disconnected(&self, peer: NodeId) {
         self.unanswered.write().remove(&peer);
         self.monitors.lock().remove(&peer);

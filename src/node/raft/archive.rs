@@ -111,7 +111,7 @@ impl ArchiveReads {
 /// Runs the archive reads of one driver.
 pub(super) struct ArchiveReader {
     deps: Arc<RaftDriverDependencies>,
-    /// The archive reads, grouped by the node of the followers that need the entries.
+    /// The archive reads, keyed by the node that hosts the followers that need the entries.
     by_node: BTreeMap<NodeId, ArchiveReads>,
 }
 

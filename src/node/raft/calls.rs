@@ -72,7 +72,8 @@ impl CallOrigin {
 /// A proposal that enters the log after the next turn.
 #[derive(Debug)]
 pub(super) enum HeldProposal {
-    /// A command whose requester waits for the reply, with its part of the user's share.
+    /// A command whose requester waits for the reply. The slot charges the command to its user's
+    /// share of pending proposals.
     Request(Bytes, Requester, Option<Slot>),
     /// A command from housekeeping.
     Maintenance(Bytes),
@@ -114,7 +115,7 @@ pub(super) struct LeaderCalls {
     pub(super) tombstone_runs: ShardTombstoneRuns,
     /// Whether a call that reclaims garbage is queued or running.
     pub(super) is_reclaiming: bool,
-    /// The memory of the last turn, which is kept until the entry with this index is applied.
+    /// The memory grant of the last turn. It is held until the entry at this index is applied.
     unapplied_turn: Option<(LogIndex, Arc<TurnGrant>)>,
 }
 
@@ -187,7 +188,7 @@ impl LeaderCalls {
         Some((rejected.into_requester()?, Err(ForwardRejection::Overloaded)))
     }
 
-    /// Stops a peer's call or held proposal, unless it is already in the log.
+    /// Cancels a peer's call or held proposal, unless it is already in the Raft log.
     pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
         plant!(CancelledCallExecuted, return);
         let is_cancelled = |requester: &Requester| match requester {
@@ -501,7 +502,7 @@ impl GroupReplica {
     }
 }
 
-/// Returns whether the call comes from this node, and its caller has dropped it.
+/// Returns whether the call is local and its caller has stopped waiting for the response.
 fn has_stopped_waiting(pending: &PendingCall<CallOrigin>) -> bool {
     plant!(CancelledCallExecuted, return false);
     pending.requester.requester().is_some_and(Requester::has_stopped_waiting)

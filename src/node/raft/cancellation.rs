@@ -1,8 +1,9 @@
 //! Cancels forwarded writes whose sender no longer waits for the response.
 //!
 //! A call or a proposal can wait at the leader for a long time, for example while the leader has no
-//! majority. If it took effect after its client had given up and sent it again, it would be a
-//! duplicate. A local leader needs no message, because it sees that the response channel is closed.
+//! majority. If the client times out and resends the write in the meantime, the write could be
+//! applied twice. A local leader needs no cancellation message, because it detects that the
+//! response channel is closed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +19,10 @@ use tokio::sync::oneshot;
 use crate::peers::pending::RequestKind;
 use crate::raft::pending::GroupResult;
 
-/// The timeout of a cancellation. It only has to be positive, because there is no response.
+/// The timeout of a cancellation message. Any positive value works, because there is no response.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A guard that cancels a forwarded request unless its response has arrived.
+/// A guard that cancels a forwarded request on drop, unless the response has arrived.
 pub(super) struct CancelOnDrop<'a> {
     transport: &'a dyn Transport,
     node: NodeId,
@@ -34,13 +35,15 @@ impl<'a> CancelOnDrop<'a> {
         CancelOnDrop { transport, node, group, request: None }
     }
 
-    /// Records that `operation` is sent with this ID. Only calls and proposals are cancelled.
+    /// Arms the guard for `request` if `operation` is a call or a proposal. Other operations are
+    /// never cancelled.
     pub(super) fn arm(&mut self, request: RequestId, operation: &GroupRequest) {
         let may_write = matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(..));
         self.request = may_write.then_some(request);
     }
 
-    /// Returns the result of the attempt. The request is still cancelled if its outcome is unknown.
+    /// Disarms the guard and returns `result`. If the outcome is unknown, the request is cancelled
+    /// instead.
     pub(super) fn finish(mut self, result: GroupResult) -> GroupResult {
         if !matches!(result, Err(ForwardRejection::Unknown)) {
             self.request = None;

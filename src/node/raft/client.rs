@@ -8,10 +8,10 @@
 //! request that may have started is retried only if it is idempotent: a read, or a command whose
 //! duplicates the group detects, for example through a client session.
 //!
-//! An attempt stops waiting for a silent node once the group has served a read by another route.
-//! If the leader hangs or has been removed from the cluster, the read reaches the new leader. If a
-//! link is broken, the read is relayed. If no other route works, the attempt keeps waiting, because
-//! a retry could not succeed either.
+//! While an attempt waits for a silent node, the client probes the group with a read. If the leader
+//! hangs or has been removed from the cluster, the probe reaches the new leader. If a link is
+//! broken, the probe is relayed. The attempt is abandoned once a probe succeeds. Until then it
+//! keeps waiting, because a retry could not succeed either.
 //!
 //! [`LeaderSearch`] makes the individual attempts. The retry loop is in [`crate::raft::retry`].
 
@@ -53,15 +53,16 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 /// network delay.
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The timeout of one read that searches for another route, in addition to the network delay.
+/// The timeout of a read that probes for another route to a group, in addition to the network
+/// delay.
 const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a node must have been silent before an attempt that cannot be resent is abandoned. Its
-/// request then fails with an unknown outcome, and a brief stall should not cause that.
+/// How long a node must be silent before a non-idempotent attempt is abandoned. Abandoning such an
+/// attempt fails the request with an unknown outcome, which a brief stall should not cause.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of leaders that may disconnect while executing a call before the call fails. The call
-/// may have crashed them, and would then crash every further leader too.
+/// A call fails once this many leaders have disconnected while executing it. The call itself may
+/// have crashed those leaders, in which case further retries would crash their successors too.
 const MAX_LOST_LEADERS: usize = 2;
 
 /// Builds a request, once for each attempt.
@@ -252,7 +253,7 @@ impl GroupClient {
         self.send_attempt(route, group, group_request, deadline, AbandonPolicy::Never).await
     }
 
-    /// Like [`Self::send_once`], but `abandon` may end the attempt before its deadline.
+    /// Like [`Self::send_once`], but may stop waiting for a silent node according to `abandon`.
     async fn send_attempt(
         &self,
         route: GroupRoute,
@@ -301,7 +302,8 @@ impl GroupClient {
 
     /// Waits for the reply to `call` until the deadline, or until the attempt is abandoned.
     ///
-    /// The future is boxed because few attempts need it, and because it makes attempts of its own.
+    /// The future is boxed because few attempts need it, and because it is recursive: the route
+    /// probe calls [`Self::send_attempt`] again.
     fn wait_for_slow_reply<'a>(
         &'a self,
         mut call: PeerCall<'a>,
@@ -324,10 +326,11 @@ impl GroupClient {
         })
     }
 
-    /// Waits until `node` has been silent for `grace_period`, and the group serves a read anyway.
+    /// Waits until `node` has been silent for `grace_period` and a read from `group` succeeds
+    /// through another route.
     async fn wait_for_other_route(&self, node: NodeId, group: GroupId, grace_period: Duration) {
         let silence = &self.calls.silence;
-        // The empty key never has a value, so the read costs only a confirmation of the leader.
+        // The empty key never has a value, so the read costs only a leadership confirmation.
         let probe = || GroupRequest::Read {
             keyspace: group.keyspace,
             key: Key::default(),
@@ -337,8 +340,9 @@ impl GroupClient {
         loop {
             let round_trip = self.topology.distances().max_round_trip();
             silence.wait_for_silence(node, PING_TIMEOUT + 2 * round_trip, grace_period).await;
-            // The read may need a redirect, a relay and a heartbeat round. It is not marked as
-            // idempotent, so the grace period keeps it from sending further probes recursively.
+            // The read may need a redirect, a relay and a heartbeat round. It is sent as
+            // non-idempotent, so that it times out within the grace period instead of starting a
+            // nested probe.
             let deadline = self.env.now() + ROUTE_PROBE_TIMEOUT + 4 * round_trip;
             let is_served = self.send(group, &probe, deadline, false).await.is_ok();
             if is_served && silence.is_silent(node) {
@@ -350,9 +354,9 @@ impl GroupClient {
 
     /// Chooses the target of an attempt among the responsive nodes that `is_eligible` accepts.
     ///
-    /// The target is the presumed `leader` if possible. Otherwise each candidate gets a turn,
-    /// depending on the number of earlier `attempts`. If the presumed leader is unreachable or
-    /// silent, the target relays the request.
+    /// The presumed `leader` is preferred. Otherwise the candidates are tried in round-robin order,
+    /// based on the number of earlier `attempts`. If the presumed leader is unreachable or silent,
+    /// the target relays the request.
     fn choose_route(
         &self,
         group: GroupId,
@@ -402,7 +406,7 @@ pub(super) struct LeaderSearch<'a> {
     may_crash_leader: bool,
     /// The leaders that were silent or unreachable when an attempt ended without a response.
     suspected_leaders: BTreeSet<NodeId>,
-    /// The suspected leaders that have disconnected. Silence alone may be a false alarm.
+    /// The suspected leaders that have also disconnected. Silence alone may be a false positive.
     lost_leaders: BTreeSet<NodeId>,
     /// The leader that the gateway knew of when the current attempt started.
     known_leader: Option<NodeId>,
@@ -463,7 +467,8 @@ impl<'a> LeaderSearch<'a> {
             {
                 self.leader_hint = Some(leader);
                 // Back off every fourth attempt, so that two nodes that name each other as the
-                // leader cannot cause a busy loop. Also back off if a relay cannot reach the leader.
+                // leader cannot cause a busy loop. Also back off if a relay cannot reach the
+                // leader.
                 previous_hint != Some(leader) && !self.attempts.is_multiple_of(4)
             }
             (ForwardRejection::NotReplica, Some(target)) if target != local_id => {
@@ -545,8 +550,8 @@ impl RetriedRequest for LeaderSearch<'_> {
             let new_leader = client.back_off(group, self.known_leader, deadline).await;
             self.leader_hint = new_leader.or(self.leader_hint);
         }
-        // A node that had no replica may have been about to start one, for example in a new
-        // keyspace. Retry that node once it is named as the leader, or once no other node is left.
+        // A node that had no replica may have started one since, for example in a new keyspace.
+        // Retry that node once it is named as the leader, or once no other node is left.
         if route.is_none() {
             self.non_replicas.clear();
         } else if let Some(leader) = self.leader_hint {

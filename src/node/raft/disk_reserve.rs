@@ -18,7 +18,8 @@ use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::host::GroupHost;
 use crate::raft::machine::GroupStateMachine;
 
-/// Returns the writes for which a shard that this node leads has disk space.
+/// Returns the disk space state that applies to writes to a shard that this node leads. It
+/// considers both the local disk and the disks of the other replicas.
 pub(super) fn shard_disk_space(
     deps: &RaftDriverDependencies,
     membership: &Membership,

@@ -112,7 +112,8 @@ pub(crate) struct FetchedRead {
     pub(super) record: Option<Record>,
     /// The rows of the range or of the set that was read.
     pub(super) page: ListPage,
-    /// The memory reservation. It first covers a set's rows, and then the members in the response.
+    /// The memory reserved for a set read. It covers the fetched rows at first, and later the
+    /// members in the response.
     pub(super) reservation: Option<ByteReservation>,
 }
 

@@ -49,8 +49,8 @@ use crate::replica::value_budget::ValueBudget;
 /// entries.
 pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 
-/// The minimum size with which a proposal counts toward its user's share. It keeps a user's small
-/// proposals below the limit on the number of held proposals.
+/// The minimum number of bytes that a proposal is charged to its user's share. Without it, one user
+/// could reach the limit on the number of held proposals with many small proposals.
 const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It

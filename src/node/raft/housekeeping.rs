@@ -93,8 +93,8 @@ impl HousekeepingPacer {
         }
     }
 
-    /// Counts a round on a node with `quiet_groups` quiet groups, and returns whether it must run
-    /// in full.
+    /// Advances the round counter, and returns whether this round must be a full round.
+    /// `quiet_groups` is the number of quiet groups on the node.
     fn is_full_round_due(&mut self, is_active: bool, quiet_groups: usize) -> bool {
         self.idle_rounds = if is_active { 1 } else { self.idle_rounds + 1 };
         let skipped = (quiet_groups / GROUPS_PER_SKIPPED_ROUND).min(MAX_SKIPPED_ROUNDS);

@@ -440,7 +440,8 @@ fn is_replica_up_to_date(snapshots: &Snapshots, group: &GroupReplica, replica: R
     is_caught_up(group, Some(replica)) && !snapshots.is_sending_to(group.id, replica)
 }
 
-/// Returns the voters that are ready to lead, without those whose disk is full unless all are.
+/// Returns the voters that are ready to lead. Voters with a full disk are excluded, unless every
+/// ready voter has a full disk.
 fn select_successors(
     mut voters: Vec<NodeId>,
     is_ready: impl Fn(&NodeId) -> bool,

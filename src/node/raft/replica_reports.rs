@@ -104,7 +104,7 @@ impl ReplicaReporter {
                 && !log.membership().is_joint(),
             non_voter: !log.membership().is_voter(group.replica),
             election_overdue: lag.is_none() && self.leaderless.is_overdue(host.now, group.id),
-            // Turns run outside the driver, so the report service sets this.
+            // The report service sets this field, because turns run outside the driver.
             stuck: false,
         }
     }

@@ -1,4 +1,4 @@
-//! Connects a shard's [`LockQueue`] to the requests that its leader receives.
+//! Queues the requests that wait for locks at a shard's leader, using a [`LockQueue`].
 //!
 //! The queue needs no timer. A waiting request has its own timeout, and expired reservations are
 //! removed whenever the queue is used.
@@ -17,18 +17,18 @@ use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::timers::duration_to_ticks;
 
-/// How long a reservation lasts unless it is renewed or released. It must cover one wait and the
-/// following attempt. It also bounds the delay that a failed coordinator causes.
+/// How long a reservation lasts unless it is renewed or released. The TTL must cover one lock wait
+/// and the following attempt. It also bounds the delay that a failed coordinator causes.
 const RESERVATION_TTL: Duration = Duration::from_secs(2);
 
-/// The reservations of one replica. There are none unless it leads a shard.
+/// The key reservations of one replica. Empty unless the replica leads a shard.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     queue: LockQueue<Requester>,
 }
 
 impl Reservations {
-    /// Returns the response to `command` if it is a prepare that must yield to an older request.
+    /// Returns a conflict response if `command` is a prepare that must yield to an older request.
     pub(super) fn reject_prepare(&mut self, command: &Bytes, now: u64) -> Option<GroupResponse> {
         if self.queue.is_empty() {
             return None;
@@ -70,7 +70,7 @@ impl GroupReplica {
         None
     }
 
-    /// Removes the reservation of a request that has ended.
+    /// Releases the reservation of the finished request that has this `priority`.
     pub(super) fn release_keys(&mut self, priority: Priority) -> GroupResult {
         if !self.raft.is_leader() {
             return Err(ForwardRejection::NotLeader { leader: self.leader_node() });

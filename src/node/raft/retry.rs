@@ -20,8 +20,8 @@ use futures_util::future::BoxFuture;
 
 use crate::raft::client::{GroupClient, LeaderSearch, RequestBuilder};
 
-/// The minimum delay before a request that met a conflict is attempted again. It paces the retries
-/// if the conflict is not caused by a lock, for example during a backup.
+/// The backoff before a retry after a conflict. It paces the retries when there is no lock to wait
+/// for, for example during a backup.
 const CONFLICT_BACKOFF: BackoffPolicy =
     BackoffPolicy::new(Duration::from_millis(2), Duration::from_millis(100));
 

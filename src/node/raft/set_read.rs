@@ -64,8 +64,11 @@ pub(super) fn read_member_rows(
 /// record, and `stored` is the result of [`read_member_rows`].
 ///
 /// Returns `record` unchanged if it is not the header of the set `id`, or if a get cannot return
-/// the members. Fails with [`GroupError::NeedsPrefetch`] if the stored set was too large to be
-/// read, and removals that had not reached the store may have made it small enough.
+/// the members.
+///
+/// # Errors
+/// Returns [`GroupError::NeedsPrefetch`] if the stored set was too large to read, but removals that
+/// had not reached the store may have made it small enough.
 pub(super) fn inline_members(
     record: Record,
     id: CollectionId,

@@ -41,7 +41,8 @@ use crate::replica::group_rows::GroupError;
 /// commits and reads.
 const MAX_CONCURRENT_TURNS: usize = 64;
 
-/// The maximum time for which a call waits for working memory. The shard's other requests wait too.
+/// The maximum time that a call waits for working memory. The wait also blocks the shard's other
+/// calls and writes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 /// The size at which a page that is read from the store ends.
@@ -70,7 +71,7 @@ pub(crate) struct FinishedTurn {
     pub(super) tombstone_runs: ShardTombstoneRuns,
     /// The first error from reading rows.
     pub(super) read_error: Option<GroupError>,
-    /// The memory of the turn's entries. It must be kept until they are applied.
+    /// The memory grant that covers the turn's log entries. It must be held until they are applied.
     pub(super) grant: Arc<TurnGrant>,
 }
 
@@ -160,7 +161,7 @@ impl TurnRunner {
 }
 
 impl TurnJob {
-    /// Returns the user whose shares the turn uses, which is the user of its first call.
+    /// Returns the user to whom the turn's resources are charged: the user of its first call.
     fn user(&self) -> UserId {
         self.calls.first().map_or(UserId::ANONYMOUS, |first| first.call.user)
     }
@@ -201,7 +202,8 @@ struct NodeResources<'a> {
     last_cpu_reading: Cell<Option<CpuReading>>,
 }
 
-/// A reading of the thread's CPU time. It takes a system call, so it is reused for a millisecond.
+/// A cached reading of the thread's CPU time. Each reading requires a system call, so it is reused
+/// for up to a millisecond.
 #[derive(Clone, Copy)]
 struct CpuReading {
     at_ms: u64,

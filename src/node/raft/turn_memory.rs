@@ -1,11 +1,12 @@
 //! The node's budget for the working memory of turns (decision 0111).
 //!
-//! Turns share a pool. One turn at a time may also hold the *large grant*, which lets it exceed the
-//! pool up to the limit of a call. A turn that can get neither gives up all of its memory, and then
-//! queues for the large grant.
+//! All turns allocate from a shared pool. One turn at a time may hold the *large grant*, a permit
+//! to exceed the pool up to the per-call memory limit. If the pool is exhausted and the large grant
+//! is taken, a turn releases all of its memory and then waits for the large grant.
 //!
-//! A turn uses the share of the user of its first call. A later call that lacks memory becomes the
-//! first call of the next turn, so it never fails because of another user's share.
+//! A turn is charged to the user of its first call. If a later call runs out of memory, it becomes
+//! the first call of the next turn, so a call never fails because another user's share is
+//! exhausted.
 
 use std::sync::Arc;
 
@@ -17,10 +18,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::context::fair_semaphore::FairSemaphore;
 
-/// The limit of a call, as a multiple of the pool's size.
+/// The per-call memory limit, as a multiple of the pool size.
 const CALL_LIMIT_FACTOR: usize = 4;
 
-/// The lower bound of the limit of a call. It fits the largest reply together with its encoding.
+/// Lower bound of the per-call memory limit, so that the largest reply and its encoding always fit.
 const MIN_CALL_LIMIT_BYTES: usize = 64 << 20;
 
 /// The working memory of all turns on a node.
@@ -77,7 +78,7 @@ struct HeldMemory {
 }
 
 impl TurnGrant {
-    /// Returns the account through which calls reserve memory from this grant.
+    /// Returns the handle through which calls reserve memory from this grant.
     pub(super) fn working_memory(self: &Arc<Self>) -> WorkingMemory {
         WorkingMemory::new(Arc::<TurnGrant>::clone(self), self.max_call_bytes)
     }
@@ -85,7 +86,8 @@ impl TurnGrant {
 
 impl MemorySource for TurnGrant {
     fn try_grant(&self, total_bytes: usize) -> bool {
-        // The first unit is free, so that small calls never wait. The number of turns is limited.
+        // The first `GRANT_BYTES` are not charged to the pool, so that small calls never wait. The
+        // limit on concurrent turns bounds this uncharged memory.
         let pooled_bytes = total_bytes.saturating_sub(GRANT_BYTES);
         let mut held = self.held.lock();
         let missing_bytes = pooled_bytes.saturating_sub(held.pooled.bytes());

@@ -20,8 +20,9 @@ use crate::replica::LocalNode;
 /// in slices of this size. Each slice takes only a few milliseconds, so other work is not starved.
 pub(super) const FLUSH_SLICE_ROWS: usize = 32;
 
-/// The size of a slice once half of the engine's minimum reserve is used. Deleting a large value
-/// makes the engine rewrite its neighbors, so a slice of ordinary size might not fit.
+/// The number of rows per slice when free space is below half of the engine's minimum reserve.
+/// Deleting a large value makes the engine rewrite the adjacent rows, so a regular slice might not
+/// fit on the disk.
 const LOW_SPACE_SLICE_ROWS: usize = 4;
 
 /// The longest pause between two slices of a throttled memtable flush. The fill level of the active
@@ -133,9 +134,11 @@ impl LocalNode {
         is_needed && !self.health.is_failed()
     }
 
-    /// Returns the disk space that a flush needs, in bytes, or `None` unless the flush would free
-    /// more WAL space than it needs. Writes that replace or delete recent rows grow the WAL without
-    /// growing the memtable.
+    /// Returns the disk space in bytes that a flush needs, if the flush would free more than that
+    /// in the WAL. Returns `None` otherwise.
+    ///
+    /// The WAL can be much larger than the memtable, because writes that replace or delete recent
+    /// rows grow only the WAL.
     fn space_to_shrink_wal(&self) -> Option<u64> {
         let wal = self.committer.wal_stats();
         let unflushed = self.store.unflushed_bytes() as u64;
@@ -159,9 +162,9 @@ impl LocalNode {
                 let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
-                // The flush of a drop skips the keyspace's rows, and frees their space in the WAL.
-                // It may therefore use most of the remaining reserve. So may a flush that shrinks
-                // the WAL, if all of its rows fit and it leaves space for a later drop.
+                // A flush after a keyspace drop skips the dropped rows and frees their WAL space,
+                // so it may use most of the remaining reserve. A flush that shrinks the WAL may
+                // also use the reserve, if all of its rows fit and space remains for a later drop.
                 let for_drops = reserve / 8;
                 let for_shrinking = for_drops.max(engine.min_reserve_bytes / 2);
                 let has_space_to_shrink = |needed| free >= for_shrinking + needed;
@@ -177,7 +180,8 @@ impl LocalNode {
         }
     }
 
-    /// Removes dropped keyspaces from the engine if the disk is full, whether or not a flush fits.
+    /// Removes dropped keyspaces from the engine if the disk is full, even if there is not enough
+    /// space for a flush.
     async fn free_dropped_keyspaces(&self) {
         if !self.health.is_disk_full()
             || self.health.is_failed()
@@ -185,7 +189,7 @@ impl LocalNode {
         {
             return;
         }
-        // The engine logs the drop, and must not run out of space while it does.
+        // The engine needs some free space to log the drop.
         let min_free_bytes = self.store.engine_stats().min_reserve_bytes / 32;
         if self.files.free_bytes().is_ok_and(|free| free <= min_free_bytes) {
             return;
@@ -347,8 +351,9 @@ impl LocalNode {
 
 /// Flushes one slice of the frozen memtable. `free` is the free disk space, in bytes.
 ///
-/// Rows that the engine buffers do not count against the free space yet. Below the engine's minimum
-/// reserve, each slice is therefore written out at once, so that the flush can stop in time.
+/// Rows that the engine has buffered are not yet reflected in the free space. Below the engine's
+/// minimum reserve, each slice is therefore checkpointed immediately, so that the flush can stop
+/// before the disk fills up.
 fn flush_slice(store: &Store, free: u64) -> Result<FlushProgress, StoreError> {
     let min_reserve = store.engine_stats().min_reserve_bytes;
     let max_rows = if free < min_reserve / 2 { LOW_SPACE_SLICE_ROWS } else { FLUSH_SLICE_ROWS };

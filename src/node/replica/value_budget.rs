@@ -39,8 +39,8 @@ impl ValueBudget {
         self.reserve_within_limit(self.0.max_bytes, bytes)
     }
 
-    /// Like [`reserve`](Self::reserve), but within the share of `user`. If `must_fit`, the whole
-    /// reservation must be within that share.
+    /// Like [`reserve`](Self::reserve), but charges the share of `user`. If `must_fit` is `true`,
+    /// fails unless the entire reservation fits in that share.
     pub(crate) fn reserve_for_user(
         &self,
         user: UserId,

@@ -73,8 +73,10 @@ impl AccessService {
         }
     }
 
-    /// Returns the user whose shares of the node's resources the caller uses. It is anonymous
-    /// without authentication, for nodes, and for callers with invalid credentials.
+    /// Returns the user to whom the caller's resource usage is charged.
+    ///
+    /// Returns [`UserId::ANONYMOUS`] if authentication is disabled, the caller is a node, or the
+    /// credentials are invalid.
     pub fn user_id(&self, caller: Option<&Caller>) -> UserId {
         let attached = self.cluster.attached();
         let state = attached.and_then(|it| it.groups.gateway.system_state_if_auth_enabled());

@@ -16,7 +16,7 @@ use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::telemetry::OperationKind;
 
-/// The keyspace name of a request that was rejected before its keyspace was known.
+/// The placeholder keyspace name for a request that was rejected before its keyspace was known.
 pub(super) const UNPARSED_KEYSPACE: &str = "";
 
 /// What a request does with stored data. It determines both the permissions that the request needs
@@ -32,15 +32,16 @@ impl DataAccess {
     pub(crate) const READ: DataAccess = DataAccess { reads: true, writes: false };
 }
 
-/// A part of a call to a procedure that has its own outcome, such as one Redis command.
+/// One part of a procedure call, such as a Redis command. Each part is counted and audited
+/// separately, with its own outcome.
 #[derive(Debug, Default)]
 pub struct CallPart {
     /// The name of the command.
     pub command: &'static str,
     /// Whether the command may write.
     pub writes: bool,
-    /// The keys that the command names. They may be omitted if the call has a reply and its keyspace
-    /// is not [audited](AuditService::is_keyspace_audited).
+    /// The keys that the command names. They may be omitted if the call has a reply and its
+    /// keyspace is not [audited](AuditService::is_keyspace_audited).
     pub keys: Vec<Key>,
     /// The keys that the command accessed, if they can differ from `keys`.
     pub accesses: Option<Box<KeyAccesses>>,
@@ -48,7 +49,7 @@ pub struct CallPart {
     pub error: Option<&'static str>,
     /// Whether the command changed keys before it failed.
     pub is_partial: bool,
-    /// The key on which the caller lacked a permission.
+    /// The key for which permission was denied, if any.
     pub denied_key: Option<Key>,
 }
 
@@ -85,8 +86,8 @@ impl AuditService {
         self.log.is_some() && self.is_audited(DataAccess { reads: true, writes: true }, keyspace)
     }
 
-    /// Logs one part of a call. `call` is the event that was started for the whole call, and `error`
-    /// is set if the call has no reply.
+    /// Logs one part of a call. `call` is the event for the whole call, and `error` is set if the
+    /// call failed without a reply.
     pub(super) fn log_part(
         &self,
         call: &AuditEvent,
@@ -116,7 +117,8 @@ impl AuditService {
             event.outcome = Some(outcome);
             event.error = part.error;
         };
-        // A script that is denied can still reveal the keys that it has read, in its error.
+        // Log the accessed keys even if the script was denied, because its error message can reveal
+        // data that it has read.
         let mut has_logged = false;
         if let Some(accesses) = part.accesses.as_deref().filter(|_| is_audited) {
             for (access, recorded) in [("read", &accesses.read), ("write", &accesses.written)] {
@@ -139,7 +141,7 @@ impl AuditService {
 
     /// Returns whether `--audit-reads` or `--audit-writes` covers a request.
     fn is_audited(&self, access: DataAccess, keyspace: &str) -> bool {
-        // A request whose keyspace is not known may have been meant for any that is listed.
+        // If the keyspace is unknown, assume that the request targeted an audited one.
         let matches =
             |name: &String| name == "*" || name == keyspace || keyspace == UNPARSED_KEYSPACE;
         let audited = &self.config.audit;

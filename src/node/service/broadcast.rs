@@ -106,7 +106,8 @@ impl BroadcastService {
     }
 
     /// Creates a subscriber without subscriptions. `matcher` interprets its patterns, and must be
-    /// the same for all subscribers of a namespace. The subscriber uses the shares of `user`.
+    /// the same for all subscribers of a namespace. The subscriber's resources are charged to
+    /// `user`.
     pub fn subscriber(&self, user: UserId, matcher: Matcher) -> Subscriber {
         self.registry.subscriber(user, matcher)
     }

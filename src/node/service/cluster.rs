@@ -150,8 +150,8 @@ impl ClusterService {
             .ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
     }
 
-    /// Proposes a command that creates a keyspace, and waits until this node has that keyspace. With
-    /// `if_not_exists`, it waits for an existing keyspace of the same name instead of failing.
+    /// Proposes a command that creates a keyspace, and waits until this node has applied it. If
+    /// `if_not_exists` is `true`, an existing keyspace with the same name is not an error.
     ///
     /// Returns the result of `describe`, which receives the keyspace, the local system state, and
     /// whether the keyspace already existed.

@@ -38,12 +38,12 @@ use crate::telemetry::OperationKind;
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
 
-/// The memory for the reads of all listings, as a multiple of `--max-pending-bytes`. It is larger
-/// because each read reserves its worst case.
+/// The memory budget for the reads of all listings, as a multiple of `--max-pending-bytes`. The
+/// factor exceeds 1 because each read reserves its worst-case size.
 const READ_MEMORY_FACTOR: usize = 2;
 
-/// The minimum memory for the reads of all listings. A read reserves about 1 MiB however small its
-/// result is, so a lower limit would let a few slow reads delay all other listings.
+/// Lower bound of the memory budget for the reads of all listings. A read reserves about 1 MiB
+/// regardless of its result, so with a smaller budget a few slow reads would delay all listings.
 const MIN_READ_MEMORY_BYTES: usize = 32 << 20;
 
 /// A request to list or count the keys of a range.
@@ -280,7 +280,7 @@ impl ListingService {
                 return Ok(builder.finish());
             }
             let mut failure = None;
-            // Merge each page as it arrives, which discards the rows that exceed the result.
+            // Merge each page as it arrives, so that rows beyond the limit are freed early.
             while let Some((source, page)) = reads.next().await {
                 match page {
                     Ok(page) => builder.add_page(source, page),
@@ -296,10 +296,11 @@ impl ListingService {
         }
     }
 
-    /// Waits until there is memory for the largest page that `read` can return. A read needs no
-    /// further memory to complete, so listings cannot deadlock.
+    /// Reserves memory for the largest page that `read` can return, waiting if necessary. A read
+    /// needs no further memory to complete, so listings cannot deadlock.
     ///
-    /// Fails with a timeout at the request's deadline, like the slow reads that hold the memory.
+    /// # Errors
+    /// Returns [`RequestError::Timeout`] if no memory is available by the request's deadline.
     async fn reserve_read_memory(
         &self,
         context: &RangeContext<'_>,

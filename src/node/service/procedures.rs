@@ -97,9 +97,9 @@ impl ProcedureService {
     ///
     /// Dropping the future cancels the call, unless its writes are already in the Raft log.
     ///
-    /// Only the caller understands the input and the reply, so `parts` must describe the call for
-    /// the metrics and the audit log. Given a reply, it returns the parts that were executed.
-    /// Otherwise it returns all parts.
+    /// The input and the reply are opaque to this service, so `parts` describes the call for the
+    /// metrics and the audit log. If `parts` receives a reply, it must return the parts that were
+    /// executed. If it receives `None`, it must return all parts.
     ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the call may have taken effect.

@@ -256,7 +256,8 @@ impl ReportService {
     }
 
     /// Returns how many partitions and shards have a quorum, or `None` until the node belongs to a
-    /// cluster. Stuck shards count, so that a client's script cannot make the node unready.
+    /// cluster. Stuck shards count as available, so that a client's script cannot make the node
+    /// fail its readiness check.
     pub fn partition_availability(&self) -> Option<Quorums> {
         let attached = self.cluster.require_cluster_components().ok()?;
         Some(quorums::quorum_availability(self, attached))

@@ -11,11 +11,12 @@
 //! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
-//! Before these rules, an audited request is rejected if the audit log's queue is full. It then has
-//! no trace.
+//! If the audit log's queue is full, an audited request is rejected before these rules apply, and
+//! is not traced.
 //!
-//! Whatever the outcome, the request is traced, counted in the metrics and audited. A request that
-//! cannot be parsed has no description, and is recorded with `RequestService::record_rejection`.
+//! Every other request is traced, counted in the metrics and audited, regardless of its outcome. A
+//! request that cannot be parsed never reaches `serve`, and is recorded with
+//! `RequestService::record_rejection` instead.
 //!
 //! The code that executes a request receives an `Admitted` value. Only this module can create one.
 //! The value holds the deadline and the reserved resources, and gives the service access to the
@@ -162,8 +163,8 @@ impl RequestService {
         self.observe_keys(keyspace.keyspace_id(), scope);
         let caller = options.caller.as_deref();
         let user = self.access.user_id(caller);
-        // A call that waits for another client's write must not keep that write from being
-        // admitted.
+        // A blocking call takes no request slot. Otherwise blocked calls could use up all slots,
+        // and the write that would wake them could not be admitted.
         let may_wait = !scope.max_wait().is_zero();
         let permit = (!may_wait).then(|| self.local.admission.admit_request(user));
         let permit = permit.transpose().map_err(|error| {
@@ -286,8 +287,8 @@ impl RequestService {
         Ok(())
     }
 
-    /// Applies the rule on sizes to one key of a command, before the command is queued, batched or
-    /// divided into requests. The caller must [record](Self::record_rejection) a rejection.
+    /// Checks the size limits for one key of a command, before the command is queued, batched or
+    /// split into requests. The caller must [record](Self::record_rejection) a rejection.
     ///
     /// # Errors
     /// Fails if the key is empty, or if the key or its value is too large.
@@ -325,11 +326,11 @@ impl RequestService {
         });
     }
 
-    /// Reserves a request's part of the user's share of the limit on bytes in flight.
+    /// Reserves memory for a request from the user's share of `--max-pending-bytes`.
     ///
-    /// The last request that is admitted may exceed the share, so that no request is too large.
-    /// That does not apply if a user's request `may_wait`, because it would block others
-    /// indefinitely.
+    /// The last admitted request may exceed the share, so that a request of any size can proceed.
+    /// The exception is a blocking request (`may_wait`) from an authenticated user. It must fit
+    /// entirely, because it could otherwise block other requests indefinitely.
     fn reserve_memory(
         &self,
         user: UserId,
@@ -481,7 +482,7 @@ pub(super) struct Admitted<'r> {
     /// The coordinators, and the other components that execute requests.
     pub(super) attached: &'r ClusterComponents,
     pub(super) keyspace: ResolvedKeyspace,
-    /// The user whose shares the request uses.
+    /// The user to whom the request's resources are charged.
     pub(super) user: UserId,
     /// The time from the admission to the deadline.
     pub(super) timeout: Duration,

@@ -261,7 +261,7 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
-    /// Returns a proposal that reserves its keys if it meets a lock.
+    /// Creates a proposal that reserves its keys and waits after a lock conflict.
     fn new_proposal<'a>(
         &'a self,
         group: GroupId,
@@ -402,8 +402,8 @@ impl StrongKeyspaceCoordinator<'_> {
         self.send_point_read(group, &request, deadline).await
     }
 
-    /// Reads the key again with its members if `read` returned a set header. The result is still a
-    /// header only if a get cannot return the set.
+    /// If `read` returned a set header, reads the key again together with the set's members. The
+    /// result remains a header only if a get cannot return the set.
     async fn read_members(
         &self,
         group: GroupId,
@@ -701,7 +701,7 @@ struct Proposal<'a> {
     /// The user whose shares of the leader's pending proposals and lock queue the command uses.
     user: UserId,
     idempotent: bool,
-    /// `None` if the command has no keys, and so cannot meet a lock.
+    /// Waits for locks after a conflict. `None` if the command accesses no keys.
     waiter: Option<LockWaiter<'a>>,
 }
 

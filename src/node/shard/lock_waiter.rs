@@ -1,4 +1,4 @@
-//! Reserves the keys of a request that has met a lock, and waits until they are available.
+//! Reserves the keys of a request after a lock conflict, and waits until they are available.
 //!
 //! Each shard's leader keeps the reservations in a
 //! [`LockQueue`](coterie_core::shard::cross_shard::LockQueue).
@@ -18,7 +18,7 @@ use crate::raft::client::GroupClient;
 /// The longest wait between two attempts. Each wait renews the request's reservations.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// The timeout for releasing a reservation. If that fails, the reservation expires.
+/// The timeout for releasing a reservation. A reservation that is not released expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The keys that a request needs in one shard.
@@ -31,7 +31,7 @@ pub(crate) struct ShardKeys {
 
 /// The priority and the reservations of one request. Dropping it releases the reservations.
 ///
-/// It allocates nothing and sends nothing unless the request meets a lock.
+/// It does not allocate or send messages unless the request has a lock conflict.
 pub(crate) struct LockWaiter<'a> {
     client: &'a Arc<GroupClient>,
     clock: &'a Clock,
@@ -45,7 +45,7 @@ impl<'a> LockWaiter<'a> {
         LockWaiter { client, clock, priority: None, groups: Vec::new() }
     }
 
-    /// Returns the request's priority. The first call determines it.
+    /// Returns the request's priority, which is assigned on first use.
     pub(crate) fn priority(&mut self) -> Priority {
         *self.priority.get_or_insert_with(|| Priority {
             since_ms: self.clock.corrected_wall_ms(),
@@ -98,8 +98,8 @@ impl Drop for LockWaiter<'_> {
     }
 }
 
-/// Sends a request to a shard's lock queue. A failure is ignored, because it affects only the order
-/// of requests. If the shard is unavailable, the request's next attempt reports that.
+/// Sends a request to a shard's lock queue. Errors are ignored, because the queue affects only the
+/// order of requests. If the shard is unavailable, the next attempt returns the error.
 async fn send(client: &GroupClient, group: GroupId, request: GroupRequest, deadline: Moment) {
     let _best_effort = client.send(group, &|| request.clone(), deadline, true).await;
 }

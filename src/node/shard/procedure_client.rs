@@ -39,7 +39,7 @@ const MAX_SESSION_IDLE_TIME: Duration = Duration::from_secs(300);
 const MAX_SESSION_RENEWALS: usize = 3;
 
 /// The maximum number of individual keys that a call reserves. Each attempt reveals only one locked
-/// key, so a call that meets more reserves the whole shard instead.
+/// key, so a call that conflicts on more keys reserves the whole shard instead.
 const MAX_RESERVED_KEYS: usize = 2;
 
 /// A call that ends this long after its deadline indicates that this node was stalled.
@@ -51,7 +51,7 @@ pub(crate) struct ShardCall {
     pub(crate) procedure: ProcedureId,
     pub(crate) input: Bytes,
     pub(crate) permissions: KeyPermissions,
-    /// The user whose shares of the shard's sessions and queues the call uses.
+    /// The user whose share of the shard's sessions and queues is charged for the call.
     pub(crate) user: UserId,
     /// Whether retries are deduplicated. It must be true unless the call is idempotent.
     pub(crate) has_session: bool,
@@ -125,8 +125,8 @@ impl ProcedureClient {
         ProcedureClient { client: Arc::clone(client), clock: Arc::clone(clock), sessions }
     }
 
-    /// Executes a call at the shard's leader. Dropping the future cancels the call, unless its writes
-    /// are already in the Raft log.
+    /// Executes a call at the shard's leader. Dropping the future cancels the call, unless its
+    /// writes are already in the Raft log.
     ///
     /// # Errors
     /// Any [`RequestError`]. Its outcome indicates whether the call may have taken effect.
@@ -184,7 +184,8 @@ struct CallInFlight<'a> {
 /// The state of a call that has met a lock.
 struct LockConflicts<'a> {
     waiter: LockWaiter<'a>,
-    /// The keys that earlier attempts found locked, each with whether the call may write it.
+    /// The keys that earlier attempts found locked. The value is `true` if the call may write the
+    /// key.
     locked_keys: BTreeMap<Key, bool>,
 }
 

@@ -174,7 +174,8 @@ impl<'a> TransactionCoordinator<'a> {
         let mut result = self.to_result(reply)?;
         if is_committed {
             self.client.metrics.transactions_committed.inc();
-            // A retry of the commit finds the decision, but only a live session has the results.
+            // A retried commit finds the decision, but the results are available only while the
+            // session exists.
             let Ok(results) = &mut result else {
                 return Err(retries.unknown_outcome_error());
             };

@@ -27,7 +27,7 @@ conditions! {
     NoLeader = "no_leader",
     /// The system group has had no leader for some time.
     NoSystemLeader = "no_system_leader",
-    /// A shard's leader has been executing one request for some time, while the others wait.
+    /// A shard's leader has been executing one request for some time, which blocks other requests.
     ShardStuck = "shard_stuck",
     /// A keyspace has more replicas than there are nodes to store them.
     UnderReplicated = "under_replicated",

@@ -38,7 +38,7 @@ const OTHER_KEYSPACES_LABEL: &str = "other";
 pub enum OperationKind {
     /// A read of one key.
     Get,
-    /// A check whether a key has a value.
+    /// An existence check for one key.
     Exists,
     /// One page of a scan.
     List,
@@ -54,7 +54,7 @@ pub enum OperationKind {
     Delete,
     /// One batch of a range delete.
     DeleteRange,
-    /// An addition to a number.
+    /// An increment of a numeric value.
     Increment,
     /// A change to the elements of a set.
     UpdateSet,

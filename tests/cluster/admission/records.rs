@@ -93,7 +93,7 @@ pub(super) fn send_and_check_records(
     outcomes.concat()
 }
 
-/// Returns the number of requests that have succeeded, for each keyspace and operation with any.
+/// Returns the number of successful requests per keyspace and operation. Zero counts are omitted.
 pub(super) fn count_served_requests(admin: &mut Client) -> BTreeMap<String, u64> {
     let mut counts = scrape_metrics(admin, REQUESTS_METRIC);
     counts.retain(|labels, count| labels.contains(r#"result="ok""#) && *count > 0);

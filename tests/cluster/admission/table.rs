@@ -76,8 +76,8 @@ impl Kind {
         ROWS.iter().map(|row| self.keyspace_of(row)).collect()
     }
 
-    /// Returns the keyspace in which a request runs. Each request that deletes all keys has its
-    /// own, because it would hide the effects of any other request.
+    /// Returns the keyspace in which a request runs. Each flush request gets a dedicated keyspace,
+    /// because deleting all keys would hide the effects of other requests.
     fn keyspace_of(self, row: &Row) -> String {
         match row.effect {
             Effect::Flush => format!("{self}-{}", row.template.to_lowercase()),

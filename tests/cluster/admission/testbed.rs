@@ -23,7 +23,7 @@ const MAX_PENDING_BYTES: usize = 2 << 20;
 /// The part of the memory budget that one user may use.
 const USER_SHARE_BYTES: usize = MAX_PENDING_BYTES / 4 * 3;
 
-/// The writer's memory that remains available after [`Testbed::exhaust_memory`], at most.
+/// An upper bound on the writer's remaining memory after [`Testbed::exhaust_memory`].
 const SPARE_MEMORY_BYTES: usize = 24 << 10;
 
 /// The delay of messages to the coordinator after [`Testbed::delay_replica`].

@@ -1,4 +1,5 @@
-//! The audit log and the request metrics record the actual keys and outcomes of requests.
+//! Tests that the audit log and the request metrics record the actual keys and outcomes of
+//! requests.
 
 use std::fs;
 
@@ -60,7 +61,7 @@ impl AuditedNode {
     }
 }
 
-/// Formats those of the space-separated `fields` that each event has.
+/// Formats each event as the values of the space-separated `fields`. Missing fields are skipped.
 fn summarize(events: &[Value], fields: &str) -> Vec<String> {
     let summary = |event: &Value| {
         let values = fields.split(' ').filter_map(|field| event[field].as_str());
@@ -86,7 +87,7 @@ fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
     let node = audited.node();
     let raw = [("content-type", "application/octet-stream")];
     node.http_request("PUT", "/v1/s/raw", &raw, &vec![0; MAX_VALUE_BYTES + 1]).expect_status(413);
-    // This body is within its limit, so the admission path rejects its value.
+    // This body is within the body size limit, so the admission path rejects the value instead.
     node.put("/kv/json", &"v".repeat(MAX_VALUE_BYTES + 1)).expect_status(413);
     node.http_request("POST", "/v1/s", &[], b"{").expect_status(400);
     node.get("/kv/query?unknown=1").expect_status(400);

@@ -196,7 +196,8 @@ fn large_values_across_shards_are_read_atomically_and_writes_are_not_split() {
     assert_eq!(client.pipeline("MGET a b c"), "[v v v]");
 }
 
-/// Regression test: below half of the reserve, one write made the leader reject a whole pipeline.
+/// Regression test: when free space was below half of the disk reserve, a single write made the
+/// leader reject the whole pipeline.
 #[test]
 fn exhausted_disk_rejects_only_the_writes_of_a_pipeline() {
     let cluster = Cluster::start_with(1, &["--replication-factor=1", "--partitions=4"]);

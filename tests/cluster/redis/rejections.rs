@@ -1,4 +1,4 @@
-//! Commands that are rejected must have no effect, and their replies must state that.
+//! Tests that rejected commands have no effect, and that their replies report this.
 
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
@@ -9,7 +9,8 @@ fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
     let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-databases=0=default"]);
     for node in &cluster.nodes {
         let status = || node.get("/status").json();
-        // Between the reserve and half of it, a node rejects only the writes that add data.
+        // With free space between 50% and 100% of the reserve, a node rejects only writes that add
+        // data.
         let reserve = status()["disk_free_bytes"].as_u64().expect("the free space") / 3 * 4;
         let (code, _, error) =
             run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve.to_string()]);
@@ -33,7 +34,7 @@ fn mset_with_one_oversized_value_writes_no_key() {
     let create = ["keyspace", "create", "sharded", "--mode", "strong", "--shards", "4"];
     assert_eq!(run_coterie_cli(node, &create).0, 0);
     let mut connection = RespConnection::open(node.spec.client_address);
-    // With this many keys, the command is not one transaction in a strong keyspace either.
+    // With this many keys, the command is split into several requests even in a strong keyspace.
     let pairs: Vec<String> = (0..200).map(|number| format!("k{number} v")).collect();
     let mset = format!("MSET {} large {}", pairs.join(" "), "v".repeat(49153));
     for keyspace in ["default", "sharded"] {

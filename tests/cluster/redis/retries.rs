@@ -15,7 +15,7 @@ use super::blocking::leader_of_database;
 use super::databases::connect;
 use super::{RespConnection, encode_command};
 
-/// The read timeout of the clients that give up.
+/// The read timeout after which a client abandons its command.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Asserts that the connection stays open for `duration`, and that nothing arrives.
@@ -26,8 +26,8 @@ fn expect_silence(stream: &TcpStream, duration: Duration) {
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a nonzero timeout");
 }
 
-/// Sends a command that stalls, and gives up. Only the sending side is closed, so that the reply
-/// shows when the node has cancelled the command.
+/// Sends a command that stalls, and abandons it. Only the sending side is closed, so that the test
+/// can read the reply that confirms the cancellation.
 fn abandon(client: &mut RespConnection, command: &str) {
     client.send(&encode_command(command));
     expect_silence(client.0.get_ref(), CLIENT_TIMEOUT);
@@ -89,7 +89,8 @@ fn half_closed_connection_gets_all_replies() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];
     let mut client = connect(node, "0");
-    // The node must see no pause before the end of the input, however slow this thread is.
+    // Pause the node, so that it receives the commands and the end of the input together, even if
+    // this thread is slow.
     node.pause();
     client.send(&["RPUSH jobs a", "BLPOP jobs 0", "INCR n"].map(encode_command).concat());
     client.0.get_ref().shutdown(Shutdown::Write).expect("an open socket");
@@ -144,7 +145,7 @@ fn abandoned_requests_are_removed_from_the_queue_of_a_remote_leader() {
 #[test]
 fn silent_connections_stay_open() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
-    // These are more than the limit on unauthenticated connections.
+    // The number of clients exceeds the limit on unauthenticated connections.
     let open = |_| RespConnection::open(cluster.nodes[0].spec.client_address);
     let mut clients: Vec<RespConnection> = (0..150).map(open).collect();
     expect_silence(clients[0].0.get_ref(), Duration::from_secs(11));

@@ -10,8 +10,9 @@ use coterie_test_support::usage::CpuTime;
 
 use super::{RespConnection, RespReply, encode_command};
 
-/// Inserts keys that are spread over a table of 65,536 nodes, but collide in the next larger size.
-/// The last insertion then rehashes them in quadratic time, within one instruction.
+/// A script that inserts keys that do not collide in a Lua table with 65,536 slots, but collide
+/// once the table grows. The last insertion rehashes them in quadratic time, within one
+/// instruction.
 const COLLIDING_KEYS: &str = "local t = {} for i = 1, 65537 do t[2 ^ 52 + i * 131071] = 1 end \
                               while true do end";
 
@@ -30,7 +31,7 @@ fn connect(node: &NodeProcess, database: usize) -> RespConnection {
     connection
 }
 
-/// Encodes an `EVAL`. Spaces separate arguments, so those in the script become tabs.
+/// Encodes an `EVAL` command. Spaces in the script become tabs, because spaces separate arguments.
 fn eval(script: &str) -> Vec<u8> {
     encode_command(format!("EVAL {} 0", script.replace(' ', "\t")))
 }
@@ -92,7 +93,7 @@ fn stuck_shard_is_reported_and_its_script_can_be_killed_from_any_node() {
     let cluster = Cluster::start_with(3, &["--redis-script-timeout=60s"]);
     let mut victim = connect(&cluster.nodes[0], 0);
     let spin = eval("redis.call('set', 'a', 2) while true do end");
-    // The leader is on at most one of these nodes.
+    // At least one of these nodes is not the leader, so the kill must be broadcast.
     for node in &cluster.nodes[1..] {
         let mut operator = connect(node, 0);
         assert_error(&operator.call("SCRIPT KILL"), "-NOTBUSY");
@@ -130,7 +131,7 @@ fn other_clients_are_served_while_scripts_compile() {
     let cluster = start_node(&["--worker-threads=1", "--redis-script-timeout=60s"]);
     let mut loader = connect(&cluster.nodes[0], 0);
     let mut other = connect(&cluster.nodes[0], 0);
-    // Each of these takes quadratic time to compile.
+    // Each of these scripts takes quadratic time to compile.
     let chain = "x\tor\t".repeat(12_000);
     let scripts: Vec<String> = (0..100).map(|number| format!("return\t{chain}{number}")).collect();
     assert_eq!(loader.call("MULTI"), "+OK");

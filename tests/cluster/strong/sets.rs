@@ -59,7 +59,7 @@ fn check_alternating_updates(node: &NodeProcess, redis: &mut RespConnection) {
 }
 
 fn check_transaction_across_shards(node: &NodeProcess, redis: &mut RespConnection) {
-    // Use enough keys to cover several shards. Every other set already exists.
+    // Use enough keys to cover several shards. Half of the sets already exist.
     let keys: Vec<String> = (0..12).map(|number| format!("tags-{number}")).collect();
     for key in keys.iter().step_by(2) {
         assert_eq!(redis.call(format!("SADD {key} old")), ":1");

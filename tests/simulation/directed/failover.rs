@@ -1,7 +1,7 @@
-//! How long requests take when a leader or a link fails without closing any connection.
+//! Tests request latency when a leader or a link fails without closing any connection.
 //!
 //! A simulated connection to an unresponsive peer closes after a random time of up to four seconds.
-//! Each test uses several seeds, so that it fails if requests wait for that.
+//! Each test uses several seeds, so that it fails if requests wait for the connection to close.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -169,7 +169,7 @@ fn requests_to_a_quiet_group_complete_right_after_the_election() {
     check_failover(true);
 }
 
-/// Every node runs transactions without a session, from the moment at which a link breaks.
+/// Every node runs transactions without a session, starting when a link breaks.
 #[test]
 fn transactions_across_shards_are_routed_around_a_broken_link() {
     const SHARDS: u32 = 4;
@@ -352,7 +352,8 @@ fn proposal_to_a_leader_that_is_removed_is_resent() {
     });
 }
 
-/// A leader that stalls for less than an election timeout has no successor and no other route.
+/// If the leader stalls for less than an election timeout, no other route to the group appears, so
+/// writes must keep waiting for that leader.
 #[test]
 fn brief_stall_of_the_leader_fails_no_write() {
     run_in_virtual_time(async {

@@ -1,5 +1,5 @@
-//! Every kind of request that can meet a lock, sent during a steady stream of transactions across
-//! shards. See [`contended_requests_complete`].
+//! Tests that every kind of request that can conflict with a lock completes during a steady stream
+//! of transactions across shards. See [`contended_requests_complete`].
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::strong::{KEYSPACE, wait_until_groups_healthy};
 
 const MACHINES: usize = 3;
 
-/// The time in which the competing clients lock the keys again before each request.
+/// The pause before each request, which lets the competing clients lock the keys again.
 const PAUSE: Duration = Duration::from_millis(30);
 
 type Operations = Vec<(Key, Action)>;
@@ -56,8 +56,8 @@ fn increments(keys: &[Key]) -> Operations {
     keys.iter().map(|key| (key.clone(), Action::Add(1))).collect()
 }
 
-/// Sends each kind of write once. All but the transaction on `all_keys` use `shard_keys`, which
-/// must be in one shard.
+/// Sends each kind of write once. One transaction uses `all_keys`. The other writes use
+/// `shard_keys`, which must be in one shard.
 async fn send_each_kind_of_write(
     cluster: &Cluster,
     all_keys: &[Key],
@@ -105,7 +105,7 @@ async fn send_each_kind_of_write(
 }
 
 /// Sends each kind of write while `clients` clients repeat the transactions from `next_operations`.
-/// Returns whether all requests of both sides have succeeded.
+/// Returns whether all writes and all competing transactions have succeeded.
 async fn all_requests_complete(
     cluster: &Cluster,
     keys: &[Key],

@@ -64,8 +64,9 @@ struct Fixture {
     remote_key: Key,
     /// The start time of the sessions of all transactions.
     started_ms: u64,
-    /// Whether the commands of a request are sent as a transaction. Transactions never block.
-    /// Without one, a node with a full disk could accept a pop but reject the pop's journal entry.
+    /// Whether the commands of a request are sent as a transaction, in which they never block.
+    /// Outside of a transaction, a node with a full disk could accept a pop but reject its journal
+    /// entry.
     uses_transactions: bool,
 }
 

@@ -29,14 +29,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// An upload is allowed one additional idle timeout for each multiple of this size.
 const UPLOAD_BYTES_PER_IDLE_TIMEOUT: usize = 2 << 20;
 
-/// Maximum size of a successful response that is not an object. The largest is one page of a
-/// listing, which has up to 5,000 entries.
+/// Maximum size of a successful response other than an object download. The largest such response
+/// is a listing page, which has up to 5,000 entries.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// The body of an error response is truncated to this size.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
-/// A request extension that marks the download of an object. The caller limits its size.
+/// A request extension that marks an object download. The transport does not limit the size of the
+/// response, so the caller must.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ObjectDownload;
 
@@ -126,13 +127,14 @@ impl HttpService for Transport {
     }
 }
 
-/// Reports a network error as the kind that `object_store` always retries, because every request
-/// of a backup is idempotent.
+/// Wraps a network error in the error kind that `object_store` always retries. Retrying is safe
+/// because all backup requests are idempotent.
 fn network_error(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
     HttpError::new(HttpErrorKind::Request, error)
 }
 
-/// Reads the body of a response into memory, within the limit for its status.
+/// Reads a response body into memory. An error body is truncated to [`MAX_ERROR_BYTES`], and any
+/// other body is rejected if it exceeds [`MAX_RESPONSE_BYTES`].
 async fn read_limited_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     let (head, body) = response.into_parts();
     let mut chunks = body.bytes_stream();

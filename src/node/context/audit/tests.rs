@@ -139,7 +139,7 @@ fn transaction_logs_one_line_per_key() {
 
 #[test]
 fn every_field_that_a_client_controls_is_bounded() {
-    // This character has the longest escape sequence for its size.
+    // DEL expands the most when escaped, relative to its encoded size.
     let long = "\u{7f}".repeat(100_000);
     for request in [json!({ "name": long }), json!({ "names": vec!["\u{7f}".repeat(200); 1000] })] {
         let line = format_modified_event(|event| {

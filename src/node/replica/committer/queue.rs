@@ -229,9 +229,9 @@ impl QueueEntry {
                 CrdtChange::Put(_) | CrdtChange::Add(_) => false,
             },
             // A removal from a set is replicated as the resulting row, so it can only be recognized
-            // during the merge. The check for copies is not deferred to the merge, because their
-            // senders wait for only one row of a batch and would miss the rejection of any other
-            // row.
+            // during the merge. The check is deferred to the merge only for client writes. Senders
+            // of copied rows wait for only one row of a batch, and would miss the rejection of any
+            // other row.
             QueueEntry::Row(QueuedRow {
                 origin: RowOrigin::Crdt,
                 reply_to,

@@ -298,8 +298,8 @@ async fn exhausted_reserve_rejects_every_write() {
     fixture.node.stop().await;
 }
 
-/// The shard no longer knows whether such a write was executed, so it must not report that the
-/// write had no effect.
+/// A shard that rejects a write's session no longer knows whether the write was executed, so it
+/// must not report that the write had no effect.
 #[tokio::test]
 async fn full_disk_does_not_hide_the_rejection_of_a_session() {
     let fixture = Fixture::new().await;

@@ -54,7 +54,7 @@ pub(super) fn quorum_availability(
     describe_availability(attached, &available).quorums
 }
 
-/// Like [`quorum_availability`], but the shards that are stuck on this node are unavailable.
+/// Like [`quorum_availability`], but counts the shards that are stuck on this node as unavailable.
 pub(super) fn status_availability(
     service: &ReportService,
     attached: &ClusterComponents,

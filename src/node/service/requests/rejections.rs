@@ -1,9 +1,9 @@
-//! Describes and detects requests that a protocol server rejects before it can pass them to a
-//! service, because they are malformed or too large to receive.
+//! Tracks requests that a protocol server rejects before they reach a service, because they are
+//! malformed or too large to receive.
 //!
-//! Parsing can fail in many places, including the gRPC library. A server therefore does not report
-//! each failure. It runs the whole handler in [`track_handler`], which reports whether the admission
-//! path has recorded the request.
+//! Parsing can fail in many places, including inside the gRPC library. Instead of recording the
+//! failure at each of those places, a server runs the whole handler in [`track_handler`]. If the
+//! handler fails and the admission path has not recorded the request, the server records it.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl RejectedRequest {
 pub struct HandlerProgress {
     /// Whether the request has been recorded in the metrics and the audit log.
     pub is_recorded: bool,
-    /// Stored inline, so that a valid request needs no allocation.
+    /// The keyspace name. It is stored inline, so that a valid request needs no allocation.
     keyspace: Option<SmallBytes>,
 }
 
@@ -57,7 +57,7 @@ impl HandlerProgress {
     }
 }
 
-/// Runs the handler of one request, and returns its output and its progress.
+/// Runs the handler of one request, and returns its output with the collected [`HandlerProgress`].
 pub async fn track_handler<F: Future + Unpin>(handler: F) -> (F::Output, HandlerProgress) {
     let tracked = async {
         let output = handler.await;
@@ -66,7 +66,8 @@ pub async fn track_handler<F: Future + Unpin>(handler: F) -> (F::Output, Handler
     PROGRESS.scope(RefCell::default(), tracked).await
 }
 
-/// Stores the keyspace of the current handler's request. An empty name selects the default keyspace.
+/// Stores the keyspace of the current handler's request. An empty name selects the default
+/// keyspace. Does nothing outside of [`track_handler`].
 pub fn note_keyspace(name: &str) {
     let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
     let keyspace = (name.len() <= MAX_NAME_BYTES).then(|| SmallBytes::new(name.as_bytes()));
