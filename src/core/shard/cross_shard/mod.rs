@@ -64,6 +64,7 @@ impl TransactionId {
     /// Creates the ID of an attempt that `user` starts at the Unix time `now_ms`. The start time is
     /// later than `fence`, even if the clock is behind.
     pub fn new(now_ms: u64, fence: Timestamp, user: UserId, nonce: u64) -> TransactionId {
+        // The fence contains a tag too, so only the next millisecond is later for every user.
         let started = Timestamp::from_wall_ms(now_ms.max(fence.wall_ms() + 1));
         let tag = if user == UserId::ANONYMOUS { 0 } else { user.0 % USER_TAG_MASK + 1 };
         TransactionId { started: Timestamp(started.0 | tag), nonce }

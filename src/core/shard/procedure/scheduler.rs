@@ -227,8 +227,8 @@ impl<R, P> CallScheduler<R, P> {
 
     /// Marks each running call as cancelled if `is_abandoned` returns `true` for it.
     ///
-    /// They are not parked. Their writes are discarded, unless the previous turn was discarded and
-    /// this turn also executes a call that is not cancelled.
+    /// Cancelled calls are not parked. Their writes are discarded, unless the previous turn was
+    /// discarded and this turn also executes a call that is not cancelled.
     pub fn cancel_running(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for call in self.running.iter_mut().flat_map(|turn| &mut turn.calls) {
             call.is_cancelled |= is_abandoned(&call.scheduled.pending);
@@ -380,8 +380,8 @@ impl<R, P> CallScheduler<R, P> {
         let has_cancelled_write = calls.iter().zip(&output.outcomes).any(|(call, outcome)| {
             call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
         });
-        // Its other calls must then run again, so repeated cancellations could starve them. After a
-        // discarded turn, a turn that has executed such a call is therefore kept.
+        // The other calls of a discarded turn must run again, so repeated cancellations could starve
+        // them. The next turn is therefore kept if it has executed a call that is not cancelled.
         let has_other_call =
             calls.iter().take(output.outcomes.len()).any(|call| !call.is_cancelled);
         let must_keep = self.was_last_turn_discarded && has_other_call;
