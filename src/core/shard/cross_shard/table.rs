@@ -25,6 +25,10 @@ const MAX_PREPARED_BYTES: usize = 8 << 20;
 /// The estimated memory use of a lock, excluding its key.
 const LOCK_OVERHEAD_BYTES: usize = 256;
 
+/// The estimated memory use of a write to a set member, excluding its value. It must be the same on
+/// all replicas, so it cannot depend on the memory layout of a type.
+const MEMBER_OVERHEAD_BYTES: usize = 112;
+
 /// The longest pause. It bounds the effect of a pause that was dated by a wrong clock.
 const MAX_PAUSE_MS: u64 = 10_000;
 
@@ -84,7 +88,7 @@ impl PreparedTransaction {
     fn memory_bytes(&self) -> usize {
         let locks = self.locks.keys().map(|key| key.as_bytes().len() + LOCK_OVERHEAD_BYTES);
         let members = self.writes.iter().filter(|write| write.keyspace == KeyspaceId::ELEMENTS);
-        self.value_bytes() + locks.sum::<usize>() + members.count() * size_of::<PreparedWrite>()
+        self.value_bytes() + locks.sum::<usize>() + members.count() * MEMBER_OVERHEAD_BYTES
     }
 }
 
