@@ -189,7 +189,7 @@ fn encode_long_strings(message: &DescriptorProto) -> Vec<u8> {
     encoded
 }
 
-/// Returns requests for every gRPC method, plus requests that read large amounts of stored data.
+/// Returns requests for every gRPC method, plus requests that read or rewrite large stored values.
 fn grpc_requests() -> Vec<(String, Bytes)> {
     let mut requests = Vec::new();
     for (method, message) in protobuf::methods() {
@@ -203,7 +203,8 @@ fn grpc_requests() -> Vec<(String, Bytes)> {
     let keyspace = "redis-0";
     let read = json!({ "key": "string", "read": true });
     let get = json!({ "request": { "get": { "keyspace": keyspace, "key": "string" } } });
-    let reads = [
+    let append = json!({ "key": "string", "append": "x" });
+    let amplifying = [
         ("Kv/Get", json!({ "keyspace": keyspace, "key": "string" })),
         ("Kv/BatchGet", json!({ "keyspace": keyspace, "keys": vec!["string"; 1000] })),
         ("Kv/List", json!({ "keyspace": keyspace })),
@@ -211,8 +212,11 @@ fn grpc_requests() -> Vec<(String, Bytes)> {
         ("Kv/ListElements", json!({ "keyspace": keyspace, "key": "list" })),
         ("Kv/Transact", json!({ "keyspace": keyspace, "operations": vec![read; 25] })),
         ("Kv/Pipeline", json!({ "calls": vec![get; 200] })),
+        // A short append stores the whole value again.
+        ("Kv/Append", json!({ "keyspace": keyspace, "key": "string", "value": "x" })),
+        ("Kv/Transact", json!({ "keyspace": keyspace, "operations": vec![append; 25] })),
     ];
-    for (method, message) in reads {
+    for (method, message) in amplifying {
         let encoded = Bytes::from(protobuf::encode_request(method, &message));
         requests.extend(vec![(method.to_owned(), encoded); REPETITIONS]);
     }
