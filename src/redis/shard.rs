@@ -10,7 +10,7 @@ use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, CommandArguments, Unit};
-use coterie_redis_engine::command::Effect;
+use coterie_redis_engine::command::{Command, Effect};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
@@ -180,11 +180,11 @@ async fn call(
         let reply = reply.map(|reply| decoded.get_or_init(|| reply));
         database.recorder().describe_call(units, reply)
     };
-    let must_finish = call.mode == CallMode::Write && has_audited_script(database, units);
+    let must_finish = call.mode == CallMode::Write && has_undeclared_audited_keys(database, units);
     let execute = || client.node.procedures().call(&call, &parts);
     let result = if must_finish {
-        // Do not cancel the call once it has started. Only the reply lists the keys that the script
-        // accessed, so a client could otherwise evade the audit log by disconnecting.
+        // Do not cancel the call once it has started. Only the reply lists the keys that a script
+        // or `SORT` accessed, so a client could otherwise evade the audit log by disconnecting.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
         Box::pin(execute()).await
     } else {
@@ -246,12 +246,13 @@ fn build_call(
     call
 }
 
-fn has_audited_script(database: &Database<'_>, units: &[Unit]) -> bool {
-    let is_script = |arguments: &CommandArguments| {
-        table::find(&arguments[0]).is_some_and(|command| command.route == Route::Script)
+/// Returns whether the keyspace is audited and a command can access keys that it does not declare.
+fn has_undeclared_audited_keys(database: &Database<'_>, units: &[Unit]) -> bool {
+    let accesses_undeclared_keys = |arguments: &CommandArguments| {
+        table::find(&arguments[0]).is_some_and(Command::accesses_undeclared_keys)
     };
     database.client.node.audit().is_keyspace_audited(database.options.keyspace_name())
-        && units.iter().flat_map(Unit::commands).any(is_script)
+        && units.iter().flat_map(Unit::commands).any(accesses_undeclared_keys)
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

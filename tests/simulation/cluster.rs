@@ -19,7 +19,7 @@ use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{ClusterId, Key, NodeId};
-use coterie_node::config::{Config, GroupOptions};
+use coterie_node::config::{AuditOptions, Config, GroupOptions};
 use coterie_node::service::Node;
 use coterie_redis_engine::RedisProcedure;
 use coterie_storage::memory::MemoryDisk;
@@ -164,6 +164,8 @@ pub(crate) struct Cluster {
     pub(crate) production_settings: AtomicBool,
     /// The anti-entropy interval of nodes that start from now on, if anti-entropy is enabled.
     pub(crate) anti_entropy_interval: Mutex<Duration>,
+    /// The audit settings of nodes that start from now on.
+    pub(crate) audit: Mutex<AuditOptions>,
     pub(crate) gossip: Arc<SimGossip>,
     hosts: Vec<Host>,
     failed_starts: Mutex<Vec<String>>,
@@ -357,6 +359,7 @@ impl Cluster {
             multi_driver: AtomicBool::default(),
             production_settings: AtomicBool::default(),
             anti_entropy_interval: Mutex::new(ANTI_ENTROPY_INTERVAL),
+            audit: Mutex::default(),
             gossip,
             hosts,
             failed_starts,

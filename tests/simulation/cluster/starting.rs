@@ -37,6 +37,7 @@ impl Cluster {
             accelerate_background_work(self, &mut config);
         }
         config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
+        config.audit = self.audit.lock().clone();
         config.rolled_back = self.rollback_label(machine);
         if *self.hosts[machine].manual_join.lock() {
             config.join = Trigger::Manual;

@@ -3,26 +3,43 @@
 //! The invariant is that a command never takes effect if it was not in the Raft log when its client
 //! gave up. Each scenario keeps a command out of the log until its client has left, and then ends
 //! the fault long before the command's timeout.
+//!
+//! The exception is an audited command that can access undeclared keys. It is never cancelled,
+//! because only its reply lists those keys.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::Key;
 use coterie_net::connections::port::RedisClient;
+use coterie_node::config::load::{SettingSource, SettingValue, load};
+use coterie_node::config::{AuditOptions, settings};
 use coterie_redis::RedisServer;
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_for};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::SPEC;
 use crate::directed::failover::{append, count_appends, find_leader, options, start_cluster};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::requests::NodeClient;
+use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong::KEYSPACE;
-use crate::strong::keyspaces::group_of;
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
 
 const KEY: &str = "key";
 const APPEND: &[&str] = &["APPEND", KEY, "x"];
+const MULTI: &[&str] = &["MULTI"];
+const PUSH_KEY_NAME: &[&str] = &["RPUSH", "names", KEY];
+
+/// Copies the values of the keys that are listed in `names`, without declaring those keys.
+const SORT_AND_STORE: &[&str] = &["SORT", "names", "ALPHA", "GET", "*", "STORE", "copy"];
 
 /// Starts three nodes with one shard. Returns the cluster and the machine that leads the shard.
 async fn start_cluster_and_find_leader() -> (Arc<Cluster>, usize) {
@@ -37,6 +54,13 @@ async fn send_command(client: &mut DuplexStream, arguments: &[&str]) {
     client.write_all(command.as_bytes()).await.expect("the connection is open");
 }
 
+async fn expect_reply(client: &mut DuplexStream, command: &[&str], expected: &str) {
+    send_command(client, command).await;
+    let mut reply = vec![0; expected.len()];
+    client.read_exact(&mut reply).await.expect("the connection is open");
+    assert_eq!(String::from_utf8_lossy(&reply), expected);
+}
+
 /// Opens a Redis connection to `machine`, and appends to the key once.
 async fn connect_and_append(cluster: &Cluster, machine: usize) -> DuplexStream {
     let node = cluster.session(machine).expect("node is running").node;
@@ -45,18 +69,14 @@ async fn connect_and_append(cluster: &Cluster, machine: usize) -> DuplexStream {
     let server = RedisServer::new(Arc::clone(&node));
     // The task ends when `client` is dropped.
     tokio::spawn(async move { server.serve(accepted).await });
-    for (command, expected) in [(["SELECT", KEYSPACE].as_slice(), "+OK\r\n"), (APPEND, ":1\r\n")] {
-        send_command(&mut client, command).await;
-        let mut reply = vec![0; expected.len()];
-        client.read_exact(&mut reply).await.expect("the connection is open");
-        assert_eq!(String::from_utf8_lossy(&reply), expected);
-    }
+    expect_reply(&mut client, &["SELECT", KEYSPACE], "+OK\r\n").await;
+    expect_reply(&mut client, APPEND, ":1\r\n").await;
     client
 }
 
-/// Sends a second append, closes the connection, and allows time for the cancellation to arrive.
-async fn append_and_give_up(cluster: &Cluster, mut client: DuplexStream) {
-    send_command(&mut client, APPEND).await;
+/// Sends a command, closes the connection, and allows time for the cancellation to arrive.
+async fn send_and_give_up(cluster: &Cluster, mut client: DuplexStream, command: &[&str]) {
+    send_command(&mut client, command).await;
     // Without this wait, the node would assume a half-close and execute the command.
     cluster.scheduler.sleep(Duration::from_millis(200)).await;
     drop(client);
@@ -82,7 +102,7 @@ fn abandoned_command_is_not_retried() {
         cluster.network.set_partitioned(&side, true);
         // Wait until the node's connections have closed, so that no attempt leaves it.
         cluster.scheduler.sleep(Duration::from_secs(5)).await;
-        append_and_give_up(&cluster, client).await;
+        send_and_give_up(&cluster, client, APPEND).await;
         cluster.network.set_partitioned(&side, false);
         abandoned_append_has_no_effect(&cluster, leader).await
     });
@@ -101,7 +121,7 @@ async fn queued_command_is_cancelled(is_forwarded: bool) -> bool {
     let uncommitted = node.transact(vec![append(&Key::from("other"))], options());
     let give_up = async {
         cluster.scheduler.sleep(Duration::from_millis(50)).await;
-        append_and_give_up(&cluster, client).await;
+        send_and_give_up(&cluster, client, APPEND).await;
         cluster.network.set_raft_blocked(leader, false);
     };
     let (written, ()) = tokio::join!(uncommitted, give_up);
@@ -119,4 +139,78 @@ fn abandoned_command_is_removed_from_the_queue_of_a_local_leader() {
 fn abandoned_command_is_removed_from_the_queue_of_a_remote_leader() {
     let scenario = async || queued_command_is_cancelled(true).await;
     assert_detects_planted_bug(PlantedBug::CancelledCallExecuted, scenario);
+}
+
+/// Returns the options that log the writes in [`KEYSPACE`] to the file `log`.
+fn audit_options(log: &Path) -> AuditOptions {
+    let flag = |name: &str, value: &str| SettingValue {
+        setting: settings::all().find(|setting| setting.name == name).expect("the setting exists"),
+        value: value.to_owned(),
+        source: SettingSource::Flag,
+        origin: format!("--{name}"),
+    };
+    let log = log.to_str().expect("the path is UTF-8");
+    let loaded = load(vec![flag("audit-log", log), flag("audit-writes", KEYSPACE)]);
+    loaded.expect("the settings are valid").config.audit
+}
+
+/// Starts three nodes with one shard, whose writes are logged to the file `log`.
+async fn start_audited_cluster(log: &Path) -> Arc<Cluster> {
+    let rng = SimRng::new(1);
+    let spec = ClusterSpec { machines: 3, ..SPEC };
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    *cluster.audit.lock() = audit_options(log);
+    start_initial_nodes(&cluster).await;
+    let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
+    create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+    // Wait until leadership has settled.
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    cluster
+}
+
+/// Disconnects while `command` is proposed but not committed, and asserts that the audit log has
+/// its read of [`KEY`]. `setup` lists the preceding commands with their replies.
+fn assert_abandoned_read_is_audited(setup: &[(&[&str], &str)], command: &[&str]) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let log = directory.path().join("audit.log");
+    run_in_virtual_time(async {
+        let cluster = start_audited_cluster(&log).await;
+        let leader = find_leader(&cluster, group_of(&cluster, &Key::from(KEY)), &[0, 1, 2]).await;
+        let leader = leader.expect("the shard has a leader");
+        let mut client = connect_and_append(&cluster, leader).await;
+        for (earlier, expected) in setup {
+            expect_reply(&mut client, earlier, expected).await;
+        }
+        cluster.network.set_raft_blocked(leader, true);
+        send_and_give_up(&cluster, client, command).await;
+        cluster.network.set_raft_blocked(leader, false);
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        cluster.shut_down();
+    });
+    // The event is already queued, but the thread that writes it runs outside the simulation.
+    wait_for("the audit log has the undeclared key", WAIT_TIMEOUT, || {
+        let text = std::fs::read_to_string(&log).expect("the audit log exists");
+        let is_logged = text
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+            .any(|event| event["key"] == KEY && event["access"] == "read");
+        if is_logged { Ok(()) } else { Err(text) }
+    });
+}
+
+#[test]
+fn undeclared_keys_of_an_abandoned_script_are_audited() {
+    let script = "return redis.call('set', KEYS[1], redis.call('get', ARGV[1]))";
+    assert_abandoned_read_is_audited(&[], &["EVAL", script, "1", "copy", KEY]);
+}
+
+#[test]
+fn undeclared_keys_of_an_abandoned_sort_are_audited() {
+    assert_abandoned_read_is_audited(&[(PUSH_KEY_NAME, ":1\r\n")], SORT_AND_STORE);
+}
+
+#[test]
+fn undeclared_keys_of_an_abandoned_transaction_are_audited() {
+    let setup = [(PUSH_KEY_NAME, ":1\r\n"), (MULTI, "+OK\r\n"), (SORT_AND_STORE, "+QUEUED\r\n")];
+    assert_abandoned_read_is_audited(&setup, &["EXEC"]);
 }
