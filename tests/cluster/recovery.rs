@@ -33,12 +33,15 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
     });
     // The recovery may have to be retried, because n3 still believes that the killed nodes lead
     // their groups until its election timeout passes.
-    wait_until("n3 recovers alone", WAIT_TIMEOUT, || {
+    let out = wait_for("n3 recovers alone", WAIT_TIMEOUT, || {
         match run_coterie_cli(&cluster.nodes[2], &recover) {
-            (0, ..) => Ok(()),
+            (0, out, _) => Ok(out),
             failed => Err(failed),
         }
     });
+    // An attempt that failed while it waited for leaders may have left nothing to recover.
+    let advice = "only if they are permanently lost, remove the lost nodes (n1, n2)";
+    assert!(out.contains(advice) || out.contains("nothing to recover"), "{out}");
     assert!(KEYS.iter().all(|key| get_via_cli(&cluster, 2, key) == Ok("old".to_owned())));
     put_via_cli(&cluster, 2, KEYS[0], "new");
 

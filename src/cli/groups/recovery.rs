@@ -27,6 +27,11 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of groups to list by name on one line of the plan.
 const MAX_LISTED_GROUPS: usize = 8;
 
+/// Precedes any advice to remove a node. The command cannot distinguish a lost node from one that
+/// was stopped on purpose, and a removal discards the node's data.
+const REMOVAL_CONDITION: &str = "if the unreachable nodes can be started again, start them, \
+    because they may have the only copy of some writes\nonly if they are permanently lost";
+
 /// One step of a forced recovery: a set of Raft groups that lost the same nodes and restart from
 /// their replicas on the same surviving node.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,9 +74,9 @@ pub(crate) async fn run_forced_recovery(
     let plan = build_recovery_plan(&snapshot);
     if missing > 0 {
         output::print_diagnostic(format_args!(
-            "{missing} shards have no replica on any live node; remove the lost nodes \
-             (`coterie cluster remove NODE --force`) and run this command again to recreate \
-             those shards with no data"
+            "{missing} shards have no replica on any live node\n{REMOVAL_CONDITION}, remove the \
+             lost nodes (`coterie cluster remove NODE --force`) and run this command again to \
+             recreate those shards with no data"
         ));
     }
     if plan.is_empty() {
@@ -265,8 +270,8 @@ fn describe_transactions_at_risk(groups: &[GroupView], plan: &[RecoveryStep]) ->
     lines
 }
 
-/// Returns a message that instructs the operator to remove the lost nodes from the cluster, or an
-/// empty string if the plan names no lost nodes.
+/// Returns a message that instructs the operator to restart or remove the lost nodes, or an empty
+/// string if the plan names no lost nodes.
 fn follow_up_instructions(plan: &[RecoveryStep]) -> String {
     let mut lost: Vec<&str> = plan.iter().flat_map(|step| &step.lost).map(String::as_str).collect();
     lost.sort_unstable();
@@ -275,8 +280,8 @@ fn follow_up_instructions(plan: &[RecoveryStep]) -> String {
         return String::new();
     }
     format!(
-        "\nremove the lost nodes ({}) so that their replicas are reassigned: coterie cluster \
-         remove NODE --force",
+        "\n{REMOVAL_CONDITION}, remove the lost nodes ({}) so that their replicas are reassigned: \
+         coterie cluster remove NODE --force",
         lost.join(", ")
     )
 }
@@ -355,6 +360,15 @@ mod tests {
                 "{second:?} {third:?}"
             );
         }
+    }
+
+    #[test]
+    fn removal_is_advised_only_for_permanently_lost_nodes() {
+        let snapshot = snapshot_from_reports(vec![sample_node_report(3, "a/4", 5, 9)]);
+        let text = follow_up_instructions(&build_recovery_plan(&snapshot));
+        assert!(text.contains("can be started again, start them"), "{text}");
+        let advice = "only if they are permanently lost, remove the lost nodes (n1, n2)";
+        assert!(text.contains(advice), "{text}");
     }
 
     #[test]
