@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{BufRead, BufReader};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -434,6 +435,25 @@ fn member_without_certificate_does_not_start_in_plaintext() {
     });
     let mode = fs::metadata(&file).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "the private key must be readable only by its owner");
+}
+
+#[test]
+fn member_created_on_loopback_does_not_start_in_plaintext_on_the_network() {
+    let mut cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &mut cluster.nodes[0];
+    node.terminate();
+    // The node binds its ports before it checks its settings. It treats an IPv4-mapped address as a
+    // network address, so the test does not have to open a port to the network.
+    node.spec.client_address.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
+    node.start();
+    let exit_status =
+        wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or(node.read_log()));
+    let log = node.read_log();
+    assert!(!exit_status.success(), "{log}");
+    for text in ["cannot accept plaintext from the network", "enable-tls.md", "add --insecure"] {
+        assert!(log.contains(text), "{text:?} is missing from {log}");
+    }
+    node.kill();
 }
 
 /// Counts the certificates in a PEM text.
