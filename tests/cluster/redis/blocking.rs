@@ -116,6 +116,31 @@ fn loss_of_the_majority_looks_like_a_server_restart_to_a_worker() {
 }
 
 #[test]
+fn blocked_pop_is_served_on_a_full_disk() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
+    let node = &cluster.nodes[0];
+    let mut producer = connect(node);
+    assert_eq!(producer.pipeline("RPUSH source job"), "1");
+    let mut consumer = block(node, "BLPOP jobs 0");
+
+    // With this reserve, the node rejects new data but still moves and removes data.
+    let status = node.status().expect("the status");
+    let free = status["disk_free_bytes"].as_u64().expect("the free space");
+    let reserve = (free / 3 * 4).to_string();
+    assert_eq!(run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve]).0, 0);
+    wait_until("the disk is full", WAIT_TIMEOUT, || {
+        let replies = producer.pipeline("INCR n");
+        if replies == "OOM" { Ok(()) } else { Err(replies) }
+    });
+
+    // A rejected push serves no client, and a new pop can still wait.
+    assert_eq!(producer.pipeline("RPUSH jobs rejected; BLPOP jobs 0.05"), "OOM; nil");
+    assert_eq!(producer.pipeline("RPOPLPUSH source jobs"), "job");
+    assert_eq!(consumer.read_reply().summary(), "[jobs job]");
+    assert_eq!(producer.pipeline("EXISTS source jobs"), "0");
+}
+
+#[test]
 fn blocked_client_gets_an_error_when_its_node_shuts_down() {
     let mut cluster = Cluster::start_with(1, &["--partitions=8"]);
     let mut consumer = block(&cluster.nodes[0], "BLPOP jobs 0");
