@@ -8,6 +8,10 @@
 //!
 //! Silence affects only request routing. It does not close connections or start elections, so a
 //! false positive is cheap and the timeout can be short.
+//!
+//! On a slow link, a ping waits behind large messages. With a fixed timeout, every attempt of a large
+//! request would make its own target silent, and would be abandoned. The timeout is therefore at
+//! least twice the delay of the peer's recent replies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +30,22 @@ use crate::peers::pending::RequestKind;
 /// The minimum interval between two pings to the same peer.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a slow reply extends the timeout of later pings to the same peer.
+const SLOW_REPLY_TTL: Duration = Duration::from_secs(10);
+
+/// The slowest recent reply from a peer that was being pinged.
+#[derive(Clone, Copy)]
+struct SlowReply {
+    /// The time from the first unanswered ping to the reply.
+    delay: Duration,
+    expires_at: Moment,
+}
+
 /// The pings that were sent to a peer since its last reply.
 #[derive(Clone, Copy)]
 struct UnansweredPings {
+    /// When the first ping was sent.
+    sent_at: Moment,
     /// When the first ping times out.
     silent_at: Moment,
     /// The earliest time for another ping.
@@ -40,6 +57,7 @@ pub(crate) struct SilenceDetector {
     env: Arc<dyn Env>,
     transport: Arc<dyn Transport>,
     unanswered: RwLock<BTreeMap<NodeId, UnansweredPings>>,
+    slow_replies: Mutex<BTreeMap<NodeId, SlowReply>>,
     /// A single-permit semaphore for each peer. Only the permit holder runs a timer, so there is
     /// one timer per peer regardless of the number of slow requests.
     monitors: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
@@ -51,6 +69,7 @@ impl SilenceDetector {
             env,
             transport,
             unanswered: RwLock::default(),
+            slow_replies: Mutex::default(),
             monitors: Mutex::default(),
         }
     }
@@ -60,7 +79,9 @@ impl SilenceDetector {
         self.silent_since(peer).is_some()
     }
 
-    /// Pings `peer` until it has been silent for `duration`. A ping times out after `timeout`.
+    /// Pings `peer` until it has been silent for `duration`.
+    ///
+    /// A ping times out after `timeout`, or later if the peer has recently been slow to reply.
     pub(crate) async fn wait_for_silence(
         &self,
         peer: NodeId,
@@ -83,7 +104,8 @@ impl SilenceDetector {
         let _permit = monitor.acquire().await;
         loop {
             let now = self.env.now();
-            let first = UnansweredPings { silent_at: now + timeout, next_ping_at: now };
+            let silent_at = now + timeout.max(2 * self.recent_delay(peer, now));
+            let first = UnansweredPings { sent_at: now, silent_at, next_ping_at: now };
             self.unanswered.write().entry(peer).or_insert(first);
             if let Some(since) = self.silent_since(peer) {
                 return since;
@@ -117,17 +139,33 @@ impl SilenceDetector {
         true
     }
 
+    /// Returns the delay of the slowest recent reply from `peer`, or zero if there is none.
+    fn recent_delay(&self, peer: NodeId, now: Moment) -> Duration {
+        let reply = self.slow_replies.lock().get(&peer).copied();
+        reply.filter(|reply| now < reply.expires_at).map_or(Duration::ZERO, |reply| reply.delay)
+    }
+
     /// Records that `peer` has replied to a ping or to any other call.
     pub(super) fn on_reply(&self, peer: NodeId) {
         let has_unanswered_pings = self.unanswered.read().contains_key(&peer);
-        if has_unanswered_pings {
-            self.unanswered.write().remove(&peer);
+        if !has_unanswered_pings {
+            return;
+        }
+        let Some(pings) = self.unanswered.write().remove(&peer) else { return };
+        let now = self.env.now();
+        let delay = now.since(pings.sent_at);
+        // A fast reply between two large messages must not shorten the timeout. A reply with a
+        // similar delay renews it, so that it does not expire while the link stays slow.
+        if 2 * delay >= self.recent_delay(peer, now) {
+            let reply = SlowReply { delay, expires_at: now + SLOW_REPLY_TTL };
+            self.slow_replies.lock().insert(peer, reply);
         }
     }
 
     /// Clears the state for `peer`, so that it is not considered silent when it reconnects.
     pub(super) fn on_disconnected(&self, peer: NodeId) {
         self.unanswered.write().remove(&peer);
+        self.slow_replies.lock().remove(&peer);
         self.monitors.lock().remove(&peer);
     }
 }

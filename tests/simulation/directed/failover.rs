@@ -201,6 +201,36 @@ fn transactions_across_shards_are_routed_around_a_broken_link() {
     }
 }
 
+/// Regression test: pings waited behind each attempt of a large write, so the peer became silent and
+/// the attempt was abandoned. No attempt ever completed.
+#[test]
+fn large_writes_complete_over_slow_links() {
+    const VALUE_BYTES: usize = 64 << 10;
+    const TRANSMIT_TIME: Duration = Duration::from_secs(1);
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let key = Key::from("key");
+        let group = group_of(cluster, &key);
+        let leader = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+        let coordinator = (leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        let bytes_per_second = VALUE_BYTES as u64 / TRANSMIT_TIME.as_secs();
+        for peer in [leader, (leader + 2) % 3] {
+            cluster.network.set_link_bandwidth(coordinator, peer, bytes_per_second);
+        }
+        for client in 0..12 {
+            let value = Bytes::from(vec![b'x'; VALUE_BYTES]);
+            let started = cluster.scheduler.now();
+            let written = node.put(key.clone(), value, session_options(cluster, client)).await;
+            assert!(written.is_ok(), "write {client}: {written:?}");
+            // Only the first write is resent, while the coordinator learns the delay of its links.
+            let took = cluster.scheduler.now().since(started);
+            assert!(client == 0 || took < 2 * TRANSMIT_TIME, "write {client} took {took:?}");
+        }
+        cluster.shut_down();
+    });
+}
+
 /// The leader applies a write, but its responses do not arrive. Only a write with a session may be
 /// resent through another replica.
 #[test]
