@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::types::KeyspaceId;
 use coterie_core::types::level::Level;
+use coterie_core::types::{GroupId, KeyspaceId};
 
 use super::Operator;
 use super::datasets::{Dataset, KEYS, KeyRequest, key_name};
 use crate::cluster::DiskImage;
 use crate::invariants::keys_survive_operations::Tick;
 use crate::run::{HEAL_TIMEOUT, wait_until};
+use crate::strong::monitor::node_group_statuses;
 
 /// Volume snapshots of all members.
 pub(super) struct Images {
@@ -28,6 +29,7 @@ impl Operator {
     /// Copies the disks of all running members while no data is moving.
     pub(super) async fn take_images(&self) {
         self.await_stability().await;
+        self.until(async || self.check_system_voters().await).await;
         let started = self.datasets.tick();
         let gap = Duration::from_millis(self.pick(&[0, 300, 1000]));
         let mut disks = BTreeMap::new();
@@ -37,6 +39,24 @@ impl Operator {
         }
         let datasets = self.datasets.live.borrow().clone();
         self.images.replace(Some(Images { disks, started, datasets, has_current_layout: true }));
+    }
+
+    /// Checks that no member considers itself the only voter of the system group.
+    ///
+    /// That is briefly the case while a rolled-back voter is replaced. A node that starts from such
+    /// an image without a declaration elects itself, and its peers then freeze their replicas. The
+    /// operator must choose a history in that case, which `directed::rollbacks` tests.
+    async fn check_system_voters(&self) -> Result<(), String> {
+        for machine in self.members() {
+            let session = self.cluster.session(machine).ok_or(format!("n{machine} is down"))?;
+            let statuses = node_group_statuses(session).await;
+            let system = statuses.iter().filter(|status| status.group == GroupId::SYSTEM);
+            let replicas = system.flat_map(|status| &status.replicas);
+            if replicas.filter(|(_, _, is_voter)| *is_voter).count() < 2 {
+                return Err(format!("n{machine} knows fewer than two voters of the system group"));
+            }
+        }
+        Ok(())
     }
 
     /// Records that an action moves or creates replicas.
