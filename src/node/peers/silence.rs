@@ -156,8 +156,9 @@ impl SilenceDetector {
         let delay = now.since(pings.sent_at);
         // A fast reply between two large messages must not shorten the timeout. A reply with a
         // similar delay renews it, so that it does not expire while the link stays slow.
-        if 2 * delay >= self.recent_delay(peer, now) {
-            let reply = SlowReply { delay, expires_at: now + SLOW_REPLY_TTL };
+        let recent = self.recent_delay(peer, now);
+        if 2 * delay >= recent {
+            let reply = SlowReply { delay: delay.max(recent), expires_at: now + SLOW_REPLY_TTL };
             self.slow_replies.lock().insert(peer, reply);
         }
     }
