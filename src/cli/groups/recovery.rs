@@ -30,7 +30,8 @@ const MAX_LISTED_GROUPS: usize = 8;
 /// Precedes any advice to remove a node. The command cannot distinguish a lost node from one that
 /// was stopped on purpose, and a removal discards the node's data.
 const REMOVAL_CONDITION: &str = "if the unreachable nodes can be started again, start them, \
-    because they may have the only copy of some writes\nonly if they are permanently lost";
+    because they may have the only copy of writes to quorum keyspaces or unrecovered shards\n\
+    only if they are permanently lost";
 
 /// One step of a forced recovery: a set of Raft groups that lost the same nodes and restart from
 /// their replicas on the same surviving node.
