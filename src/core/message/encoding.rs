@@ -200,7 +200,7 @@ codec_structs! {
     Forward { request, group, time_left, operation, relay }
     ForwardReply { request, outcome }
 
-    WatchPoll { target, after, max_bytes, wait }
+    WatchPoll { target, after, max_bytes, wait, user }
     WatchTarget { keyspace, selection }
     WatchEntry { index, revision, events }
     WatchEvent { key, value, is_expired, is_collection }

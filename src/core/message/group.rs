@@ -126,6 +126,25 @@ pub enum GroupRequest {
     Release(Priority),
 }
 
+impl GroupRequest {
+    /// Returns the user to whom the request is charged. Requests that only release resources are
+    /// anonymous, so that a user's exhausted share never causes them to be rejected.
+    pub fn user(&self) -> UserId {
+        match self {
+            GroupRequest::Propose(_, user)
+            | GroupRequest::Read { user, .. }
+            | GroupRequest::ReadSet { user, .. }
+            | GroupRequest::List { user, .. } => *user,
+            GroupRequest::Watch(poll) => poll.user,
+            GroupRequest::Call(call) => call.user,
+            GroupRequest::Reserve(reservation) => reservation.user,
+            GroupRequest::Digests | GroupRequest::Cancel(_) | GroupRequest::Release(_) => {
+                UserId::ANONYMOUS
+            }
+        }
+    }
+}
+
 /// The reply to a [`Forward`].
 pub type ForwardReply = PeerReply<GroupResponse, ForwardRejection>;
 

@@ -9,6 +9,7 @@ use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::state::FormationProgress;
 use coterie_core::kv::RequestError;
+use coterie_core::load::shares::Shares;
 use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk, SnapshotReply};
 use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::shard::ForwardRejection;
@@ -32,7 +33,8 @@ use crate::raft::verification::{ReplicaSummary, VerifyEvent};
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(super) const MAX_DRIVERS: usize = 8;
 
-/// Maximum number of client requests queued for one driver. Further requests are rejected.
+/// Maximum number of client requests queued for one driver. A request is rejected if it exceeds its
+/// user's share of this limit.
 pub(crate) const MAX_QUEUED_REQUESTS: usize = 8192;
 
 /// Maximum number of peer messages queued for one driver. Further messages are dropped, which Raft
@@ -188,7 +190,7 @@ pub(super) struct DriverInbox {
 #[derive(Default)]
 struct InboxQueue {
     events: Vec<DriverEvent>,
-    requests: usize,
+    requests: Shares,
     messages: usize,
     closed: bool,
 }
@@ -481,22 +483,27 @@ impl RaftGateway {
 impl DriverInbox {
     fn try_push(&self, event: DriverEvent) -> Result<(), ForwardRejection> {
         let mut queue = self.queue.lock();
-        let mut others = 0;
         if queue.closed {
             return Err(ForwardRejection::NotServing);
         }
-        let queued = &mut *queue;
-        let (waiting, limit) = match &event {
-            DriverEvent::Request(..) => (&mut queued.requests, MAX_QUEUED_REQUESTS),
+        match &event {
+            DriverEvent::Request(_, request, _) => {
+                let user = request.user();
+                if !queue.requests.allows(user, 1, MAX_QUEUED_REQUESTS) {
+                    return Err(ForwardRejection::Overloaded);
+                }
+                queue.requests.add(user, 1);
+            }
             DriverEvent::Message(..)
             | DriverEvent::Snapshot(..)
-            | DriverEvent::NodeHeartbeat(..) => (&mut queued.messages, MAX_QUEUED_MESSAGES),
-            _ => (&mut others, usize::MAX),
-        };
-        if *waiting >= limit {
-            return Err(ForwardRejection::Overloaded);
+            | DriverEvent::NodeHeartbeat(..) => {
+                if queue.messages >= MAX_QUEUED_MESSAGES {
+                    return Err(ForwardRejection::Overloaded);
+                }
+                queue.messages += 1;
+            }
+            _ => {}
         }
-        *waiting += 1;
         let was_empty = queue.events.is_empty();
         queue.events.push(event);
         drop(queue);
@@ -511,7 +518,7 @@ impl DriverInbox {
     pub(super) fn take_events(&self, spare: Vec<DriverEvent>) -> Vec<DriverEvent> {
         debug_assert!(spare.is_empty(), "invariant: the spare buffer has no events");
         let mut queue = self.queue.lock();
-        queue.requests = 0;
+        queue.requests = Shares::default();
         queue.messages = 0;
         std::mem::replace(&mut queue.events, spare)
     }
@@ -525,7 +532,30 @@ impl DriverInbox {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use coterie_core::load::shares::UserId;
+    use coterie_core::message::RequestId;
+
     use super::*;
+
+    #[test]
+    fn one_user_cannot_fill_the_inbox() {
+        let gateway = RaftGateway::new(None, 1);
+        let is_accepted = |request| {
+            let requester = Requester::Peer(NodeId(1), RequestId(1));
+            let event = DriverEvent::Request(GroupId::for_test(0), request, requester);
+            gateway.try_push_event(event).is_ok()
+        };
+        let fill = |user| {
+            let proposal = || GroupRequest::Propose(Bytes::new(), user);
+            (0..MAX_QUEUED_REQUESTS).filter(|_| is_accepted(proposal())).count()
+        };
+        assert_eq!(fill(UserId(1)), MAX_QUEUED_REQUESTS / 4 * 3);
+        assert_eq!(fill(UserId(2)), MAX_QUEUED_REQUESTS / 16 * 3);
+        assert!(is_accepted(GroupRequest::Cancel(RequestId(1))));
+        drop(gateway.inbox(0).take_events(Vec::new()));
+        assert_eq!(fill(UserId::ANONYMOUS), MAX_QUEUED_REQUESTS);
+    }
 
     #[test]
     fn groups_led_by_one_node_are_spread_across_all_drivers() {

@@ -207,7 +207,7 @@ impl ReplicaReporter {
             (&metrics.groups_leaderless, leaderless.len()),
             (&metrics.sessions, sessions().map(|usage| usage.count).sum()),
             (&metrics.session_bytes, sessions().map(|usage| usage.bytes as usize).sum()),
-            (&metrics.watches_waiting, watches.waiting),
+            (&metrics.watches_waiting, watches.waiting.used()),
             (&metrics.watch_history_events, watches.history.event_count()),
             (&metrics.watch_history_bytes, watches.history.size_bytes()),
         ];

@@ -15,6 +15,7 @@ use coterie_core::shard::watch::history::{HistoryLimits, WatchHistory};
 use coterie_core::shard::watch::{WatchPage, WatchPoll, WatchTarget};
 use coterie_core::types::{GroupId, LogIndex};
 
+use crate::context::slots::{Slot, Slots};
 use crate::raft::feed::FeedRead;
 use crate::raft::group::GroupReplica;
 use crate::raft::pending::{GroupResult, Requester};
@@ -31,8 +32,8 @@ const MAX_WAITING_POLLS: usize = 65_536;
 pub(crate) struct WatchPolls {
     pub(super) history: WatchHistory,
     queues: BTreeMap<GroupId, PollQueue>,
-    /// The number of waiting polls across all groups.
-    pub(super) waiting: usize,
+    /// One slot for each waiting poll, across all groups.
+    pub(super) waiting: Slots,
     /// The polls that [`WatchPolls::on_entries_applied`] has left to the group's change feed. The
     /// caller must take them before it steps another group.
     pub(super) feed_reads: Vec<FeedRead>,
@@ -68,16 +69,22 @@ struct WaitingPoll {
     /// The tick at which the poll gets an empty response.
     deadline: u64,
     requester: Requester,
+    _slot: Slot,
 }
 
 impl WatchPolls {
     pub(crate) fn new(limits: HistoryLimits) -> WatchPolls {
         let history = WatchHistory::new(limits);
-        WatchPolls { history, queues: BTreeMap::new(), waiting: 0, feed_reads: Vec::new() }
+        WatchPolls {
+            history,
+            queues: BTreeMap::new(),
+            waiting: Slots::default(),
+            feed_reads: Vec::new(),
+        }
     }
 
-    /// Queues a watch poll, which is checked in the group's next step. Returns a rejection if too
-    /// many polls are waiting.
+    /// Queues a watch poll, which is checked in the group's next step. Returns a rejection if its
+    /// user's share of the waiting polls is used up.
     pub(crate) fn add_poll(
         &mut self,
         group: GroupId,
@@ -85,16 +92,22 @@ impl WatchPolls {
         requester: Requester,
         now: u64,
     ) -> Option<(Requester, GroupResult)> {
-        if self.waiting >= MAX_WAITING_POLLS {
+        let WatchPoll { target, after, max_bytes, wait, user } = request;
+        let Ok(slot) = self.waiting.acquire(user, MAX_WAITING_POLLS) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
-        }
-        let WatchPoll { target, after, max_bytes, wait } = request;
+        };
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let deadline = now.saturating_add(duration_to_ticks(wait));
         let queue = self.queues.entry(group).or_default();
-        queue.polls.push(WaitingPoll { watched: target, after, max_bytes, deadline, requester });
+        queue.polls.push(WaitingPoll {
+            watched: target,
+            after,
+            max_bytes,
+            deadline,
+            requester,
+            _slot: slot,
+        });
         queue.checked_through = None;
-        self.waiting += 1;
         None
     }
 
@@ -151,7 +164,6 @@ impl WatchPolls {
         let mut responses = Vec::new();
         let mut still_waiting = Vec::new();
         for poll in std::mem::take(&mut queue.polls) {
-            self.waiting -= 1;
             let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
             match decide_poll_action(page, poll.deadline <= now, condition) {
                 PollAction::ReadFeed { history_start } => self.feed_reads.push(FeedRead {
@@ -168,7 +180,6 @@ impl WatchPolls {
                 PollAction::Wait { .. } => {}
             }
         }
-        self.waiting += still_waiting.len();
         queue.deadline = still_waiting.iter().map(|poll| poll.deadline).min().unwrap_or(u64::MAX);
         queue.checked_through = through;
         queue.polls = still_waiting;
@@ -186,7 +197,6 @@ impl WatchPolls {
     pub(crate) fn remove_group(&mut self, group: GroupId) -> Vec<(Requester, GroupResult)> {
         self.history.remove_group(group);
         let polls = self.queues.remove(&group).unwrap_or_default().polls;
-        self.waiting -= polls.len();
         let reject = |poll: WaitingPoll| (poll.requester, Err(ForwardRejection::NotReplica));
         polls.into_iter().map(reject).collect()
     }
@@ -239,9 +249,11 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use coterie_core::load::shares::UserId;
+    use coterie_core::message::RequestId;
     use coterie_core::shard::stored::StoredValue;
     use coterie_core::shard::watch::{KeySelection, WatchEntry};
-    use coterie_core::types::{Key, KeyspaceId, Revision, Row};
+    use coterie_core::types::{Key, KeyspaceId, NodeId, Revision, Row};
     use tokio::sync::oneshot;
 
     use super::*;
@@ -250,6 +262,13 @@ mod tests {
 
     fn without_feed(is_live: bool) -> ReplicaCondition {
         ReplicaCondition { is_live, is_installing: false, has_feed: false }
+    }
+
+    fn poll_for_key(key: &str, user: UserId) -> WatchPoll {
+        let selection = KeySelection::Key(Key::from(key));
+        let target = WatchTarget { keyspace: KeyspaceId(1), selection };
+        let wait = Duration::from_secs(1);
+        WatchPoll { target, after: LogIndex(10), max_bytes: 1000, wait, user }
     }
 
     /// Test fixture: the watch polls and change history of a group that has applied ten entries.
@@ -268,11 +287,7 @@ mod tests {
 
         fn add_poll_for_key(&mut self, key: &str, now: u64) -> oneshot::Receiver<GroupResult> {
             let (sender, receiver) = oneshot::channel();
-            let selection = KeySelection::Key(Key::from(key));
-            let target = WatchTarget { keyspace: KeyspaceId(1), selection };
-            let after = LogIndex(10);
-            let max_bytes = 1000;
-            let request = WatchPoll { target, after, max_bytes, wait: Duration::from_secs(1) };
+            let request = poll_for_key(key, UserId::ANONYMOUS);
             assert!(self.watches.add_poll(GROUP, request, Requester::Local(sender), now).is_none());
             receiver
         }
@@ -310,21 +325,35 @@ mod tests {
         let _receivers = (fixture.add_poll_for_key("a", 100), fixture.add_poll_for_key("b", 105));
         assert!(fixture.responses_at(true, 105).is_empty());
         assert_eq!(
-            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (fixture.watches.waiting.used(), fixture.watches.earliest_poll_deadline(GROUP)),
             (2, 120)
         );
         fixture.apply_write_to_key("a");
         assert_eq!(page_summaries(&fixture.responses_at(true, 106)), [(1, 11)]);
         assert_eq!(
-            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (fixture.watches.waiting.used(), fixture.watches.earliest_poll_deadline(GROUP)),
             (1, 125)
         );
         assert!(fixture.responses_at(true, 124).is_empty());
         assert_eq!(page_summaries(&fixture.responses_at(true, 125)), [(0, 11)]);
         assert_eq!(
-            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (fixture.watches.waiting.used(), fixture.watches.earliest_poll_deadline(GROUP)),
             (0, u64::MAX)
         );
+    }
+
+    #[test]
+    fn one_user_cannot_take_all_waiting_polls() {
+        let mut fixture = WatchFixture::new();
+        let mut is_accepted = |user| {
+            let requester = Requester::Peer(NodeId(1), RequestId(1));
+            fixture.watches.add_poll(GROUP, poll_for_key("a", user), requester, 100).is_none()
+        };
+        let accepted = (0..MAX_WAITING_POLLS).filter(|_| is_accepted(UserId(1))).count();
+        assert_eq!(accepted, MAX_WAITING_POLLS / 4 * 3);
+        assert!(is_accepted(UserId(2)));
+        assert_eq!(fixture.responses_at(true, 120).len(), accepted + 1, "all polls time out");
+        assert_eq!(fixture.watches.waiting.used(), 0);
     }
 
     #[test]
@@ -338,7 +367,7 @@ mod tests {
         let rejections: Vec<GroupResult> =
             fixture.watches.remove_group(GROUP).into_iter().map(|(_, response)| response).collect();
         assert_eq!(rejections, [Err(ForwardRejection::NotReplica)]);
-        assert_eq!(fixture.watches.waiting, 0);
+        assert_eq!(fixture.watches.waiting.used(), 0);
     }
 
     #[test]
@@ -347,7 +376,7 @@ mod tests {
         let receiver = fixture.add_poll_for_key("a", 100);
         drop(fixture.add_poll_for_key("a", 100));
         assert!(fixture.responses_at(true, 100).is_empty());
-        assert_eq!(fixture.watches.waiting, 1);
+        assert_eq!(fixture.watches.waiting.used(), 1);
         // Simulate a snapshot that advances the replica to index 20. The changes between the
         // watch's position and that index are then missing from the history.
         fixture.watches.history.track_group(GROUP, LogIndex(20), || LogIndex(20));

@@ -24,6 +24,7 @@ use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
@@ -302,6 +303,7 @@ impl WatchService {
             client: Arc::clone(&attached.groups.client),
             watched,
             caller: options.caller.clone(),
+            user: admitted.user,
             keyspace_name: keyspace.name.clone(),
             page_bytes: page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES) as u32,
         };
@@ -562,6 +564,7 @@ struct WatchContext {
     watched: WatchTarget,
     origin: WatchOrigin,
     caller: Option<Arc<Caller>>,
+    user: UserId,
     keyspace_name: String,
     page_bytes: u32,
 }
@@ -611,7 +614,7 @@ impl WatchContext {
     fn build_poll_request(&self, after: LogIndex, wait: Duration) -> GroupRequest {
         let target = self.watched.clone();
         let max_bytes = self.page_bytes;
-        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait }))
+        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait, user: self.user }))
     }
 }
 

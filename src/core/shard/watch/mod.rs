@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::load::shares::UserId;
 use crate::ring::{Partitioning, partition_ids};
 use crate::shard::collection::summary::ReportedValue;
 use crate::shard::stored::{StoredValue, ValueKind};
@@ -108,6 +109,8 @@ pub struct WatchPoll {
     pub max_bytes: u32,
     /// How long to wait if there are no changes yet.
     pub wait: Duration,
+    /// The user whose share of the replica's waiting polls the poll uses.
+    pub user: UserId,
 }
 
 impl KeySelection {

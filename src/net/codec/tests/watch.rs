@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coterie_core::load::shares::UserId;
 use coterie_core::message::GroupRequest;
 use coterie_core::shard::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
@@ -16,13 +17,14 @@ pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
         bytes_strategy().prop_map(|key| KeySelection::Key(Key::from(key))),
         bytes_strategy().prop_map(KeySelection::Prefix),
     ];
-    (any::<(u32, u64, u32, u32)>(), selection).prop_map(
-        |((keyspace, after, max_bytes, wait_us), selection)| {
+    (any::<(u32, u64, u32, u32, u64)>(), selection).prop_map(
+        |((keyspace, after, max_bytes, wait_us, user), selection)| {
             GroupRequest::Watch(Box::new(WatchPoll {
                 target: WatchTarget { keyspace: KeyspaceId(keyspace), selection },
                 after: LogIndex(after),
                 max_bytes,
                 wait: Duration::from_micros(u64::from(wait_us)),
+                user: UserId(user),
             }))
         },
     )
