@@ -79,9 +79,13 @@ pub(crate) async fn run_status(
     } else {
         out.print_result(|| overview_json(&overview), || format_cluster_status(&overview, false))?;
     }
-    let outage = (!overview.is_fully_available()).then_some("some keys are unavailable");
-    let problem = local::unavailability_reason(&report).or(outage.map(str::to_owned));
-    problem.map_or(Ok(()), |reason| Err(Failure::new(CliExitCode::Unavailable, reason)))
+    // The overview decides, because the node's own report omits leaders that only its peers reach.
+    if report.is_ready() && overview.is_fully_available() {
+        return Ok(());
+    }
+    let reason = local::unavailability_reason(&report);
+    let reason = reason.unwrap_or_else(|| "some keys are unavailable".to_owned());
+    Err(Failure::new(CliExitCode::Unavailable, reason))
 }
 
 /// Runs `coterie top`: prints the cluster's request load every two seconds, redrawing in place on a

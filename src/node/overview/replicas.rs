@@ -23,6 +23,9 @@ pub(crate) struct GroupHealth {
     pub(crate) is_stable: bool,
     /// If no leader has reported: the nodes whose replica has no vote.
     pub(crate) non_voters: BTreeSet<NodeId>,
+    /// If no leader has reported: the nodes whose replica follows a leader and has caught up,
+    /// according to its own report.
+    pub(crate) followers: BTreeSet<NodeId>,
     /// Whether no replica knows a leader, and one of them has known none for too long.
     pub(crate) is_leaderless: bool,
     /// Whether the leader is blocked by a long-running script or command.
@@ -52,9 +55,17 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
         let behind = incomplete.map(|(node, _)| (*node, 0)).collect();
         let non_voters = replicas.iter().filter(|(_, report)| report.non_voter);
         let non_voters = non_voters.map(|(node, _)| *node).collect();
+        let followers = replicas.iter().filter(|(_, report)| report.has_leader && report.caught_up);
+        let followers = followers.map(|(node, _)| *node).collect();
         let is_leaderless = replicas.values().all(|report| !report.has_leader)
             && replicas.values().any(|report| report.election_overdue);
-        return GroupHealth { behind, non_voters, is_leaderless, ..GroupHealth::default() };
+        return GroupHealth {
+            behind,
+            non_voters,
+            followers,
+            is_leaderless,
+            ..GroupHealth::default()
+        };
     };
     let is_caught_up = |member: &ReplicaProgress| {
         plant!(LaggingReplicaCounted, return true);
@@ -153,5 +164,8 @@ mod tests {
         assert!(assess(&reports).is_leaderless);
         reports[0].has_leader = true;
         assert!(!assess(&reports).is_leaderless, "only the leader's report may be missing");
+        assert!(assess(&reports).followers.is_empty(), "the follower is behind");
+        reports[0].caught_up = true;
+        assert_eq!(assess(&reports).followers, BTreeSet::from([NodeId(1)]));
     }
 }

@@ -18,7 +18,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, RepairMode};
-use crate::directed::corruption::strong_options;
+use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
@@ -209,6 +209,38 @@ fn node_that_connects_two_others_may_not_stop() {
         }
         cluster.shut_down();
         is_safe
+    });
+}
+
+#[test]
+fn follower_that_is_cut_off_from_its_leader_reports_no_outage() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(SPEC, &[ONE_SHARD]).await;
+        // Let the leader balancer finish.
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        let state = node_on(&cluster, 0).cluster().system_state().expect("the node is ready");
+        let group = *state.groups().keys().next().expect("one shard");
+        let leader_id = leader_seen_by(&cluster, group, 0).await.expect("the shard has a leader");
+        let node_ids = cluster.node_ids();
+        let leader = (0..3).find(|machine| node_ids[machine] == leader_id).expect("a member");
+        let follower = (leader + 1) % 3;
+        let relay = (leader + 2) % 3;
+        cluster.network.set_link_blocked(leader, follower, true);
+        cluster.network.set_link_blocked(follower, leader, true);
+        cluster.scheduler.sleep(Duration::from_secs(30)).await;
+        assert_eq!(leader_seen_by(&cluster, group, follower).await, None);
+
+        let node = node_on(&cluster, follower);
+        let delete = || node.delete(Key::from("k"), strong_options());
+        retry(&cluster, delete).await.expect("the third node relays the request");
+        let Overview { health, findings, .. } =
+            node.reports().cluster_overview(&Default::default()).await;
+        assert_eq!((&*health, &*findings[0].kind), ("warning", "link_cut"), "{findings:?}");
+
+        crash(&cluster, relay);
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        assert_eq!(node.reports().cluster_overview(&Default::default()).await.health, "outage");
+        cluster.shut_down();
     });
 }
 

@@ -178,8 +178,9 @@ pub(super) struct AvailableNodes {
     writers: BTreeSet<NodeId>,
     /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
     sloppy: bool,
-    /// Raft groups that have been without a leader for too long. Their shards count as
-    /// unavailable even if a majority of their replicas is up.
+    /// Raft groups in which this node's replica has been without a leader for too long. Their shards
+    /// count as unavailable even if a majority of their replicas is up, unless the other replicas
+    /// report a working leader.
     leaderless: BTreeSet<GroupId>,
     /// What is known about the replicas of each Raft group.
     pub(super) groups: BTreeMap<GroupId, GroupHealth>,
@@ -531,8 +532,13 @@ impl AvailableNodes {
                 }
                 None => can_elect_leader(group, counts),
             };
-            let is_leaderless =
-                self.leaderless.contains(id) || health.is_some_and(|it| it.is_leaderless);
+            // If only the link to the leader is broken, a follower relays this node's requests.
+            let is_follower = |node: &NodeId| {
+                counts(node) && health.is_some_and(|it| it.followers.contains(node))
+            };
+            let is_leaderless = self.leaderless.contains(id)
+                && !has_majority_with_leader(group, is_follower)
+                || health.is_some_and(|it| it.is_leaderless);
             let is_stuck = health.is_some_and(|it| it.is_stuck);
             let available = has_majority && !is_leaderless && !is_stuck;
             if !(available && missing.is_empty()) {
@@ -547,6 +553,16 @@ impl AvailableNodes {
 fn surplus_over_majority(voters: &[NodeId], counts: impl Fn(&NodeId) -> bool) -> Option<usize> {
     let counted = voters.iter().filter(|node| counts(node)).count();
     counted.checked_sub(majority_size(voters.len() as u32) as usize)
+}
+
+/// Returns whether a leader that has not reported forms a majority with its followers. At least one
+/// follower is needed, as evidence that the leader exists.
+fn has_majority_with_leader(group: &GroupPlacement, is_follower: impl Fn(&NodeId) -> bool) -> bool {
+    group.possible_voter_sets().iter().all(|voters| {
+        let followers = voters.iter().filter(|node| is_follower(node)).count();
+        let with_leader = followers + 1;
+        followers > 0 && with_leader >= majority_size(voters.len() as u32) as usize
+    })
 }
 
 /// Returns whether the replicas that count can elect a leader, if the group's voters are unknown.
@@ -833,6 +849,22 @@ mod tests {
         assert!(!is_available(GroupHealth { non_voters, ..GroupHealth::default() }));
         assert!(!is_available(GroupHealth { is_leaderless: true, ..GroupHealth::default() }));
         assert!(!is_available(GroupHealth { is_stuck: true, ..GroupHealth::default() }));
+    }
+
+    #[test]
+    fn shard_with_an_unreachable_leader_is_available_only_if_a_follower_has_caught_up() {
+        let cluster = cluster_with_one_shard();
+        let group = *cluster.state.groups().keys().next().unwrap();
+        let is_available = |followers: BTreeSet<NodeId>| {
+            let health = GroupHealth { followers, ..GroupHealth::default() };
+            let groups = BTreeMap::from([(group, health)]);
+            let leaderless = BTreeSet::from([group]);
+            let nodes = AvailableNodes { groups, leaderless, ..available_nodes(&[1, 2]) };
+            count_unavailable_shards(&nodes.find_degraded_shards(&cluster.state)) == 0
+        };
+        assert!(is_available(fixtures::node_id_set([2])));
+        assert!(!is_available(BTreeSet::new()));
+        assert!(!is_available(fixtures::node_id_set([3])), "node 3 accepts no writes");
     }
 
     #[test]
