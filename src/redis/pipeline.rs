@@ -33,8 +33,9 @@ const SMALL_BURST_HOLD: Duration = Duration::from_millis(50);
 
 /// The time after which a stopping node no longer withholds the replies to small bursts.
 ///
-/// A client that is still sending by then is not waiting for replies, so withholding them cannot
-/// reveal the end of its pipeline.
+/// Replies are withheld so that the client runs out of commands to send and waits, which marks the
+/// end of its pipeline. A client that keeps sending for this long does not wait for replies, and
+/// withholding them would only delay it.
 const MAX_SMALL_BURST_TIME: Duration = Duration::from_secs(2);
 
 /// How long a stopping node keeps executing a pipeline before it rejects the remaining commands.

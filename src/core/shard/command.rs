@@ -388,7 +388,8 @@ impl Action {
         matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
     }
 
-    /// Returns the lowest level of free disk space at which the action is accepted.
+    /// Returns how full the disk may be for the action to be accepted. An action that adds data
+    /// needs more free space than one that only rewrites or deletes it.
     pub(crate) fn required_disk_space(&self) -> DiskSpace {
         match self {
             Action::Put(_)

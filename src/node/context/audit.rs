@@ -233,7 +233,10 @@ impl AuditEvent {
         part
     }
 
-    /// Converts the event to its queued form, formatting the fields that all its lines share.
+    /// Prepares the event for the audit log's queue.
+    ///
+    /// The log has one line for each of the event's keys. The other fields are the same on every
+    /// line, so they are formatted once, here.
     fn to_queued(&self, wall_ms: u64) -> QueuedEvent {
         // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
         // fill the disk by sending huge names.

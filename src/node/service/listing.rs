@@ -38,8 +38,10 @@ use crate::telemetry::OperationKind;
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
 
-/// The memory budget for the reads of all listings, as a multiple of `--max-pending-bytes`. The
-/// factor exceeds 1 because each read reserves its worst-case size.
+/// Limits the memory that concurrent listings may reserve, as a multiple of `--max-pending-bytes`.
+///
+/// Before a listing reads from a replica, it reserves memory for the largest possible response.
+/// Most responses are much smaller, so the limit can exceed `--max-pending-bytes`.
 const READ_MEMORY_FACTOR: usize = 2;
 
 /// Lower bound of the memory budget for the reads of all listings. A read reserves about 1 MiB

@@ -64,9 +64,10 @@ struct Fixture {
     remote_key: Key,
     /// The start time of the sessions of all transactions.
     started_ms: u64,
-    /// Whether the commands of a request are sent as a transaction, in which they never block.
-    /// Outside of a transaction, a node with a full disk could accept a pop but reject its journal
-    /// entry.
+    /// Whether each request is wrapped in `MULTI` and `EXEC`, where commands never block.
+    ///
+    /// Runs that fill a disk need this. A full disk accepts a pop, which frees space, but rejects
+    /// the write that records the pop in the journal. A transaction applies both or neither.
     uses_transactions: bool,
 }
 
@@ -474,8 +475,11 @@ async fn lose_leader_behind_relay(loses_next_target: bool) -> Event {
             non_replicas.push(machine);
         }
     }
-    let (&[leader, follower], &[coordinator]) = (&followers[..], &non_replicas[..]) else {
-        panic!("unexpected placement: followers on {followers:?}, no replica on {non_replicas:?}");
+    let [leader, follower] = followers[..] else {
+        panic!("expected two followers, found {followers:?}");
+    };
+    let [coordinator] = non_replicas[..] else {
+        panic!("expected one machine without a replica, found {non_replicas:?}");
     };
     // The coordinator learns who leads from the first call, and finds it silent during the second.
     fixture.send(coordinator, 0, Request::Push(0)).await;

@@ -26,8 +26,10 @@ pub(super) struct RowChange<'a> {
     pub(super) after: Option<Value>,
 }
 
-/// Returns the lowest level of free disk space at which `changes` are accepted. `rows` must already
-/// reflect the changes.
+/// Returns how full the disk may be for `changes` to be accepted. Changes that add data need more
+/// free space than changes that only move or delete it.
+///
+/// `rows` must already reflect the changes.
 pub(super) fn required_disk_space(
     changes: &[RowChange<'_>],
     rows: &dyn ShardRows,
