@@ -141,6 +141,8 @@ pub(crate) struct PendingRequests {
     awaiting_apply: VecDeque<(LogIndex, PendingRead)>,
     /// Reads that wait for prepared transactions, with the revision at which they were first ready.
     blocked: VecDeque<(Revision, PendingRead)>,
+    /// The number of each user's reads in `blocked`.
+    blocked_shares: Shares,
     next_token: u64,
     /// The size of each user's held and unapplied proposals, in bytes. Created on first use.
     pub(crate) proposal_shares: Option<Slots>,
@@ -271,16 +273,14 @@ impl PendingRequests {
         ready_at: Revision,
         read: PendingRead,
     ) -> Option<PendingRead> {
+        self.blocked_shares.add(read.user(), 1);
         self.blocked.push_back((ready_at, read));
         if self.blocked.len() <= MAX_BLOCKED_READS {
             return None;
         }
-        let mut shares = Shares::default();
-        for (_, read) in &self.blocked {
-            shares.add(read.user(), 1);
-        }
-        let user = shares.largest_user()?;
+        let user = self.blocked_shares.largest_user()?;
         let oldest = self.blocked.iter().position(|(_, read)| read.user() == user)?;
+        self.blocked_shares.remove(user, 1);
         self.blocked.remove(oldest).map(|(_, read)| read)
     }
 
@@ -293,8 +293,11 @@ impl PendingRequests {
         let mut unblocked = Vec::new();
         for (ready_at, read) in std::mem::take(&mut self.blocked) {
             if !table.is_some_and(|table| read.target.is_blocked_by(table, ready_at, time_ms)) {
+                self.blocked_shares.remove(read.user(), 1);
                 unblocked.push(read);
-            } else if !read.requester.has_stopped_waiting() {
+            } else if read.requester.has_stopped_waiting() {
+                self.blocked_shares.remove(read.user(), 1);
+            } else {
                 self.blocked.push_back((ready_at, read));
             }
         }
@@ -431,6 +434,8 @@ mod tests {
         }
         let evicted = block(UserId(2), limit).expect("the table is full");
         assert!(matches!(evicted.requester, Requester::Peer(_, RequestId(1))), "{evicted:?}");
+        assert_eq!(pending.take_unblocked_reads(None, 0).len(), MAX_BLOCKED_READS);
+        assert_eq!(pending.blocked_shares, Shares::default());
     }
 
     #[test]
