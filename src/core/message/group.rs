@@ -60,7 +60,8 @@ pub struct Forward {
 pub enum RelayMode {
     /// The request is for the receiver's own replica.
     Direct,
-    /// The receiver relays the request, unless it is the leader itself.
+    /// The receiver relays the request, unless it is the leader itself. Unlike
+    /// [`RelayMode::ToLeader`], this also works if the sender does not know the current leader.
     ToAnyLeader,
     /// The receiver relays the request if it considers this node the leader, and rejects it
     /// otherwise. The sender therefore knows which node may have executed the request.
