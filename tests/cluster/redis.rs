@@ -9,10 +9,11 @@ mod databases;
 mod differential;
 mod failures;
 mod order;
-pub(crate) mod pubsub;
+mod pubsub;
 mod rejections;
 mod retries;
 mod scripts;
+pub(crate) mod secure_node;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

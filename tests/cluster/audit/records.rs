@@ -9,10 +9,9 @@ use coterie_test_support::harness::{
 };
 use serde_json::Value;
 
-use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
 use crate::grpc::put_text_request;
 use crate::redis::RespConnection;
-use crate::redis::pubsub::start_tls_proxy;
+use crate::redis::secure_node::SecureNode;
 
 const MAX_VALUE_BYTES: usize = 48 << 10;
 
@@ -216,34 +215,16 @@ fn padding_a_script_does_not_hide_a_key() {
 
 #[test]
 fn administrative_commands_and_denials_are_logged_without_an_audited_keyspace() {
-    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
-    let log = cluster.root.path().join("audit");
-    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
-    let mut cluster = start_prepared_cluster_securely(cluster);
-    let node = &cluster.nodes[0];
-    let run = |command: &str| {
-        let arguments: Vec<&str> = command.split(' ').collect();
-        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
-        assert_eq!(code, 0, "{command}: {error}");
-        output.trim().to_owned()
-    };
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let proxy = start_tls_proxy(&runtime, node);
-    let log_in = |user: &str| {
-        let mut connection = RespConnection::open(proxy);
-        let token = run(&format!("token create {user}"));
-        assert_eq!(connection.call(format!("AUTH {token}")), "+OK");
-        connection
-    };
-    let mut admin = log_in("admin");
+    let node = SecureNode::start();
+    let mut admin = node.log_in("admin");
     wait_until("the database is created", WAIT_TIMEOUT, || match admin.pipeline("SET k v") {
         reply if reply == "OK" => Ok(()),
         reply => Err(reply),
     });
-    run("role create app");
-    run("role grant app read,write --keyspace redis-0 --prefix app:");
-    run("user create app --role app");
-    let mut app = log_in("app");
+    node.run("role create app");
+    node.run("role grant app read,write --keyspace redis-0 --prefix app:");
+    node.run("user create app --role app");
+    let mut app = node.log_in("app");
 
     let mut expected = Vec::new();
     for (user, commands, events) in [
@@ -263,9 +244,8 @@ fn administrative_commands_and_denials_are_logged_without_an_audited_keyspace() 
         expected.extend(events.split("; ").map(|event| format!("{user} {event} {outcome}")));
     }
     drop(admin);
-    assert!(cluster.nodes[0].terminate().success());
 
-    let text = fs::read_to_string(log).expect("a log");
+    let text = node.stop();
     let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let events: Vec<Value> = lines.skip_while(|event| event["user"] != "app").collect();
     assert_eq!(summarize(&events, "user event key outcome"), expected, "{text}");
@@ -276,24 +256,13 @@ fn administrative_commands_and_denials_are_logged_without_an_audited_keyspace() 
 
 #[test]
 fn multi_key_write_with_a_denied_key_has_no_effect() {
-    let cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
-    let cluster = start_prepared_cluster_securely(cluster);
-    let node = &cluster.nodes[0];
-    let run = |command: &str| {
-        let arguments: Vec<&str> = command.split(' ').collect();
-        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
-        assert_eq!(code, 0, "{command}: {error}");
-        output.trim().to_owned()
-    };
-    run("keyspace create sharded --mode strong --shards 2");
-    run("role create app");
-    run("role grant app read,write --keyspace default --prefix app:");
-    run("role grant app read,write --keyspace sharded --prefix app:");
-    run("user create app --role app");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let proxy = start_tls_proxy(&runtime, node);
-    let mut app = RespConnection::open(proxy);
-    assert_eq!(app.call(format!("AUTH {}", run("token create app"))), "+OK");
+    let node = SecureNode::start();
+    node.run("keyspace create sharded --mode strong --shards 2");
+    node.run("role create app");
+    node.run("role grant app read,write --keyspace default --prefix app:");
+    node.run("role grant app read,write --keyspace sharded --prefix app:");
+    node.run("user create app --role app");
+    let mut app = node.log_in("app");
 
     // With more than 100 keys, a command is divided by shard.
     let keys: Vec<String> = (0..101).map(|number| format!("app:{number}")).collect();

@@ -1,15 +1,10 @@
 //! Tests of pub/sub and of the script cache, which both use the broadcast between nodes.
 
-use std::net::SocketAddr;
-
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
-use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
 
-use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::redis::secure_node::SecureNode;
 use crate::redis::{RespConnection, RespReply, encode_command};
-use crate::tls::connect_tls;
 
 /// Formats a reply on one line, such as `*[message news hello]`.
 fn render(reply: &RespReply) -> String {
@@ -217,55 +212,18 @@ fn subscriber_that_does_not_read_is_disconnected() {
     assert_eq!(subscriber.read_reply(), "");
 }
 
-/// Accepts plaintext connections, and forwards them to `node` over TLS.
-pub(crate) fn start_tls_proxy(runtime: &Runtime, node: &NodeProcess) -> SocketAddr {
-    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
-    let address = listener.local_addr().expect("a bound socket");
-    let target = node.spec.client_address;
-    let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
-    runtime.spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut server = connect_tls(target, &ca, None).await;
-            tokio::spawn(
-                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
-            );
-        }
-    });
-    address
-}
-
 #[test]
 fn channels_require_grants_on_database_zero() {
-    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
-    let log = cluster.root.path().join("audit");
-    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
-    let mut cluster = start_prepared_cluster_securely(cluster);
-    let node = &cluster.nodes[0];
-    let run = |command: &str| {
-        let arguments: Vec<&str> = command.split(' ').collect();
-        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
-        assert_eq!(code, 0, "{command}: {error}");
-        output.trim().to_owned()
-    };
-    let runtime = Runtime::new().expect("a runtime");
-    let proxy = start_tls_proxy(&runtime, node);
-    let log_in = |user: &str| {
-        let mut connection = RespConnection::open(proxy);
-        assert_eq!(
-            connection.call(format!("AUTH {}", run(&format!("token create {user}")))),
-            "+OK"
-        );
-        connection
-    };
-    let mut admin = log_in("admin");
+    let node = SecureNode::start();
+    let mut admin = node.log_in("admin");
     wait_for_reply(&mut admin, "SET ready 1", "+OK");
-    run("role create chat");
-    run("role grant chat read,write --keyspace redis-0 --prefix chat:");
-    run("user create app --role chat");
-    let mut spy = log_in("admin");
+    node.run("role create chat");
+    node.run("role grant chat read,write --keyspace redis-0 --prefix chat:");
+    node.run("user create app --role chat");
+    let mut spy = node.log_in("admin");
     expect(&mut spy, "SUBSCRIBE secret", &["*[subscribe secret :1]"]);
 
-    let mut app = log_in("app");
+    let mut app = node.log_in("app");
     for denied in [
         "SUBSCRIBE chat:1 secret",
         "PSUBSCRIBE chat*",
@@ -288,13 +246,12 @@ fn channels_require_grants_on_database_zero() {
     expect(&mut app, "PSUBSCRIBE chat:*", &["*[psubscribe chat:* :1]"]);
     expect(&mut admin, "PUBLISH chat:1 allowed", &[":1"]);
     expect_frames(&mut app, &["*[pmessage chat:* chat:1 allowed]"]);
-    run("role revoke chat read --keyspace redis-0 --prefix chat:");
+    node.run("role revoke chat read --keyspace redis-0 --prefix chat:");
     admin.call("PUBLISH chat:1 revoked");
     expect_error(&app.read_reply(), "-NOPERM");
     assert_eq!(app.read_reply(), "");
 
-    assert!(cluster.nodes[0].terminate().success());
-    let log = std::fs::read_to_string(log).expect("an audit log");
+    let log = node.stop();
     let events = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let denials: Vec<Value> =
         events.filter(|event| event["outcome"] == "permission_denied").collect();
