@@ -337,10 +337,15 @@ fn read_digest_page(
         }
         stored => stored?,
     };
-    // A memtable may have a newer version of a corrupt row, which then replaces its entry.
-    page.rows.extend(stored.corrupt_keys.iter().map(|key| (key.clone(), None)));
-    for (key, record) in &stored.rows {
-        page.rows.insert(key.clone(), Some(StateDigest::of_record(keyspace, key, record)));
+    // Collecting sorted rows builds the map without a search for each key.
+    let hashed = stored
+        .rows
+        .iter()
+        .map(|(key, record)| (key.clone(), Some(StateDigest::of_record(keyspace, key, record))));
+    page.rows = hashed.collect();
+    // A memtable may have a newer version of a corrupt row, which then keeps its digest.
+    for key in &stored.corrupt_keys {
+        page.rows.entry(key.clone()).or_insert(None);
     }
     page.last = stored.rows.last().filter(|_| !stored.done).map(|(key, _)| key.clone());
     Ok((page, stored.cost_bytes()))

@@ -7,7 +7,6 @@
 //! If a row is corrupt in the engine, its key is reported even if a memtable has a record for it,
 //! because that record may be older than the corrupt one.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -154,13 +153,23 @@ struct MergedEntry {
     /// The newest intact record, if any. Also `None` if that record is a tombstone or expired value
     /// and is old enough to be purged.
     record: Option<Record>,
-    /// The error for a corrupt engine row. A memtable may still have a newer record.
-    corruption: Option<StoreError>,
+    /// The error for a corrupt engine row. A memtable may still have a newer record. The error is
+    /// boxed because it is rare, and every entry is moved several times.
+    corruption: Option<Box<StoreError>>,
 }
 
 impl MergedEntry {
-    fn merge_record(&mut self, record: Record) {
-        self.record = merge_optional_records(self.record.take(), Some(record));
+    fn intact(record: Record) -> MergedEntry {
+        MergedEntry { record: Some(record), corruption: None }
+    }
+
+    fn corrupt(error: StoreError) -> MergedEntry {
+        MergedEntry { record: None, corruption: Some(Box::new(error)) }
+    }
+
+    fn merge(&mut self, other: MergedEntry) {
+        self.record = merge_optional_records(self.record.take(), other.record);
+        self.corruption = self.corruption.take().or(other.corruption);
     }
 }
 
@@ -189,34 +198,40 @@ impl MergeIter<'_> {
         let MergeIter { store, location, batch_rows, direction, .. } = *self;
         let keys = &self.keys;
         let (tables, include_engine) = layers_to_scan(store, location);
-        let mut merged = BTreeMap::<Key, MergedEntry>::new();
+        let mut merged = Vec::<(Key, MergedEntry)>::new();
         let mut batch_ends = Vec::new();
         for table in tables {
             let page = table.scan_page(location, keys, direction, batch_rows);
             batch_ends.extend(page.reached);
-            for (key, record) in page.rows {
-                merged.entry(key).or_default().merge_record(record);
-            }
+            let rows = page.rows.into_iter();
+            merged.extend(rows.map(|(key, record)| (key, MergedEntry::intact(record))));
         }
         if include_engine {
             let page = store.engine.scan_range(location, keys, direction, batch_rows)?;
             batch_ends.extend(page.reached);
-            for (key, bytes) in page.rows {
-                match record_codec::decode(&key, &bytes) {
-                    Ok(record) => merged.entry(key).or_default().merge_record(record),
-                    Err(source) => {
-                        let corruption = store.report_corrupt_record(location.0, &key, source);
-                        merged.entry(key).or_default().corruption = Some(corruption);
-                    }
-                }
-            }
+            merged.extend(page.rows.into_iter().map(|(key, bytes)| {
+                let entry = record_codec::decode(&key, &bytes)
+                    .map_err(|source| store.report_corrupt_record(location.0, &key, source))
+                    .map_or_else(MergedEntry::corrupt, MergedEntry::intact);
+                (key, entry)
+            }));
         }
+        // The rows of each source are already in order. The stable sort detects such runs and only
+        // merges them, so a batch from a single source takes one comparison per row.
+        merged.sort_by(|(left, _), (right, _)| direction.compare(left, right));
+        merged.dedup_by(|(key, entry), (kept_key, kept)| {
+            let is_same_key = key == kept_key;
+            if is_same_key {
+                kept.merge(std::mem::take(entry));
+            }
+            is_same_key
+        });
         // Discard the keys beyond the earliest key at which a batch ended, because that batch's
         // source may have newer versions of them. The next batch reads them again. Also hide
         // tombstones and expired values that are old enough to be purged.
         let floor = store.reap_floor(location);
         let reached = direction.first_of(batch_ends);
-        merged.retain(|key, entry| {
+        merged.retain_mut(|(key, entry)| {
             entry.record.take_if(|record| floor.can_purge_record(record));
             let is_complete = direction.is_within(key, reached.as_ref());
             is_complete && (entry.record.is_some() || entry.corruption.is_some())
@@ -225,7 +240,7 @@ impl MergeIter<'_> {
         if let Some(reached) = &reached {
             self.keys = self.keys.after(reached, direction);
         }
-        self.batch = direction.iterate(merged.into_iter()).collect::<Vec<_>>().into_iter();
+        self.batch = merged.into_iter();
         self.batch_rows = (2 * batch_rows).min(MAX_BATCH_ROWS);
         Ok(())
     }
@@ -268,7 +283,7 @@ fn list_page(
     for entry in merge_iter.by_ref() {
         let (key, MergedEntry { record, corruption }) = entry?;
         if let Some(error) = corruption.filter(|_| !monotonic || record.is_none()) {
-            return Err(error);
+            return Err(*error);
         }
         let Some(record) = record else { continue };
         bytes += key.0.len() + record.value_len();
