@@ -320,6 +320,9 @@ fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) 
 }
 
 /// Reads and hashes the stored rows of `table` after the key `after`. Blocks on the disk.
+///
+/// Every replica is scanned after it starts, so this is also how the store learns about the
+/// tombstones from before a restart. The tombstone sweep relies on that.
 fn read_digest_page(
     store: &Store,
     group: GroupId,
@@ -329,7 +332,8 @@ fn read_digest_page(
 ) -> Result<(DigestPage, u64), StoreError> {
     let mut page = DigestPage::default();
     let keyspace = table.keyspace(group.keyspace);
-    let stored = match store.scan(group.location_of(keyspace), after, max_bytes) {
+    let location = group.location_of(keyspace);
+    let stored = match store.scan(location, after, max_bytes) {
         // The store gives up after very many corrupt rows. End the scan with one of them.
         Err(StoreError::TooManyCorrupt { key, .. }) => {
             page.rows.insert(key, None);
@@ -337,6 +341,7 @@ fn read_digest_page(
         }
         stored => stored?,
     };
+    store.track_scanned_tombstones(location, &stored.rows);
     // Collecting sorted rows builds the map without a search for each key.
     let hashed = stored
         .rows

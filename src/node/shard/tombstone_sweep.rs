@@ -72,9 +72,12 @@ fn find_due_targets(
     drop(logs);
     let now = local.env.now();
     let is_due = |target: &SweepTarget| {
-        // After a restart, the store learns about a partition's tombstones only from a sweep.
         let location = target.group.location_of(target.keyspace);
-        let Some(summary) = local.store.tombstone_summary(location) else { return true };
+        let Some(summary) = local.store.tombstone_summary(location) else {
+            // After a restart, the verification scan reports the tombstones of keys and elements to
+            // the store. It does not read the sessions, so only a sweep finds theirs.
+            return target.keyspace == KeyspaceId::SESSIONS;
+        };
         let TombstoneSummary { count, oldest: Some(oldest) } = summary else { return false };
         let is_worthwhile =
             |last: &LastSweep| is_sweep_worthwhile(count, last.kept_rows, now.since(last.ended_at));

@@ -40,7 +40,7 @@ pub struct ReapProgress {
     pub after: Option<Key>,
 }
 
-/// The tombstones that the engine holds for a partition.
+/// The known tombstones that the engine holds for a partition. See [`Store::tombstone_summary`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TombstoneSummary {
     /// An upper bound on their number. It includes those overwritten since the last reap scan.
@@ -163,13 +163,33 @@ impl Store {
         self.reap_page(schedule, location, after, max_rows, |record| floor.can_purge_record(record))
     }
 
-    /// Returns what is known about a partition's tombstones in the engine, or `None` if the
-    /// partition has not been scanned since the store was opened. Blocks during a flush.
+    /// Returns what is known about a partition's tombstones in the engine, or `None` if nothing is
+    /// known. Blocks during a flush.
+    ///
+    /// The tombstones that were stored before the store was opened are included only after a reap
+    /// scan, or after they have been passed to [`Store::track_scanned_tombstones`].
     pub fn tombstone_summary(&self, location: KeyspacePartition) -> Option<TombstoneSummary> {
         let schedule = &self.flush_state.lock().reap_schedule;
         match schedule.deadlines.get(&location) {
-            Some(deadline) => deadline.is_complete.then_some(deadline.tombstones),
+            Some(ReapDeadline { tombstones, is_complete, .. }) => {
+                (*is_complete || tombstones.count > 0).then_some(*tombstones)
+            }
             None => schedule.started_empty.then(TombstoneSummary::default),
+        }
+    }
+
+    /// Adds the tombstones among `rows`, which [`Store::scan`] has returned, to the partition's
+    /// [summary](Store::tombstone_summary). If a caller reads all rows after a restart anyway, the
+    /// tombstones then need no scan of their own. Blocks during a flush if `rows` has a tombstone.
+    pub fn track_scanned_tombstones(&self, location: KeyspacePartition, rows: &[(Key, Record)]) {
+        let records = rows.iter().map(|(_, record)| record);
+        let mut tombstones = records.filter(|record| record.value.is_none()).peekable();
+        if tombstones.peek().is_none() {
+            return;
+        }
+        let schedule = &mut self.flush_state.lock().reap_schedule;
+        if !schedule.deadline_mut(location).is_complete {
+            tombstones.for_each(|record| schedule.track_row(location, record));
         }
     }
 
@@ -376,6 +396,40 @@ mod tests {
         let reaped = store.reap_tombstones(LOCATION, None, 10, || Timestamp(10));
         assert_eq!(reaped.map(|progress| (progress.rows, progress.kept_rows)).ok(), Some((1, 2)));
         assert_eq!(store.tombstone_summary(LOCATION), summary(1, 11));
+    }
+
+    #[test]
+    fn tombstones_from_before_a_restart_are_learned_from_any_scan() {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::open(MemoryDisk::new()));
+        let store = Store::new(Arc::clone(&engine)).expect("failed to open the store");
+        publish_row(&store, 1, 10, None);
+        flush_memtable(&store);
+
+        let store = Store::new(engine).expect("failed to reopen the store");
+        let rows = store.scan(LOCATION, None, usize::MAX).expect("scan failed").rows;
+        assert_eq!(store.tombstone_summary(LOCATION), None);
+        store.track_scanned_tombstones(LOCATION, &rows);
+        let one = Some(TombstoneSummary { count: 1, oldest: Some(Timestamp(10)) });
+        assert_eq!(store.tombstone_summary(LOCATION), one);
+
+        // After a reap scan the summary is complete, so later scans must not count the row again.
+        store.reap_tombstones(LOCATION, None, 10, || Timestamp(9)).expect("reap failed");
+        store.track_scanned_tombstones(LOCATION, &rows);
+        assert_eq!(store.tombstone_summary(LOCATION), one);
+    }
+
+    #[test]
+    fn tombstone_that_is_flushed_after_a_restart_is_known_without_a_scan() {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::open(MemoryDisk::new()));
+        let store = Store::new(Arc::clone(&engine)).expect("failed to open the store");
+        publish_row(&store, 1, 10, Some(b"value"));
+        flush_memtable(&store);
+
+        let store = Store::new(engine).expect("failed to reopen the store");
+        publish_row(&store, 2, 20, None);
+        flush_memtable(&store);
+        let one = TombstoneSummary { count: 1, oldest: Some(Timestamp(20)) };
+        assert_eq!(store.tombstone_summary(LOCATION), Some(one));
     }
 
     #[test]

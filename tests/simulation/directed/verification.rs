@@ -269,6 +269,28 @@ fn replica_that_differs_from_the_majority_is_rebuilt() {
     });
 }
 
+/// The sweep does not read a shard after a restart unless the scan has found a tombstone.
+#[test]
+fn tombstone_from_before_a_restart_is_found_by_the_scan_and_swept() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
+        let tombstone = Record::new(fixture.stored(1, 7).expect("stored").version, None);
+        // Delete the key, so that the watermark rises above `tombstone`.
+        let delete = vec![(key(7), Action::Delete)];
+        fixture.node(0).transact(delete, strong_options()).await.expect("nodes are up");
+        let is_swept = || fixture.stored(1, 7).is_none();
+        assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_swept).await);
+        fixture.wait_for_checkpoints().await;
+
+        let location = fixture.group.data_location();
+        fixture.restart_with(&[1], |_, disk| disk.set_record(location, &key(7), Some(&tombstone)));
+        let is_open = || fixture.cluster.session(1).is_some() && fixture.stored(1, 7).is_some();
+        assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_open).await);
+        assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_swept).await);
+        fixture.cluster.shut_down();
+    });
+}
+
 #[test]
 fn scan_is_exact_under_concurrent_writes() {
     assert_detects_planted_bug(PlantedBug::ScanIgnoresConcurrentWrites, async || {
