@@ -50,7 +50,7 @@ pub struct AppliedState {
     pub feed: FeedState,
 }
 
-const FORMAT: Format = Format { name: "the state of a Raft group", version: 5 };
+const FORMAT: Format = Format { name: "the state of a Raft group", version: 6 };
 
 codec_structs! {
     AppliedState {
@@ -189,7 +189,7 @@ mod tests {
                 membership,
                 membership_index: LogIndex(membership_index),
                 session_watermarks: SessionWatermarks::default(),
-                digest: StateDigest { hash: !index, rows: !term, keys: !time_ms },
+                digest: StateDigest { hash: !index, rows: !term, keys: !time_ms, expiring: term },
                 garbage_markers: !revision,
                 tombstones: TombstoneState::default(),
                 feed: FeedState {

@@ -32,13 +32,17 @@ pub struct StateDigest {
     pub rows: u64,
     /// The number of those rows that are the values of user keys.
     pub keys: u64,
+    /// The number of those values that have an expiry time.
+    pub expiring: u64,
 }
 
-codec_structs! { StateDigest { hash, rows, keys } }
+codec_structs! { StateDigest { hash, rows, keys, expiring } }
 
 impl StateDigest {
-    /// The digest of a replica whose stored digest was lost. It matches no set of rows.
-    pub const LOST: StateDigest = StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0, keys: 0 };
+    /// The digest of a replica whose stored digest was lost. It matches no set of rows. Its number
+    /// of expiring values is unknown, so it starts too high to be counted down to zero.
+    pub const LOST: StateDigest =
+        StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0, keys: 0, expiring: 1 << 63 };
 
     /// Returns the digest of the value of a user key, which is empty for a tombstone.
     pub fn of_value(key: &Key, stored: &StoredValue) -> StateDigest {
@@ -54,7 +58,7 @@ impl StateDigest {
                 | u64::from(stored.kind == ValueKind::InlineSet) << 32
                 | u64::from(crc32c::crc32c(value)),
         ]);
-        StateDigest { keys: 1, ..digest }
+        StateDigest { keys: 1, expiring: u64::from(stored.expires_at.is_some()), ..digest }
     }
 
     /// Returns the digest of a value in `keyspace`, which may be internal.
@@ -63,7 +67,7 @@ impl StateDigest {
             return StateDigest::default();
         }
         let digest = StateDigest::of_value(key, stored);
-        if keyspace.is_internal() { StateDigest { keys: 0, ..digest } } else { digest }
+        if keyspace.is_internal() { StateDigest { keys: 0, expiring: 0, ..digest } } else { digest }
     }
 
     /// Returns the digest of the value in a record. It is empty for a tombstone, and for a record
@@ -81,7 +85,7 @@ impl StateDigest {
 
     fn of_fields<const N: usize>(fields: [u64; N]) -> StateDigest {
         let hash = murmur3_64(fields.map(u64::to_le_bytes).as_flattened());
-        StateDigest { hash, rows: 1, keys: 0 }
+        StateDigest { hash, rows: 1, keys: 0, expiring: 0 }
     }
 }
 
@@ -91,7 +95,8 @@ impl Add for StateDigest {
     fn add(self, other: StateDigest) -> StateDigest {
         let hash = self.hash.wrapping_add(other.hash);
         let rows = self.rows.wrapping_add(other.rows);
-        StateDigest { hash, rows, keys: self.keys.wrapping_add(other.keys) }
+        let keys = self.keys.wrapping_add(other.keys);
+        StateDigest { hash, rows, keys, expiring: self.expiring.wrapping_add(other.expiring) }
     }
 }
 
@@ -101,7 +106,8 @@ impl Sub for StateDigest {
     fn sub(self, other: StateDigest) -> StateDigest {
         let hash = self.hash.wrapping_sub(other.hash);
         let rows = self.rows.wrapping_sub(other.rows);
-        StateDigest { hash, rows, keys: self.keys.wrapping_sub(other.keys) }
+        let keys = self.keys.wrapping_sub(other.keys);
+        StateDigest { hash, rows, keys, expiring: self.expiring.wrapping_sub(other.expiring) }
     }
 }
 
@@ -154,5 +160,17 @@ mod tests {
         }
         let tombstone = StoredValue { value: None, ..value };
         assert_eq!(StateDigest::of_value(&key, &tombstone), StateDigest::default());
+    }
+
+    #[test]
+    fn digest_counts_the_user_values_that_expire() {
+        let key = Key::from("key");
+        let permanent = StoredValue { value: Some(Bytes::new()), ..StoredValue::default() };
+        let expiring = StoredValue { expires_at: Some(Expiry(5)), ..permanent.clone() };
+        let expired = StoredValue { value: None, ..expiring.clone() };
+        let digests = [&permanent, &expiring, &expired].map(|it| StateDigest::of_value(&key, it));
+        assert_eq!(digests.map(|digest| digest.expiring), [0, 1, 0]);
+        let sum: StateDigest = digests.into_iter().sum();
+        assert_eq!([sum.expiring, (sum - digests[1]).expiring], [1, 0]);
     }
 }

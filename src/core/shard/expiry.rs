@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::raft::entry::LogPosition;
+use crate::shard::digest::StateDigest;
 use crate::types::{Expiry, Key, KeyspaceId, Row};
 
 /// A key and the time at which its value expires.
@@ -47,9 +48,9 @@ pub struct ExpiryIndex {
     /// proposed log entry. They stay in the index until that entry is applied, because the proposal
     /// may be lost.
     proposed_deletions: Vec<(LogPosition, ExpiryEntry)>,
-    /// Whether the store has been scanned for expiring values. The scan is needed for rows that
-    /// this replica has not applied since it started, such as rows from a snapshot or from before a
-    /// restart.
+    /// Whether the store has been scanned for expiring values, or is known to have had none. The
+    /// scan is needed for rows that this replica has not applied since it started, such as rows
+    /// from a snapshot or from before a restart.
     pub is_scanned: bool,
     /// The earliest and the latest expiry time of the entries that were evicted because the index
     /// was full. Covers only evictions since the start of the last store scan.
@@ -57,6 +58,12 @@ pub struct ExpiryIndex {
 }
 
 impl ExpiryIndex {
+    /// Creates the index of a replica that starts from stored rows with this `digest`. The store
+    /// must be scanned only if some of those rows expire.
+    pub fn for_stored_rows(digest: StateDigest) -> ExpiryIndex {
+        ExpiryIndex { is_scanned: digest.expiring == 0, ..ExpiryIndex::default() }
+    }
+
     /// Updates the index with the rows that an applied log entry changed.
     pub fn on_applied(&mut self, entry: LogPosition, rows: &[Row]) {
         for Row { keyspace, key, record } in rows {

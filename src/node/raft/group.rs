@@ -559,7 +559,7 @@ impl GroupReplica {
         self.recount_applied_log_bytes();
         self.overlay = RowOverlay::new(machine.applied_state().revision);
         self.machine = machine;
-        self.expiry_index = ExpiryIndex::default();
+        self.expiry_index = ExpiryIndex::for_stored_rows(self.machine.applied_state().digest);
         self.fetches.on_snapshot_installed();
         self.installing = false;
         self.is_apply_blocked = false;

@@ -136,7 +136,7 @@ fn build_replica_initial_state(
         }
         loaded => loaded?,
     };
-    let expiry_index = ExpiryIndex::default();
+    let expiry_index = ExpiryIndex::for_stored_rows(machine.applied_state().digest);
     Ok(ReplicaInitialState { id, replica, restored, machine, overlay, expiry_index, installing })
 }
 

@@ -316,6 +316,8 @@ fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) 
     let command = Command::new(Operation::Write(TxnOps::new()));
     if is_corrupt_leader && group.raft.propose(command.encode()).is_ok() {
         _ = reply.send(machine.accept_stored_rows());
+        // A row that the engine has reverted may have an expiry time that the old digest lacked.
+        group.expiry_index.is_scanned = false;
     }
 }
 

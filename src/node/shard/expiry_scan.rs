@@ -4,7 +4,8 @@
 //! on time. That index lacks rows that the running process did not apply from the Raft log, either
 //! because they were written before the process started or because they arrived in a snapshot. A
 //! shard is therefore scanned the first time this node leads it after a start or a snapshot,
-//! not on every leader change.
+//! not on every leader change. The scan is skipped if the shard's digest shows that none of those
+//! rows has a TTL.
 //!
 //! If there are very many expiries, the index keeps only the earliest ones. The shard is
 //! scanned again when the first omitted expiry is reached.

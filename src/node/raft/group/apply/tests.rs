@@ -520,6 +520,24 @@ fn leader_removes_value_once_it_has_expired() {
 }
 
 #[test]
+fn restarted_replica_needs_an_expiry_scan_only_if_a_value_expires() {
+    let needs_scan_after_restart = |replica: &TestReplica| {
+        let id = GroupId::for_test(3);
+        let init =
+            initial_state_for_new_replica(id, ReplicaId(1), Membership::default(), &replica.store);
+        init.unwrap().expiry_index.needs_scan(0)
+    };
+    let mut replica = TestReplica::new();
+    assert!(!needs_scan_after_restart(&replica));
+    replica.propose_operation(expiring_write(KEYSPACE));
+    replica.step_and_write_changes();
+    assert!(needs_scan_after_restart(&replica));
+    replica.group.propose_removal_of_expired_values(1000);
+    replica.step_and_write_changes();
+    assert!(!needs_scan_after_restart(&replica));
+}
+
+#[test]
 fn expiry_index_is_rebuilt_only_after_snapshot() {
     let mut replica = TestReplica::new();
     replica.group.expiry_index.on_scan_event(ExpiryScanEvent::Started);
