@@ -35,6 +35,10 @@ const BYTES_PER_ROW: usize = 256;
 /// The number of in-memory copies of each write: one in the write buffer and one in the log entry.
 const WRITE_COPIES: usize = 2;
 
+/// The index of the secret that seeds a call's random number generator. The secrets that the call
+/// requests follow it.
+const RNG_SECRET_INDEX: u64 = 1;
+
 /// The undo log is compacted only if it is larger than this.
 const MIN_COMPACTED_UNDO_BYTES: usize = 1 << 20;
 
@@ -231,23 +235,12 @@ impl UndoRecord {
     }
 }
 
-/// Derives independent random numbers from a seed without revealing it.
-pub(super) struct SecretGenerator {
-    seed: u128,
-    count: u64,
-}
-
-impl SecretGenerator {
-    pub(super) fn new(seed: u128) -> SecretGenerator {
-        SecretGenerator { seed, count: 0 }
-    }
-
-    pub(super) fn next_secret(&mut self) -> u128 {
-        self.count += 1;
-        let input = [self.seed.to_le_bytes(), u128::from(self.count).to_le_bytes()];
-        let hash = Sha256::digest(input.as_flattened());
-        u128::from_le_bytes(std::array::from_fn(|index| hash.0[index]))
-    }
+/// Derives the random number with this `index` from `seed`. The result reveals neither the seed nor
+/// the number for any other seed or index.
+fn derive_secret(seed: u128, index: u64) -> u128 {
+    let input = [seed.to_le_bytes(), u128::from(index).to_le_bytes()];
+    let hash = Sha256::digest(input.as_flattened());
+    u128::from_le_bytes(std::array::from_fn(|index| hash.0[index]))
 }
 
 /// One call's view of a shard. Reads see the call's own writes, and do not see expired values.
@@ -257,8 +250,10 @@ impl SecretGenerator {
 pub struct ShardTransaction<'a> {
     rows: &'a dyn ShardRows,
     environment: &'a dyn CallEnvironment,
-    secrets: SecretGenerator,
-    rng: SplitMix64,
+    seed: u128,
+    last_secret_index: u64,
+    /// Created on first use, because seeding it takes a hash and few calls need it.
+    rng: Option<SplitMix64>,
     writes: WriteSet,
     undo_log: Vec<UndoRecord>,
     undo_bytes: usize,
@@ -280,13 +275,12 @@ pub struct ShardTransaction<'a> {
 impl<'a> ShardTransaction<'a> {
     /// Starts a transaction. `seed` must be unpredictable and differ between calls.
     pub fn new(rows: &'a dyn ShardRows, environment: &'a dyn CallEnvironment, seed: u128) -> Self {
-        let mut secrets = SecretGenerator::new(seed);
-        let rng = SplitMix64(secrets.next_secret() as u64);
         ShardTransaction {
             rows,
             environment,
-            secrets,
-            rng,
+            seed,
+            last_secret_index: RNG_SECRET_INDEX,
+            rng: None,
             writes: WriteSet::default(),
             undo_log: Vec::new(),
             undo_bytes: 0,
@@ -369,13 +363,15 @@ impl<'a> ShardTransaction<'a> {
 
     /// Returns a random number that cannot be derived from any other random number of the call.
     pub fn next_secret(&mut self) -> u128 {
-        self.secrets.next_secret()
+        self.last_secret_index += 1;
+        derive_secret(self.seed, self.last_secret_index)
     }
 
     /// Returns the call's random number generator. Any one output reveals all other outputs, so use
     /// [`next_secret`](Self::next_secret) for secrets.
     pub fn rng(&mut self) -> &mut SplitMix64 {
-        &mut self.rng
+        let seed = self.seed;
+        self.rng.get_or_insert_with(|| SplitMix64(derive_secret(seed, RNG_SECRET_INDEX) as u64))
     }
 
     /// Returns the value of a key. Requires the read permission.

@@ -21,7 +21,7 @@ use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_by
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::shard::procedure::transaction::{
-    AbortReason, CallEffects, CallEnvironment, CallLimits, SecretGenerator, ShardTransaction,
+    AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
 use crate::shard::procedure::waits::AwaitedKeys;
 use crate::shard::procedure::working_memory::WorkingMemory;
@@ -166,7 +166,7 @@ impl TurnContext {
             context: self,
             rows,
             resources,
-            secrets: SecretGenerator::new(self.seed),
+            call_seed: self.seed,
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
             bytes: 0,
@@ -218,7 +218,9 @@ struct Turn<'a> {
     context: &'a TurnContext,
     rows: &'a dyn ShardRows,
     resources: &'a dyn TurnResources,
-    secrets: SecretGenerator,
+    /// The seed of the latest call. Calls can have consecutive seeds, because they see only hashes
+    /// of them.
+    call_seed: u128,
     /// The writes of the calls so far.
     writes: WriteSet,
     exhausted_keys: BTreeSet<Key>,
@@ -280,7 +282,8 @@ impl Turn<'_> {
         let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
         plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
         let _scope = resources.memory().enter_scope();
-        let mut transaction = ShardTransaction::new(rows, &environment, self.secrets.next_secret());
+        self.call_seed = self.call_seed.wrapping_add(1);
+        let mut transaction = ShardTransaction::new(rows, &environment, self.call_seed);
         // A panic leaves no shared state behind, because a procedure changes only its transaction.
         let execute = AssertUnwindSafe(|| procedure.execute(&call.input, &mut transaction));
         let output = catch_unwind(execute).or(Err(Ok(CallResponse::Failed)))?;
