@@ -4,8 +4,6 @@
 //! `--redis-pipeline-order` is `strict`. A command that spans shards runs on its own, after all
 //! earlier commands and before all later ones.
 
-use std::collections::BTreeMap;
-
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::config::PipelineOrder;
@@ -19,8 +17,12 @@ use crate::database::Database;
 use crate::shard::{self, Attempt, PopOutcomeUnknown};
 use crate::{cross_shard, quorum};
 
-/// The pipeline positions of each shard's units. The shards of one stage run concurrently.
-type Stage = BTreeMap<PartitionId, Vec<usize>>;
+/// The destination of a unit, and its position in the pipeline.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RoutedUnit {
+    shard: PartitionId,
+    position: usize,
+}
 
 /// Executes units, and returns one reply for each. Blocking commands do not wait.
 pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
@@ -30,13 +32,11 @@ pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<Re
     if database.layout.shard_count() > 1 && units.len() > 1 {
         return execute_on_shards(database, units).await;
     }
-    let mut replies = Vec::with_capacity(units.len());
     match units.first().map(|first| (first, find_shard(database, first))) {
-        Some((_, Some(shard))) => shard::execute(database, shard, &units, &mut replies).await,
-        Some((unit, None)) => replies.push(execute_across_shards(database, unit).await),
-        None => {}
+        Some((_, Some(shard))) => shard::execute(database, shard, &units).await,
+        Some((unit, None)) => vec![execute_across_shards(database, unit).await],
+        None => Vec::new(),
     }
-    replies
 }
 
 /// Executes a blocking command without waiting.
@@ -57,18 +57,20 @@ pub(crate) async fn try_blocking(
 async fn execute_on_shards(database: &Database<'_>, mut units: Vec<Unit>) -> Vec<RespValue> {
     let is_strict = database.client.node.config.redis.pipeline_order == PipelineOrder::Strict;
     let mut replies = vec![RespValue::Null; units.len()];
-    let mut stage = Stage::new();
+    // The units whose shards may run concurrently.
+    let mut stage = Vec::<RoutedUnit>::with_capacity(units.len());
     for position in 0..units.len() {
         let shard = find_shard(database, &units[position]);
-        if shard.is_none_or(|shard| is_strict && !stage.contains_key(&shard)) {
-            execute_stage(database, std::mem::take(&mut stage), &mut units, &mut replies).await;
+        if shard.is_none() || is_strict && stage.last().map(|last| last.shard) != shard {
+            execute_stage(database, &mut stage, &mut units, &mut replies).await;
+            stage.clear();
         }
         match shard {
-            Some(shard) => stage.entry(shard).or_default().push(position),
+            Some(shard) => stage.push(RoutedUnit { shard, position }),
             None => replies[position] = execute_across_shards(database, &units[position]).await,
         }
     }
-    execute_stage(database, stage, &mut units, &mut replies).await;
+    execute_stage(database, &mut stage, &mut units, &mut replies).await;
     replies
 }
 
@@ -76,29 +78,35 @@ async fn execute_on_shards(database: &Database<'_>, mut units: Vec<Unit>) -> Vec
 /// The size of a pipeline bounds their number.
 async fn execute_stage(
     database: &Database<'_>,
-    stage: Stage,
+    stage: &mut [RoutedUnit],
     units: &mut [Unit],
     replies: &mut [RespValue],
 ) {
-    // Each shard gets a slice of one vector, which saves an allocation per shard.
-    let mut by_shard = Vec::with_capacity(stage.values().map(Vec::len).sum());
-    for &position in stage.values().flatten() {
+    // Sort by shard and then by position, so that each shard gets a slice of one vector.
+    stage.sort_unstable();
+    let mut by_shard = Vec::with_capacity(stage.len());
+    for routed in stage.iter() {
         let empty = Unit::Command(CommandArguments::new());
-        by_shard.push(std::mem::replace(&mut units[position], empty));
+        by_shard.push(std::mem::replace(&mut units[routed.position], empty));
     }
-    let mut remaining: &[Unit] = &by_shard;
-    let calls = stage.into_iter().map(move |(shard, positions)| {
-        let (batch, rest) = remaining.split_at(positions.len());
-        remaining = rest;
-        async move {
-            let mut replies = Vec::with_capacity(batch.len());
-            shard::execute(database, shard, batch, &mut replies).await;
-            positions.into_iter().zip(replies)
-        }
-    });
-    for (position, reply) in join_all(calls).await.into_iter().flatten() {
-        replies[position] = reply;
+    // The future of a call takes kilobytes. With an exact count, `join_all` allocates them once.
+    let mut batches = Vec::with_capacity(stage.len());
+    let mut start = 0;
+    for group in stage.chunk_by(is_same_shard) {
+        batches.push((group[0].shard, start..start + group.len()));
+        start += group.len();
     }
+    let sorted: &[Unit] = &by_shard;
+    let calls =
+        batches.into_iter().map(|(shard, range)| shard::execute(database, shard, &sorted[range]));
+    let results = join_all(calls).await;
+    for (routed, reply) in stage.iter().zip(results.into_iter().flatten()) {
+        replies[routed.position] = reply;
+    }
+}
+
+fn is_same_shard(left: &RoutedUnit, right: &RoutedUnit) -> bool {
+    left.shard == right.shard
 }
 
 async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValue {

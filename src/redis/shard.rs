@@ -58,13 +58,13 @@ pub(crate) enum Attempt {
 /// reply.
 pub(crate) struct PopOutcomeUnknown;
 
-/// Executes units in order on one shard, and appends one reply for each to `replies`.
+/// Executes units in order on one shard, and returns one reply for each.
 pub(crate) async fn execute(
     database: &Database<'_>,
     shard: PartitionId,
     mut units: &[Unit],
-    replies: &mut Vec<RespValue>,
-) {
+) -> Vec<RespValue> {
+    let mut replies = Vec::new();
     while !units.is_empty() {
         let mut bytes = 0;
         let fitting = units.iter().take_while(|unit| {
@@ -74,6 +74,8 @@ pub(crate) async fn execute(
         let batch = &units[..fitting.count().max(1)];
         let count_before = replies.len();
         match call(database, shard, batch, Duration::ZERO).await {
+            // One call usually executes all units, so its vector is reused.
+            Ok(reply) if replies.is_empty() => replies = reply.replies,
             Ok(reply) => replies.extend(reply.replies),
             Err(error) => replies.extend(batch.iter().map(|unit| match is_read_only(unit) {
                 true => read_error_reply(error.clone()),
@@ -83,6 +85,7 @@ pub(crate) async fn execute(
         // The leader may have stopped early. Continue with the first unit that has no reply.
         units = &units[replies.len() - count_before..];
     }
+    replies
 }
 
 /// Executes one unit on a shard.
@@ -91,9 +94,7 @@ pub(crate) async fn execute_one(
     shard: PartitionId,
     unit: Unit,
 ) -> RespValue {
-    let mut replies = Vec::with_capacity(1);
-    execute(database, shard, &[unit], &mut replies).await;
-    replies.pop().unwrap_or_default()
+    execute(database, shard, &[unit]).await.pop().unwrap_or_default()
 }
 
 /// Like [`execute_one`], but distinguishes a failed call from an error reply by the leader. After a
