@@ -437,7 +437,7 @@ impl<'a> LeaderSearch<'a> {
         // stale cache entry would therefore never be corrected, and every request would take the
         // extra hop.
         let is_up =
-            |node: &NodeId| client.is_reachable(*node) || client.topology.load().up.contains(node);
+            |node: &NodeId| client.topology.load().up.contains(node) || client.is_reachable(*node);
         let known_leader = client.gateway.known_leader_of(group);
         LeaderSearch {
             request,
