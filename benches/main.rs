@@ -24,7 +24,10 @@ enum Benchmark {
     Compare(compare::Args),
     /// Count the work that the nodes do per operation.
     Counters(counters::Args),
-    /// Measure a Redis database: writes, a rate limiter and large collections.
+    /// Run one process of the minimal replicated write that `compare` measures.
+    #[command(hide = true)]
+    MinimalReplica(compare::minimal::Args),
+    /// Measure a Redis database: a rate limiter and large collections.
     Redis(redis::Args),
     /// Measure the latency of local quorums and strong writes with distant regions.
     Regions(regions::Args),
@@ -41,6 +44,7 @@ async fn main() -> Result<()> {
         match benchmark {
             Benchmark::Compare(args) => compare::run(args).await,
             Benchmark::Counters(args) => counters::run(args).await,
+            Benchmark::MinimalReplica(args) => compare::minimal::run(&args),
             Benchmark::Redis(args) => redis::run(args).await,
             Benchmark::Regions(args) => regions::run(args).await,
             Benchmark::Size(args) => size::run(args).await,

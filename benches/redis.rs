@@ -2,7 +2,6 @@
 //!
 //! Each result compares two loads that run alternately, so that both see the same machine:
 //!
-//! * **`SET`**, relative to Valkey with two replicas and `appendfsync always`.
 //! * **The usual rate limiter** on one key, relative to a plain `INCR`.
 //! * **Writes to a large collection**, relative to writes to a collection of ten elements.
 //!
@@ -17,13 +16,11 @@ use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 
 use crate::compare::cluster::Cluster;
-use crate::compare::plan::{DataSet, Product};
+use crate::compare::plan::Product;
 use crate::compare::resp::{Connection, encode_command};
-use crate::process::{find_in_path, wait_until};
+use crate::process::wait_until;
 
 const CONNECTIONS: usize = 50;
-const STRING_KEYS: u64 = 10_000;
-const VALUE_BYTES: usize = 100;
 const SMALL_COLLECTION_LEN: u64 = 10;
 /// The number of elements that one command adds while a collection is filled.
 const FILL_BATCH_LEN: u64 = 1000;
@@ -39,9 +36,6 @@ pub(crate) struct Args {
     /// Measure this `coterie` binary.
     #[arg(long, value_name = "PATH")]
     binary: PathBuf,
-    /// Path of the valkey-server binary. Defaults to the one in PATH.
-    #[arg(long, value_name = "PATH")]
-    valkey: Option<PathBuf>,
     /// Run only these parts, separated by commas.
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<Part>,
@@ -58,7 +52,6 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
-    Set,
     RateLimiter,
     Collections,
 }
@@ -67,16 +60,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let is_selected = |part| args.only.is_empty() || args.only.contains(&part);
     println!("| Load | Baseline | Requests per second | Throughput ratio | CPU per request, µs |");
     println!("|---|---|---|---|---|");
-    if is_selected(Part::Set) {
-        let binary = args.valkey.clone().or_else(|| find_in_path("valkey-server"));
-        let binary = binary.context("valkey-server is not in PATH; pass --valkey or --only")?;
-        let valkey = Database::start(Product::Valkey, &binary).await?;
-        let coterie = Database::start(Product::Coterie, &args.binary).await?;
-        let result = compare(&args, coterie.load(Request::Set), valkey.load(Request::Set)).await?;
-        println!("| `SET` | Valkey | {result} |");
-    }
     if is_selected(Part::RateLimiter) {
-        let coterie = Database::start(Product::Coterie, &args.binary).await?;
+        let coterie = Database::start(&args.binary).await?;
         let baseline = coterie.load(Request::Increment);
         let result = compare(&args, coterie.load(Request::RateLimit), baseline).await?;
         println!("| Rate limiter | `INCR` | {result} |");
@@ -84,7 +69,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     if is_selected(Part::Collections) {
         for kind in CollectionKind::ALL {
             // A new cluster for each kind keeps the results independent of their order.
-            let coterie = Database::start(Product::Coterie, &args.binary).await?;
+            let coterie = Database::start(&args.binary).await?;
             coterie.fill(kind, "small", SMALL_COLLECTION_LEN).await?;
             coterie.fill(kind, "large", args.elements).await?;
             let load = |key| coterie.load(Request::AddAndRemove { kind, key });
@@ -143,17 +128,13 @@ struct Measurement {
 /// Database 0 of a local cluster.
 struct Database {
     cluster: Cluster,
-    /// The servers that accept writes.
     addresses: Vec<SocketAddr>,
 }
 
 impl Database {
-    async fn start(product: Product, binary: &Path) -> Result<Database> {
-        let cluster = Cluster::start(product, binary, DataSet::Small, None).await?;
-        let mut addresses = cluster.addresses();
-        if product == Product::Valkey {
-            addresses.truncate(1);
-        }
+    async fn start(binary: &Path) -> Result<Database> {
+        let cluster = Cluster::start(Product::Coterie, binary, &[]).await?;
+        let addresses = cluster.addresses();
         for &address in &addresses {
             wait_until("the database accepts writes with a TTL", async || {
                 send(&mut Connection::open(address, None).await?, "SET ready 1 EX 3600").await
@@ -233,7 +214,6 @@ async fn send(connection: &mut Connection, commands: &str) -> Result<()> {
 
 #[derive(Clone, Copy)]
 enum Request {
-    Set,
     Increment,
     RateLimit,
     /// Adds a new element, and then removes one, so that the collection keeps its size.
@@ -248,9 +228,6 @@ impl Request {
     fn generate(self) -> Vec<String> {
         let number: u64 = rand::random();
         match self {
-            Request::Set => {
-                vec![format!("SET key:{} {}", number % STRING_KEYS, "x".repeat(VALUE_BYTES))]
-            }
             Request::Increment => vec!["INCR counter".to_owned()],
             Request::RateLimit => vec!["MULTI; INCR rate; EXPIRE rate 60 NX; EXEC".to_owned()],
             Request::AddAndRemove { kind, key } => vec![

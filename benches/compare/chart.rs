@@ -1,11 +1,13 @@
-//! Draws the results of a part as an SVG chart: bars for a closed loop, and lines for an open loop.
+//! Draws the results of a part as an SVG chart: bars for a closed loop, and lines for an open loop
+//! or a sustained run.
 //!
 //! A chart has its own background, because an embedded image cannot know the theme of the page.
 
 use std::collections::BTreeSet;
 
-use crate::compare::plan::{Case, Part, Product, System, format_number};
+use crate::compare::plan::{Case, Engine, Part, Product, System, format_number};
 use crate::compare::results::{Metric, Results, Series};
+use crate::compare::sustained::{Second, SustainedRun};
 
 const WIDTH: f64 = 800.0;
 const MARGIN: f64 = 20.0;
@@ -15,6 +17,10 @@ const PANEL_WIDTH: f64 = (WIDTH - 2.0 * MARGIN) / 2.0;
 const HEADER_HEIGHT: f64 = 72.0;
 const ROW_HEIGHT: f64 = 22.0;
 const LINE_PANEL_HEIGHT: f64 = 250.0;
+/// The horizontal range and the height of a plot over time.
+const TIME_LEFT: f64 = MARGIN + 58.0;
+const TIME_RIGHT: f64 = WIDTH - 2.0 * MARGIN;
+const TIME_PLOT_HEIGHT: f64 = 160.0;
 
 const GRID_STYLE: &str = r##"stroke="#d8dee4""##;
 const BOLD: &str = r#"font-weight="bold""#;
@@ -26,27 +32,27 @@ pub(super) fn draw(results: &Results, part: Part) -> String {
     let mut svg = Svg::default();
     svg.text(MARGIN, 30.0, r#"font-size="16" font-weight="bold""#, part.title());
     let cases = results.cases(part);
-    let height = if part.is_open_loop() {
-        draw_latencies(&mut svg, results, &cases)
-    } else {
-        draw_bars(&mut svg, results, &cases)
+    let height = match part {
+        Part::Latency => draw_latencies(&mut svg, results, &cases),
+        Part::Sustained => draw_timelines(&mut svg, &results.sustained),
+        _ => draw_bars(&mut svg, results, &cases),
     };
     svg.finish(height, part.title())
 }
 
 /// Returns a color of the Okabe-Ito palette, which is distinguishable with color blindness.
 fn color(system: System) -> &'static str {
-    match system {
-        System::Quorum | System::BaselineQuorum => "#0072b2",
-        System::Strong | System::BaselineStrong => "#009e73",
-        System::Etcd => "#e69f00",
-        System::Valkey => "#cc79a7",
+    match system.product {
+        Product::Coterie | Product::Regions | Product::Baseline => "#0072b2",
+        Product::Etcd => "#e69f00",
+        Product::Valkey => "#cc79a7",
+        Product::Minimal => "#009e73",
     }
 }
 
 /// Draws a row of two panels for each case: throughput and CPU time. Returns the chart's height.
 fn draw_bars(svg: &mut Svg, results: &Results, cases: &[&Case]) -> f64 {
-    const LABEL_WIDTH: f64 = 125.0;
+    const LABEL_WIDTH: f64 = 210.0;
     const COLUMN_WIDTH: f64 = (WIDTH - 2.0 * MARGIN - LABEL_WIDTH) / 2.0;
     const MAX_BAR_WIDTH: f64 = COLUMN_WIDTH - 85.0;
     svg.text(MARGIN, 50.0, "", "Median and range of the rounds. Each group has its own scale.");
@@ -72,14 +78,14 @@ fn draw_bars(svg: &mut Svg, results: &Results, cases: &[&Case]) -> f64 {
             for series in all {
                 y += ROW_HEIGHT;
                 if column == 0 {
-                    svg.text(MARGIN, y, "", series.system.name());
+                    svg.text(MARGIN, y, "", &series.system.name());
                 }
                 let Some(spread) = series.spread(metric) else {
                     svg.text(left, y, "", "failed");
                     continue;
                 };
                 let middle = y - 4.0;
-                let opacity = if series.system.product() == Product::Baseline { 0.4 } else { 1.0 };
+                let opacity = if series.system.product == Product::Baseline { 0.4 } else { 1.0 };
                 let color = color(series.system);
                 let bar = format!(r#"stroke="{color}" stroke-width="15" opacity="{opacity}""#);
                 svg.line((left, middle), (x(spread.median), middle), &bar);
@@ -99,10 +105,10 @@ fn draw_latencies(svg: &mut Svg, results: &Results, cases: &[&Case]) -> f64 {
     let all: Vec<&Series> = cases.iter().flat_map(|case| results.series_of(case)).collect();
     let systems: BTreeSet<System> = all.iter().map(|series| series.system).collect();
     for (index, &system) in (0..).zip(&systems) {
-        let x = MARGIN + f64::from(index / 2) * 180.0;
+        let x = MARGIN + f64::from(index / 2) * 240.0;
         let y = HEADER_HEIGHT + 4.0 + f64::from(index % 2) * 18.0;
         svg.line((x, y - 4.0), (x + 28.0, y - 4.0), &line_style(system));
-        svg.text(x + 34.0, y, "", system.name());
+        svg.text(x + 34.0, y, "", &system.name());
     }
     let top = HEADER_HEIGHT + 36.0;
     let metrics = [Metric::ReadP50, Metric::WriteP50, Metric::ReadP99, Metric::WriteP99];
@@ -130,10 +136,8 @@ fn draw_latency_panel(
     let overload_y = top + 36.0;
     let bottom = top + LINE_PANEL_HEIGHT - 50.0;
     let x = LogScale::new(all.iter().map(|series| rate(series)), axis_left + 24.0, right - 30.0);
-    // Extend the vertical axis to whole powers of ten.
-    let exponents = all.iter().filter_map(|series| latency(series)).map(f64::log10);
-    let powers = exponents.flat_map(|exponent| [exponent.floor(), exponent.floor() + 1.0]);
-    let y = LogScale::new(powers.map(|exponent| 10_f64.powf(exponent)), bottom, overload_y + 22.0);
+    let latencies = all.iter().filter_map(|series| latency(series));
+    let y = LogScale::with_whole_powers(latencies, bottom, overload_y + 22.0);
 
     svg.text(axis_left, top + 16.0, BOLD, &format!("{} ({})", metric.name(), metric.unit()));
     svg.text(axis_left - 6.0, overload_y + 4.0, RIGHT_ALIGNED, "overloaded");
@@ -142,10 +146,8 @@ fn draw_latency_panel(
         (right, overload_y),
         r##"stroke="#eef1f4" stroke-width="18""##,
     );
-    for exponent in y.min.round() as i32..=y.max.round() as i32 {
-        let tick = 10_f64.powi(exponent);
-        svg.line((axis_left, y.at(tick)), (right, y.at(tick)), GRID_STYLE);
-        svg.text(axis_left - 6.0, y.at(tick) + 4.0, RIGHT_ALIGNED, &tick.to_string());
+    for tick in y.ticks() {
+        svg.grid_line(axis_left, right, y.at(tick), &tick.to_string());
     }
     let rates: BTreeSet<u32> = all.iter().filter_map(|series| series.case.rate).collect();
     for rate in rates.into_iter().map(f64::from) {
@@ -173,8 +175,82 @@ fn draw_latency_panel(
     }
 }
 
+/// Draws the throughput above the p99 latency, with a line for each run. Returns the chart's height.
+fn draw_timelines(svg: &mut Svg, runs: &[SustainedRun]) -> f64 {
+    for (index, run) in (0..).zip(runs) {
+        let x = MARGIN + f64::from(index) * 100.0;
+        svg.line((x, 50.0), (x + 28.0, 50.0), &engine_style(run.engine));
+        svg.text(x + 34.0, 54.0, "", run.engine.name());
+    }
+    let all: Vec<Second> = runs.iter().flat_map(|run| &run.timeline.seconds).copied().collect();
+    let duration = runs.iter().map(|run| run.timeline.seconds.len()).fold(1, usize::max) as f64;
+
+    let top = HEADER_HEIGHT + 28.0;
+    let bottom = top + TIME_PLOT_HEIGHT;
+    svg.text(TIME_LEFT, top - 14.0, BOLD, "Successful writes per second");
+    let fastest = all.iter().map(|second| second.successes).fold(1, u64::max) as f64;
+    let y = |writes: f64| bottom - writes / fastest * TIME_PLOT_HEIGHT;
+    for tick in linear_ticks(fastest) {
+        let label = if tick < 100.0 { tick.to_string() } else { format_number(tick) };
+        svg.grid_line(TIME_LEFT, TIME_RIGHT, y(tick), &label);
+    }
+    plot_over_time(svg, runs, duration, |second| Some(y(second.successes as f64)));
+
+    let top = bottom + 50.0;
+    let bottom = top + TIME_PLOT_HEIGHT;
+    svg.text(TIME_LEFT, top - 14.0, BOLD, "p99 latency of each second (ms, logarithmic)");
+    let y = LogScale::with_whole_powers(all.iter().filter_map(|second| second.p99_ms), bottom, top);
+    for tick in y.ticks() {
+        svg.grid_line(TIME_LEFT, TIME_RIGHT, y.at(tick), &tick.to_string());
+    }
+    plot_over_time(svg, runs, duration, |second| second.p99_ms.map(|p99_ms| y.at(p99_ms)));
+
+    for tick in linear_ticks(duration) {
+        svg.text(time_to_x(tick, duration), bottom + 17.0, CENTERED, &tick.to_string());
+    }
+    svg.text(f64::midpoint(TIME_LEFT, TIME_RIGHT), bottom + 34.0, CENTERED, "Seconds");
+    bottom + 34.0 + MARGIN
+}
+
+/// Draws a line for each run. It is interrupted in the seconds for which `y` has no coordinate.
+fn plot_over_time(
+    svg: &mut Svg,
+    runs: &[SustainedRun],
+    duration: f64,
+    y: impl Fn(&Second) -> Option<f64>,
+) {
+    for run in runs {
+        let mut points: Vec<Option<Point>> = Vec::new();
+        for (index, second) in run.timeline.seconds.iter().enumerate() {
+            let x = time_to_x(index as f64 + 0.5, duration);
+            points.push(y(second).map(|y| (x, y)));
+        }
+        svg.polyline(&points, &engine_style(run.engine));
+    }
+}
+
+fn time_to_x(seconds: f64, duration: f64) -> f64 {
+    TIME_LEFT + seconds / duration * (TIME_RIGHT - TIME_LEFT)
+}
+
+/// Returns at most seven round numbers from zero to `max`, which must be at least 1.
+fn linear_ticks(max: f64) -> Vec<f64> {
+    let unit = 10_f64.powf((max / 6.0).log10().floor()).max(1.0);
+    let steps = [unit, 2.0 * unit, 5.0 * unit];
+    let step = steps.into_iter().find(|step| max <= 6.0 * step).unwrap_or(10.0 * unit);
+    (0..=(max / step) as u32).map(|index| f64::from(index) * step).collect()
+}
+
+fn engine_style(engine: Engine) -> String {
+    let color = match engine {
+        Engine::Sled => "#0072b2",
+        Engine::Lsm => "#d55e00",
+    };
+    format!(r#"fill="none" stroke="{color}" stroke-width="1.5" stroke-linecap="round""#)
+}
+
 fn line_style(system: System) -> String {
-    let dashes = if system.product() == Product::Baseline { "4 4" } else { "none" };
+    let dashes = if system.product == Product::Baseline { "4 4" } else { "none" };
     format!(r#"stroke="{}" stroke-width="2" stroke-dasharray="{dashes}""#, color(system))
 }
 
@@ -193,6 +269,19 @@ impl LogScale {
         let min = logarithms.iter().copied().reduce(f64::min).unwrap_or_default();
         let max = logarithms.into_iter().fold(min, f64::max);
         LogScale { min, max: if max > min { max } else { min + 1.0 }, start, end }
+    }
+
+    /// Creates a scale that extends to the powers of ten around `values`.
+    fn with_whole_powers(values: impl Iterator<Item = f64>, start: f64, end: f64) -> LogScale {
+        let exponents = values.map(|value| value.log10().floor());
+        let powers = exponents.flat_map(|exponent| [exponent, exponent + 1.0]);
+        LogScale::new(powers.map(|exponent| 10_f64.powf(exponent)), start, end)
+    }
+
+    /// Returns the powers of ten on the scale.
+    fn ticks(&self) -> Vec<f64> {
+        let exponents = self.min.round() as i32..=self.max.round() as i32;
+        exponents.map(|exponent| 10_f64.powi(exponent)).collect()
     }
 
     fn at(&self, value: f64) -> f64 {
@@ -217,10 +306,31 @@ impl Svg {
         self.0.push(format!(r#"<path d="M{x1:.1} {y1:.1}L{x2:.1} {y2:.1}" {style}/>"#));
     }
 
+    /// Draws a horizontal line with a label to its left.
+    fn grid_line(&mut self, left: f64, right: f64, y: f64, label: &str) {
+        self.line((left, y), (right, y), GRID_STYLE);
+        self.text(left - 6.0, y + 4.0, RIGHT_ALIGNED, label);
+    }
+
+    /// Connects the points, with a gap for each `None`.
+    fn polyline(&mut self, points: &[Option<Point>], style: &str) {
+        let mut path = String::new();
+        for segment in points.split(Option::is_none) {
+            for (index, (x, y)) in segment.iter().flatten().enumerate() {
+                // A line of length zero makes an isolated point visible.
+                path += &match index {
+                    0 => format!("M{x:.1} {y:.1}h0"),
+                    _ => format!("L{x:.1} {y:.1}"),
+                };
+            }
+        }
+        self.0.push(format!(r#"<path d="{path}" {style}/>"#));
+    }
+
     /// Draws a dot in the color of a system. It is hollow for the baseline.
     fn marker(&mut self, (x, y): Point, system: System) {
         let color = color(system);
-        let fill = if system.product() == Product::Baseline { "#fff" } else { color };
+        let fill = if system.product == Product::Baseline { "#fff" } else { color };
         let style = format!(r#"fill="{fill}" stroke="{color}" stroke-width="1.5""#);
         self.0.push(format!(r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" {style}/>"#));
     }

@@ -2,28 +2,20 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use coterie_proto::v1;
 use coterie_proto::v1::admin_client::AdminClient;
 use tempfile::TempDir;
-use tonic::transport::Channel;
+use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint};
 
-use crate::compare::cgroup::MemoryCgroup;
 use crate::compare::etcd::EtcdClient;
-use crate::compare::plan::{DataSet, NODES, Product};
-use crate::compare::resp;
+use crate::compare::plan::{KeyspaceKind, NODES, Product, ROUND_TRIP_MS, System};
+use crate::compare::resp::{self, Connection};
 use crate::process::{ServerProcess, free_address, server_command, wait_until};
-
-/// The flags of a Coterie node for the large data set. 256 MiB is the smallest valid limit.
-pub(super) const LARGE_COTERIE_FLAGS: [&str; 2] = ["--engine=lsm", "--memory=256MiB"];
-/// The flags of an etcd member for the large data set. By default, etcd 3.4 keeps 100,000 Raft log
-/// entries in memory, which would exceed the memory limit.
-pub(super) const LARGE_ETCD_FLAGS: [&str; 2] =
-    ["--snapshot-count=1000", "--quota-backend-bytes=8589934592"];
 
 /// A cluster is idle if it uses at most [`MAX_IDLE_CPU`] in an interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_millis(80);
@@ -39,29 +31,21 @@ struct Server {
     address: SocketAddr,
     log: PathBuf,
     process: ServerProcess,
-    /// Declared after `process`, so that it is removed after the process has exited.
-    _cgroup: Option<MemoryCgroup>,
 }
 
 /// The resources that all servers of a cluster have used since they started.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) cpu: Duration,
-    pub(super) disk_read_bytes: u64,
+    pub(super) disk_write_bytes: u64,
 }
 
 impl Cluster {
-    /// Starts a cluster and waits until it is ready. If `memory_limit` is set, each server runs in
-    /// a cgroup with that many bytes.
-    pub(crate) async fn start(
-        product: Product,
-        binary: &Path,
-        data_set: DataSet,
-        memory_limit: Option<u64>,
-    ) -> Result<Cluster> {
+    /// Starts a cluster and waits until it is ready. `flags` are passed to every server.
+    pub(crate) async fn start(product: Product, binary: &Path, flags: &[&str]) -> Result<Cluster> {
         let directory = tempfile::Builder::new().prefix("coterie-bench-").tempdir()?;
         let addresses = || (0..NODES).map(|_| free_address()).collect::<Result<Vec<_>>>();
-        let layout = Layout { clients: addresses()?, peers: addresses()?, data_set };
+        let layout = Layout { clients: addresses()?, peers: addresses()? };
         let mut servers = Vec::new();
         for (index, &address) in layout.clients.iter().enumerate() {
             let data = directory.path().join(index.to_string());
@@ -71,30 +55,65 @@ impl Cluster {
             let mut command = server_command(binary);
             command.args(match product {
                 Product::Coterie | Product::Baseline => layout.coterie_arguments(index, &data),
+                Product::Regions => layout.regions_arguments(index, &data),
                 Product::Etcd => layout.etcd_arguments(index, &data),
                 Product::Valkey => layout.valkey_arguments(index, &data),
+                Product::Minimal => layout.minimal_arguments(index, &data),
             });
-            command.stdout(output.try_clone()?).stderr(output);
-            let cgroup = memory_limit.map(MemoryCgroup::create).transpose()?;
-            let process = ServerProcess::spawn(&mut command)?;
-            if let Some(cgroup) = &cgroup {
-                cgroup.add_process(process.pid())?;
-            }
-            servers.push(Server { address, log, process, _cgroup: cgroup });
+            command.args(flags).stdout(output.try_clone()?).stderr(output);
+            servers.push(Server { address, log, process: ServerProcess::spawn(&mut command)? });
         }
         let mut cluster = Cluster { servers, _directory: directory };
         let ready = match product {
-            Product::Coterie | Product::Baseline => prepare_coterie(&layout.clients).await,
+            Product::Coterie | Product::Regions | Product::Baseline => {
+                create_keyspaces(&layout.clients).await
+            }
             Product::Etcd => wait_for_etcd(&layout.clients).await,
             Product::Valkey => wait_for_valkey(layout.clients[0]).await,
+            Product::Minimal => wait_for_ports(&layout.clients).await,
         };
         cluster.check_running()?;
         ready.map(|()| cluster)
     }
 
-    /// Returns the client addresses. The first is that of Valkey's primary.
+    /// Returns the client addresses of all servers.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.iter().map(|server| server.address).collect()
+    }
+
+    /// Returns the addresses that the callers of a system use. For a Redis database, the first is
+    /// that of the leader.
+    pub(super) async fn entry_points(&self, system: System) -> Result<Vec<SocketAddr>> {
+        let mut addresses = self.addresses();
+        if system.product.is_coterie() && system.keyspace == KeyspaceKind::Database {
+            let node = addresses[0];
+            let find_leader = async || find_database_leader(node).await;
+            let leader = wait_until("the database has a leader", find_leader).await?;
+            addresses.sort_by_key(|address| *address != leader);
+        }
+        // The followers of these products accept no writes, or would add a simulated round trip.
+        if matches!(system.product, Product::Valkey | Product::Minimal | Product::Regions) {
+            addresses.truncate(1);
+        }
+        Ok(addresses)
+    }
+
+    /// Waits until most Coterie nodes are flushing a memtable, or until that is no longer so.
+    pub(super) async fn wait_until_flushing(&self, is_flushing: bool) -> Result<()> {
+        let goal = if is_flushing { "a flush starts" } else { "the flush ends" };
+        wait_until(goal, async || {
+            let mut flushing = 0;
+            for server in &self.servers {
+                let mut admin = connect_admin(server.address).await?;
+                let activities = admin.status(v1::StatusRequest {}).await?.into_inner().activities;
+                let engine = activities.iter().find(|activity| activity.name == "engine");
+                let engine = engine.context("the status does not include the engine")?;
+                flushing += usize::from(engine.state != "idle");
+            }
+            ensure!((flushing > NODES / 2) == is_flushing, "{flushing} nodes are flushing");
+            Ok(())
+        })
+        .await
     }
 
     /// Fails if a server has exited. The other two might still serve requests, at a lower cost.
@@ -113,7 +132,7 @@ impl Cluster {
         let mut usage = Usage::default();
         for server in &self.servers {
             usage.cpu += server.process.cpu_time()?;
-            usage.disk_read_bytes += server.process.proc_field("io", "read_bytes:")?;
+            usage.disk_write_bytes += server.process.proc_field("io", "write_bytes:")?;
         }
         Ok(usage)
     }
@@ -141,6 +160,7 @@ pub(super) fn describe_durability(product: Product) -> &'static str {
             "Three nodes. A write is acknowledged when two replicas have synced it to their WAL. \
              Quorum reads use R = 2, and strong reads are linearizable, without leases"
         }
+        Product::Regions => "The same, with simulated latency between the nodes",
         Product::Baseline => "A previous version of Coterie, with the same settings",
         Product::Etcd => {
             "Three members. A write is acknowledged when two members have synced it to their WAL. \
@@ -151,39 +171,41 @@ pub(super) fn describe_durability(product: Product) -> &'static str {
              when the primary alone has synced it, so a failover can lose it. Reads involve only \
              the primary"
         }
+        Product::Minimal => {
+            "Three processes that only append to a log. A write is acknowledged when the leader \
+             and one follower have synced it"
+        }
     }
 }
 
-/// Returns the number of worker threads of a Coterie node, which shares the cores with two others.
-pub(super) fn coterie_worker_threads() -> usize {
-    (std::thread::available_parallelism().map_or(1, NonZero::get) / NODES).max(1)
-}
-
 /// What the command line of each server is derived from.
+///
+/// The arguments only form the cluster and make Valkey durable. They must not tune any product.
 struct Layout {
     clients: Vec<SocketAddr>,
     peers: Vec<SocketAddr>,
-    data_set: DataSet,
 }
 
 impl Layout {
     fn coterie_arguments(&self, index: usize, data: &Path) -> Vec<String> {
         let mut arguments = vec![
             "serve".to_owned(),
-            "--log-level=warn".to_owned(),
             format!("--name=node-{index}"),
             format!("--data-dir={}", data.display()),
             format!("--listen={}", self.clients[index]),
             format!("--peer-listen={}", self.peers[index]),
             format!("--expected-nodes={NODES}"),
-            format!("--worker-threads={}", coterie_worker_threads()),
         ];
         if index > 0 {
             arguments.push(format!("--seeds={}", self.peers[0]));
         }
-        if self.data_set == DataSet::Large {
-            arguments.extend(LARGE_COTERIE_FLAGS.map(str::to_owned));
-        }
+        arguments
+    }
+
+    fn regions_arguments(&self, index: usize, data: &Path) -> Vec<String> {
+        let mut arguments = self.coterie_arguments(index, data);
+        arguments.push(format!("--region=region-{index}"));
+        arguments.push(format!("--simulated-region-latency={}ms", ROUND_TRIP_MS / 2));
         arguments
     }
 
@@ -191,9 +213,7 @@ impl Layout {
         let members = self.peers.iter().enumerate();
         let members: Vec<String> =
             members.map(|(index, peer)| format!("member-{index}=http://{peer}")).collect();
-        let mut arguments = vec![
-            "--logger=zap".to_owned(),
-            "--log-level=error".to_owned(),
+        vec![
             format!("--name=member-{index}"),
             format!("--data-dir={}", data.join("etcd").display()),
             format!("--listen-client-urls=http://{}", self.clients[index]),
@@ -201,24 +221,32 @@ impl Layout {
             format!("--listen-peer-urls=http://{}", self.peers[index]),
             format!("--initial-advertise-peer-urls=http://{}", self.peers[index]),
             format!("--initial-cluster={}", members.join(",")),
-        ];
-        if self.data_set == DataSet::Large {
-            arguments.extend(LARGE_ETCD_FLAGS.map(str::to_owned));
-        }
-        arguments
+        ]
     }
 
     fn valkey_arguments(&self, index: usize, data: &Path) -> Vec<String> {
         let mut line = format!(
-            "--bind 127.0.0.1 --port {} --appendonly yes --appendfsync always \
-             --repl-diskless-sync-delay 0",
+            "--bind 127.0.0.1 --port {} --appendonly yes --appendfsync always",
             self.clients[index].port()
         );
         if index > 0 {
             line += &format!(" --replicaof 127.0.0.1 {}", self.clients[0].port());
         }
         let data = data.to_string_lossy();
-        line.split(' ').chain(["--save", "", "--dir", &data]).map(str::to_owned).collect()
+        line.split(' ').chain(["--dir", &data]).map(str::to_owned).collect()
+    }
+
+    fn minimal_arguments(&self, index: usize, data: &Path) -> Vec<String> {
+        let mut arguments = vec![
+            "minimal-replica".to_owned(),
+            format!("--data-dir={}", data.display()),
+            format!("--listen={}", self.clients[index]),
+            format!("--peer-listen={}", self.peers[index]),
+        ];
+        if index == 0 {
+            arguments.extend(self.peers[1..].iter().map(|peer| format!("--follower={peer}")));
+        }
+        arguments
     }
 }
 
@@ -250,6 +278,33 @@ pub(crate) async fn prepare_coterie(nodes: &[SocketAddr]) -> Result<()> {
     Ok(())
 }
 
+/// Waits until all nodes are ready, and creates the strong keyspace and Redis database 0.
+async fn create_keyspaces(nodes: &[SocketAddr]) -> Result<()> {
+    prepare_coterie(nodes).await?;
+    wait_until("the first write has created the database", async || {
+        let mut connection = Connection::open(nodes[0], None).await?;
+        connection.call(&[b"SET", b"ready", b"1"]).await.map(drop)
+    })
+    .await
+}
+
+/// Returns the client address of the node that leads Redis database 0.
+async fn find_database_leader(node: SocketAddr) -> Result<SocketAddr> {
+    let request = v1::OwnersRequest {
+        key: "ready".to_owned(),
+        keyspace: KeyspaceKind::Database.name().to_owned(),
+        ..Default::default()
+    };
+    let owners = connect_admin(node).await?.owners(request).await?.into_inner().owners;
+    let leader = owners.iter().find(|owner| owner.role == "leader");
+    Ok(leader.context("there is no leader")?.client_address.parse()?)
+}
+
+/// Returns a channel that connects when it is first used. Coterie and etcd get the same options.
+pub(super) fn grpc_channel(server: SocketAddr) -> Result<Channel> {
+    Ok(Endpoint::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect_lazy())
+}
+
 async fn connect_admin(node: SocketAddr) -> Result<AdminClient<Channel>> {
     Ok(AdminClient::new(Channel::from_shared(format!("http://{node}"))?.connect().await?))
 }
@@ -257,7 +312,8 @@ async fn connect_admin(node: SocketAddr) -> Result<AdminClient<Channel>> {
 /// Waits until every member serves a linearizable read, which requires a leader.
 async fn wait_for_etcd(members: &[SocketAddr]) -> Result<()> {
     for &member in members {
-        let read = async || Ok(EtcdClient::new(member)?.get("ready".to_owned()).await?);
+        let read =
+            async || Ok(EtcdClient::new(grpc_channel(member)?).get("ready".to_owned()).await?);
         wait_until("etcd has a leader", read).await?;
     }
     Ok(())
@@ -270,4 +326,12 @@ async fn wait_for_valkey(primary: SocketAddr) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+async fn wait_for_ports(servers: &[SocketAddr]) -> Result<()> {
+    for &server in servers {
+        let connect = async || Ok(TcpStream::connect(server).await.map(drop)?);
+        wait_until("the server accepts connections", connect).await?;
+    }
+    Ok(())
 }

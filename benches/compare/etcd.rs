@@ -3,13 +3,10 @@
 //! Defines only the messages and fields that the benchmark needs, with their published field
 //! numbers (etcd v3 API, `rpc.proto` and `kv.proto`).
 
-use std::net::SocketAddr;
-
-use anyhow::Result;
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use tonic::client::Grpc;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
@@ -47,10 +44,8 @@ struct PutResponse {}
 pub(super) struct EtcdClient(Grpc<Channel>);
 
 impl EtcdClient {
-    /// Creates a client that connects when it is first used.
-    pub(super) fn new(member: SocketAddr) -> Result<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{member}"))?;
-        Ok(EtcdClient(Grpc::new(endpoint.tcp_nodelay(true).connect_lazy())))
+    pub(super) fn new(member: Channel) -> Self {
+        EtcdClient(Grpc::new(member))
     }
 
     pub(super) async fn put(&mut self, key: String, value: Bytes) -> Result<(), Status> {

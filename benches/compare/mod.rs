@@ -1,47 +1,53 @@
 //! Compares Coterie with etcd and Valkey on this machine: `cargo xtask compare`.
 //!
-//! For each data set, the comparison starts and loads one cluster of each product ([`testbed`]). It
-//! then runs several rounds. In a round, every system runs every case ([`plan`]), one at a time.
-//! The raw [`results`] are saved as JSON after each round, and [`markdown`] and [`chart`] render
-//! them. `docs/performance.md` explains the method.
+//! For each part, the comparison starts and loads new clusters ([`testbed`]), and then runs several
+//! rounds. In a round, the systems of each case ([`plan`]) run it one after the other. The last part
+//! is one long run on each storage engine instead ([`sustained`]). The raw [`results`] are saved as
+//! JSON after each part, and [`markdown`] and [`chart`] render them. `docs/performance.md` explains
+//! the method.
 
-mod cgroup;
 mod chart;
 pub(crate) mod cluster;
 mod etcd;
 mod markdown;
+pub(crate) mod minimal;
 pub(crate) mod plan;
 pub(crate) mod resp;
 mod results;
 mod setup;
+mod sustained;
 mod target;
 mod testbed;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::compare::plan::{Case, DataSet, Part, Product, System};
+use crate::compare::plan::{Case, Engine, KeyOrder, KeyspaceKind, Part, Product, System};
 use crate::compare::results::{FORMAT, ProductInfo, Results};
-use crate::compare::testbed::{Data, Testbed};
+use crate::compare::sustained::SustainedRun;
+use crate::compare::testbed::Testbed;
 use crate::process::find_in_path;
+
+/// Where `.ci/install.sh peers` installs etcd and Valkey.
+const PEERS_DIRECTORY: &str = "target/peers/bin";
 
 /// The options of `cargo xtask compare`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Path of the coterie binary to measure.
-    #[arg(long, required_unless_present = "render")]
+    #[arg(long, value_name = "PATH", required_unless_present = "render")]
     binary: Option<PathBuf>,
-    /// Also measure this previous coterie binary, in the parts `operations` and `latency`.
+    /// Also measure this previous coterie binary, except in the parts `regions` and `sustained`.
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
-    /// Path of the etcd binary. Defaults to the one in PATH.
+    /// Path of the etcd binary. Defaults to the one in target/peers/bin, or else in PATH.
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
-    /// Path of the valkey-server binary. Defaults to the one in PATH.
+    /// Path of the valkey-server binary. Defaults to the one in target/peers/bin, or else in PATH.
     #[arg(long, value_name = "PATH")]
     valkey: Option<PathBuf>,
     /// Write README.md and docs/ in this directory instead of the repository.
@@ -50,46 +56,74 @@ pub(crate) struct Args {
     /// Run only these parts, separated by commas.
     #[arg(long, value_name = "PART", value_delimiter = ',', requires = "output")]
     only: Vec<Part>,
-    /// Check that the comparison works, with one short round and little data.
+    /// Check that the comparison works, with one short round and short sustained runs.
     #[arg(long, requires = "output")]
     quick: bool,
     /// Measure each case this many times.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
     rounds: usize,
     /// Run each measurement for this long.
-    #[arg(long, default_value = "1200ms", default_value_if("quick", "true", "300ms"))]
+    #[arg(long, default_value = "1500ms", default_value_if("quick", "true", "300ms"))]
     duration: humantime::Duration,
     /// Offer these loads in the part `latency`, in operations per second.
-    #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000,30000")]
-    rates: Vec<u32>,
-    /// Offer these loads in the part `large-latency`.
     #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000")]
-    large_rates: Vec<u32>,
-    /// Load this many MiB into each system as the large data set.
-    #[arg(long, default_value_t = 512, default_value_if("quick", "true", "8"))]
-    large_mib: u32,
-    /// Start no further case after this time, and report the rounds that have run.
-    #[arg(long, default_value = "640s")]
-    time_limit: humantime::Duration,
+    rates: Vec<u32>,
+    /// Run the part `sustained` for this long on each engine.
+    #[arg(long, default_value = "10m", default_value_if("quick", "true", "3s"))]
+    sustained_duration: humantime::Duration,
+    /// Run the part `sustained` on these engines.
+    #[arg(long, value_delimiter = ',', default_value = "sled,lsm")]
+    engines: Vec<Engine>,
+    /// Write to this keyspace in the part `sustained`.
+    #[arg(long, default_value = "quorum")]
+    keyspace: KeyspaceKind,
+    /// Write the keys of the part `sustained` in this order.
+    #[arg(long, default_value = "random")]
+    key_order: KeyOrder,
     /// Measure nothing, and write the tables and charts from this results.json.
     #[arg(long, value_name = "FILE")]
     render: Option<PathBuf>,
 }
 
+impl Args {
+    /// Returns the systems that run a case.
+    fn systems(&self, case: &Case) -> Vec<System> {
+        let mut systems = vec![case.subject, case.reference];
+        if self.baseline.is_some() && case.subject.product == Product::Coterie {
+            systems.push(System { product: Product::Baseline, ..case.subject });
+        }
+        systems
+    }
+
+    fn find_binary(&self, product: Product) -> Result<PathBuf> {
+        match product {
+            Product::Coterie | Product::Regions => self.binary.clone().context("pass --binary"),
+            Product::Baseline => self.baseline.clone().context("pass --baseline"),
+            Product::Etcd => self.etcd.clone().map_or_else(|| find_peer("etcd"), Ok),
+            Product::Valkey => self.valkey.clone().map_or_else(|| find_peer("valkey-server"), Ok),
+            Product::Minimal => Ok(env::current_exe()?),
+        }
+    }
+}
+
+fn find_peer(name: &str) -> Result<PathBuf> {
+    let installed = Path::new(PEERS_DIRECTORY).join(name);
+    let binary = if installed.is_file() { Some(installed) } else { find_in_path(name) };
+    binary.with_context(|| format!("{name} was not found; run `bash .ci/install.sh peers`"))
+}
+
+/// Measures and writes the results. Afterward, fails if they include [failures](Results::failures).
 pub(crate) async fn run(args: Args) -> Result<()> {
     let root = args.output.as_deref().unwrap_or(Path::new("."));
     let results = match &args.render {
         Some(path) => read_results(path)?,
-        None => {
-            let mut comparison = Comparison::new(&args, root)?;
-            comparison.measure(Data::SMALL).await?;
-            comparison.measure(Data::large(args.large_mib)).await?;
-            comparison.results
-        }
+        None => Comparison::new(&args, root)?.measure().await?,
     };
     publish(&results, root)?;
-    println!("{}", markdown::readme_section(&results));
+    println!("{}", markdown::results_page(&results));
     eprintln!("wrote {}", root.join("docs/performance/results.md").display());
+    let failures = results.failures();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
 
@@ -97,6 +131,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 struct Comparison<'a> {
     args: &'a Args,
     root: &'a Path,
+    parts: Vec<Part>,
+    /// The binary of every product that the parts need.
     binaries: BTreeMap<Product, PathBuf>,
     started: Instant,
     results: Results,
@@ -104,10 +140,15 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(args: &'a Args, root: &'a Path) -> Result<Self> {
-        ensure!(
-            args.rates.iter().chain(&args.large_rates).all(|rate| *rate > 0),
-            "an offered load must be at least 1"
-        );
+        ensure!(!args.rates.contains(&0), "an offered load must be at least 1");
+        ensure!(args.sustained_duration.as_secs() > 0, "--sustained-duration must be at least 1s");
+        let is_selected = |part: &Part| args.only.is_empty() || args.only.contains(part);
+        let parts: Vec<Part> = Part::ALL.into_iter().filter(is_selected).collect();
+        let mut products = BTreeSet::from([Product::Coterie]);
+        for case in parts.iter().flat_map(|part| part.cases(&args.rates)) {
+            products.extend(args.systems(&case).iter().map(|system| system.product));
+        }
+
         let mut results = Results {
             format: FORMAT,
             date: setup::today(),
@@ -117,44 +158,43 @@ impl<'a> Comparison<'a> {
             ..Results::default()
         };
         let mut binaries = BTreeMap::new();
-        for (product, binary) in [
-            (Product::Coterie, args.binary.clone()),
-            (Product::Baseline, args.baseline.clone()),
-            (Product::Etcd, args.etcd.clone().or_else(|| find_in_path("etcd"))),
-            (Product::Valkey, args.valkey.clone().or_else(|| find_in_path("valkey-server"))),
-        ] {
-            if let Some(binary) = binary {
-                let version = setup::read_version(&binary)?;
-                let durability = cluster::describe_durability(product).to_owned();
-                results.products.insert(product, ProductInfo { version, durability });
-                binaries.insert(product, binary);
-            } else if product != Product::Baseline {
-                let note = format!("{} was not found in `PATH`.", product.name());
-                eprintln!("warning: {note}");
-                results.notes.push(note);
-            }
+        for product in products {
+            let binary = args.find_binary(product)?;
+            let version = match product {
+                Product::Minimal => String::new(),
+                _ => setup::read_version(&binary)?,
+            };
+            let durability = cluster::describe_durability(product).to_owned();
+            results.products.insert(product, ProductInfo { version, durability });
+            binaries.insert(product, binary);
         }
-        Ok(Comparison { args, root, binaries, started: Instant::now(), results })
+        Ok(Comparison { args, root, parts, binaries, started: Instant::now(), results })
     }
 
-    /// Runs all rounds of the selected parts that use a data set.
-    async fn measure(&mut self, data: Data) -> Result<()> {
-        let cases = self.cases(data.set);
-        if cases.is_empty() || !self.has_time_for(data.set, 0) {
-            return Ok(());
-        }
-        let systems: BTreeSet<System> = cases.iter().flat_map(|case| self.systems(case)).collect();
-        let deadline = self.started + *self.args.time_limit;
-        let mut testbed = Testbed::start(data, &systems, &self.binaries, deadline).await;
-        self.results.data_sets.insert(data.set, testbed.describe());
-        for round in 0..self.args.rounds {
-            for (index, case) in cases.iter().enumerate() {
-                if !self.has_time_for(data.set, round) {
-                    return Ok(());
-                }
-                self.measure_case(&mut testbed, case, round, round * cases.len() + index).await;
+    /// Measures the selected parts. An error in one of them does not stop the others.
+    async fn measure(mut self) -> Result<Results> {
+        for part in self.parts.clone() {
+            self.log(part.title());
+            if part == Part::Sustained {
+                self.measure_sustained().await?;
+            } else if let Err(error) = self.measure_cases(part).await {
+                self.record_error(part.title(), &error);
             }
             publish(&self.results, self.root)?;
+        }
+        Ok(self.results)
+    }
+
+    /// Runs all rounds of a part. Fails only if its clusters cannot be started and loaded.
+    async fn measure_cases(&mut self, part: Part) -> Result<()> {
+        let args = self.args;
+        let cases = part.cases(&args.rates);
+        let systems: BTreeSet<System> = cases.iter().flat_map(|case| args.systems(case)).collect();
+        let mut testbed = Testbed::start(&systems, &self.binaries).await?;
+        for round in 0..args.rounds {
+            for (index, case) in cases.iter().enumerate() {
+                self.measure_case(&mut testbed, case, round, round * cases.len() + index).await;
+            }
         }
         Ok(())
     }
@@ -166,7 +206,7 @@ impl<'a> Comparison<'a> {
         round: usize,
         seed: usize,
     ) {
-        let mut systems = self.systems(case);
+        let mut systems = self.args.systems(case);
         // Alternate the order, so that no system always runs in the wake of the same other one.
         if round % 2 == 1 {
             systems.reverse();
@@ -179,39 +219,37 @@ impl<'a> Comparison<'a> {
                 Ok(done) => format!("{:.0} ops/s, {:.1} µs of CPU", done.per_second, done.cpu_us),
                 Err(error) => format!("FAILED: {error}"),
             };
-            let seconds = self.started.elapsed().as_secs();
-            let name = case.full_name();
-            eprintln!("{seconds:>4} s  round {}, {name}, {}: {outcome}", round + 1, system.name());
+            self.log(&format!("round {}, {}, {}: {outcome}", round + 1, case.name, system.name()));
             self.results.record(case, system, result);
         }
     }
 
-    fn cases(&self, data_set: DataSet) -> Vec<Case> {
-        let Args { only, rates, large_rates, .. } = self.args;
-        let rates = if data_set == DataSet::Small { rates } else { large_rates };
-        let is_selected = |part: &Part| only.is_empty() || only.contains(part);
-        let parts = Part::ALL.into_iter().filter(|part| part.data_set() == data_set);
-        parts.filter(is_selected).flat_map(|part| part.cases(rates)).collect()
-    }
-
-    /// Returns the systems of a case for which there is a binary.
-    fn systems(&self, case: &Case) -> Vec<System> {
-        let systems = case.systems().iter().copied();
-        systems.filter(|system| self.binaries.contains_key(&system.product())).collect()
-    }
-
-    /// Returns whether there is time left. If not, records where the run stopped.
-    fn has_time_for(&mut self, data_set: DataSet, round: usize) -> bool {
-        let has_time = self.started.elapsed() < *self.args.time_limit;
-        if !has_time {
-            let size = if data_set == DataSet::Small { "small" } else { "large" };
-            self.results.notes.push(format!(
-                "The time limit ended round {} of the {size} data set, so some of its cases have \
-                 fewer rounds.",
-                round + 1
-            ));
+    /// Runs the sustained load on each engine. Fails only if the results cannot be written.
+    async fn measure_sustained(&mut self) -> Result<()> {
+        let args = self.args;
+        let binary = args.find_binary(Product::Coterie)?;
+        let seconds = args.sustained_duration.as_secs() as usize;
+        for &engine in &args.engines {
+            self.log(engine.name());
+            let measuring =
+                SustainedRun::measure(&binary, engine, args.keyspace, args.key_order, seconds);
+            match measuring.await {
+                Ok(run) => self.results.sustained.push(run),
+                Err(error) => self.record_error(engine.name(), &error),
+            }
+            publish(&self.results, self.root)?;
         }
-        has_time
+        Ok(())
+    }
+
+    fn record_error(&mut self, name: &str, error: &anyhow::Error) {
+        let message = format!("{name}: {error:#}");
+        self.log(&format!("FAILED: {message}"));
+        self.results.errors.push(message);
+    }
+
+    fn log(&self, message: &str) {
+        eprintln!("{:>4} s  {message}", self.started.elapsed().as_secs());
     }
 }
 

@@ -1,15 +1,23 @@
-//! What the comparison measures: the systems, the data sets, and the cases of each part.
+//! What the comparison measures: the systems, and the cases of each part.
 
 use serde::{Deserialize, Serialize};
 
 /// Number of servers in every cluster.
 pub(super) const NODES: usize = 3;
+/// Number of keys that the cases read and write.
+pub(super) const KEYS: u64 = 10_000;
+pub(super) const KEY_BYTES: usize = 16;
+pub(super) const VALUE_BYTES: usize = 100;
 /// Number of commands that a pipelining connection sends before it reads their replies.
 pub(super) const PIPELINE_DEPTH: u64 = 16;
+/// The simulated round trip between the nodes of [`Product::Regions`].
+pub(super) const ROUND_TRIP_MS: u32 = 20;
 /// The exponent of the Zipfian key distribution, as in YCSB.
 const ZIPFIAN_SKEW: f64 = 0.99;
 /// Number of callers in a closed loop, unless the case's name has another number.
 const CALLERS: usize = 64;
+/// The default number of connections of `redis-benchmark`.
+const REDIS_CALLERS: usize = 50;
 /// Maximum number of requests in flight in an open loop. Further requests wait, and that time
 /// counts as latency.
 const OPEN_LOOP_CALLERS: usize = 1024;
@@ -19,112 +27,202 @@ const OPEN_LOOP_CALLERS: usize = 1024;
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Product {
     Coterie,
+    /// Coterie with each node in its own region.
+    Regions,
     /// A previous version of Coterie.
     Baseline,
     Etcd,
     Valkey,
+    /// A program that only sends and syncs each write.
+    Minimal,
 }
 
 impl Product {
     pub(super) fn name(self) -> &'static str {
         match self {
             Product::Coterie => "Coterie",
+            Product::Regions => "Coterie in three regions",
             Product::Baseline => "Baseline",
             Product::Etcd => "etcd",
             Product::Valkey => "Valkey",
+            Product::Minimal => "Minimal replicated write",
         }
+    }
+
+    pub(super) fn is_coterie(self) -> bool {
+        matches!(self, Product::Coterie | Product::Regions | Product::Baseline)
     }
 }
 
-/// A system under test. One Coterie cluster serves both of its kinds of keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A storage engine of Coterie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum System {
-    Quorum,
-    Strong,
-    BaselineQuorum,
-    BaselineStrong,
-    Etcd,
-    Valkey,
+pub(super) enum Engine {
+    Sled,
+    Lsm,
 }
 
-impl System {
+impl Engine {
     pub(super) fn name(self) -> &'static str {
         match self {
-            System::Quorum => "Coterie quorum",
-            System::Strong => "Coterie strong",
-            System::BaselineQuorum => "Baseline quorum",
-            System::BaselineStrong => "Baseline strong",
-            System::Etcd => "etcd",
-            System::Valkey => "Valkey",
-        }
-    }
-
-    pub(super) fn product(self) -> Product {
-        match self {
-            System::Quorum | System::Strong => Product::Coterie,
-            System::BaselineQuorum | System::BaselineStrong => Product::Baseline,
-            System::Etcd => Product::Etcd,
-            System::Valkey => Product::Valkey,
-        }
-    }
-
-    /// Returns the Coterie keyspace, or `None` for another product.
-    pub(super) fn keyspace(self) -> Option<&'static str> {
-        match self {
-            System::Quorum | System::BaselineQuorum => Some("default"),
-            System::Strong | System::BaselineStrong => Some("strong"),
-            System::Etcd | System::Valkey => None,
-        }
-    }
-
-    /// Returns the systems that this one is compared with.
-    pub(super) fn rivals(self) -> &'static [System] {
-        match self {
-            System::Quorum => &[System::Etcd, System::Valkey, System::BaselineQuorum],
-            System::Strong => &[System::Etcd, System::Valkey, System::BaselineStrong],
-            _ => &[],
+            Engine::Sled => "sled",
+            Engine::Lsm => "LSM",
         }
     }
 }
 
-/// The data that the clusters hold. Each data set gets new clusters.
+/// The order in which a sustained run writes its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum KeyOrder {
+    Random,
+    Ascending,
+}
+
+impl KeyOrder {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            KeyOrder::Random => "random",
+            KeyOrder::Ascending => "ascending",
+        }
+    }
+}
+
+/// One of the three keyspaces of every Coterie cluster.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum KeyspaceKind {
+    /// The keyspace `default`.
+    Quorum,
+    /// A strong keyspace with the default number of shards.
+    Strong,
+    /// Redis database 0, which is a strong keyspace with one shard.
+    Database,
+}
+
+impl KeyspaceKind {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            KeyspaceKind::Quorum => "quorum keyspace",
+            KeyspaceKind::Strong => "strong keyspace",
+            KeyspaceKind::Database => "Redis database",
+        }
+    }
+
+    /// Returns the name of the keyspace in the cluster.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            KeyspaceKind::Quorum => "default",
+            KeyspaceKind::Strong => "strong",
+            KeyspaceKind::Database => "redis-0",
+        }
+    }
+
+    /// Returns the argument of `SELECT`, or `None` if a new Redis connection needs none.
+    pub(super) fn selector(self) -> Option<&'static str> {
+        (self != KeyspaceKind::Database).then_some(self.name())
+    }
+}
+
+/// How the callers send their operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum DataSet {
-    /// Fits in memory.
-    Small,
-    /// Does not fit in memory.
-    Large,
+pub(super) enum ClientKind {
+    /// One gRPC call per operation. The callers share one connection to each server.
+    Grpc,
+    /// Coterie's Rust client, which combines concurrent operations into one message.
+    Batching,
+    /// The Redis protocol, with a connection for each caller.
+    Resp,
 }
 
-/// A group of cases with its own tables and chart.
+/// A system under test, and how it is accessed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct System {
+    pub(super) product: Product,
+    /// The Coterie keyspace. For another product, the keyspace that resembles it.
+    pub(super) keyspace: KeyspaceKind,
+    pub(super) client: ClientKind,
+    /// Whether the nodes flush a full memtable during each measurement.
+    pub(super) is_flushing: bool,
+}
+
+const STRONG: System = System::new(Product::Coterie, KeyspaceKind::Strong, ClientKind::Grpc);
+const BATCHING: System = System { client: ClientKind::Batching, ..STRONG };
+const ETCD: System = System { product: Product::Etcd, ..STRONG };
+const DATABASE: System = System::new(Product::Coterie, KeyspaceKind::Database, ClientKind::Resp);
+const QUORUM_RESP: System = System { keyspace: KeyspaceKind::Quorum, ..DATABASE };
+const STRONG_RESP: System = System { keyspace: KeyspaceKind::Strong, ..DATABASE };
+const FLUSHING: System = System { is_flushing: true, ..QUORUM_RESP };
+const VALKEY: System = System { product: Product::Valkey, ..DATABASE };
+const MINIMAL: System = System { product: Product::Minimal, ..DATABASE };
+const REGIONS_RESP: System = System { product: Product::Regions, ..DATABASE };
+const REGIONS_GRPC: System = System { client: ClientKind::Grpc, ..REGIONS_RESP };
+
+impl System {
+    const fn new(product: Product, keyspace: KeyspaceKind, client: ClientKind) -> System {
+        System { product, keyspace, client, is_flushing: false }
+    }
+
+    pub(super) fn name(self) -> String {
+        let product = self.product.name();
+        let keyspace = self.keyspace.label();
+        match (self.product, self.client) {
+            (Product::Etcd | Product::Valkey | Product::Minimal, _) => product.to_owned(),
+            (Product::Regions, ClientKind::Resp) => "Coterie, Redis protocol".to_owned(),
+            (Product::Regions, _) => "Coterie, gRPC".to_owned(),
+            _ if self.is_flushing => format!("{product} {keyspace}, flushing"),
+            _ => format!("{product} {keyspace}"),
+        }
+    }
+}
+
+/// A section of the results, which is measured on new clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Part {
-    /// Only reads or only writes, with uniform keys.
+    /// Writes and linearizable reads, compared with etcd.
     Operations,
-    /// The YCSB workloads A, B and C.
+    /// The latency of one client, compared with etcd and a minimal replicated write.
+    OneClient,
+    /// The YCSB workloads A and B, compared with etcd.
     Ycsb,
-    /// Latency against offered load.
+    /// Latency against offered load, compared with etcd.
     Latency,
-    /// `ycsb` with data that does not fit in memory.
-    LargeYcsb,
-    /// `latency` with data that does not fit in memory.
-    LargeLatency,
+    /// The Redis protocol, compared with Valkey.
+    Redis,
+    /// Redis writers and gRPC writers, with distant replicas.
+    Regions,
+    /// Cached reads with and without a memtable flush.
+    Flush,
+    /// Unthrottled writes of new keys, on each storage engine.
+    Sustained,
 }
 
 impl Part {
-    pub(super) const ALL: [Part; 5] =
-        [Part::Operations, Part::Ycsb, Part::Latency, Part::LargeYcsb, Part::LargeLatency];
+    pub(super) const ALL: [Part; 8] = [
+        Part::Operations,
+        Part::OneClient,
+        Part::Ycsb,
+        Part::Latency,
+        Part::Redis,
+        Part::Regions,
+        Part::Flush,
+        Part::Sustained,
+    ];
 
     pub(super) fn title(self) -> &'static str {
         match self {
-            Part::Operations => "Single operations",
-            Part::Ycsb => "YCSB, data in memory",
-            Part::Latency => "Latency against offered load, data in memory",
-            Part::LargeYcsb => "YCSB, large data",
-            Part::LargeLatency => "Latency against offered load, large data",
+            Part::Operations => "Writes and linearizable reads",
+            Part::OneClient => "One client",
+            Part::Ycsb => "YCSB",
+            Part::Latency => "Latency against offered load",
+            Part::Redis => "Redis protocol",
+            Part::Regions => "Distant replicas",
+            Part::Flush => "Reads during a flush",
+            Part::Sustained => "Sustained writes",
         }
     }
 
@@ -132,101 +230,111 @@ impl Part {
     pub(super) fn chart_file(self) -> &'static str {
         match self {
             Part::Operations => "performance-operations.svg",
+            Part::OneClient => "performance-one-client.svg",
             Part::Ycsb => "performance-ycsb.svg",
             Part::Latency => "performance-latency.svg",
-            Part::LargeYcsb => "performance-large-ycsb.svg",
-            Part::LargeLatency => "performance-large-latency.svg",
+            Part::Redis => "performance-redis.svg",
+            Part::Regions => "performance-regions.svg",
+            Part::Flush => "performance-flush.svg",
+            Part::Sustained => "performance-sustained.svg",
         }
-    }
-
-    pub(super) fn data_set(self) -> DataSet {
-        match self {
-            Part::Operations | Part::Ycsb | Part::Latency => DataSet::Small,
-            Part::LargeYcsb | Part::LargeLatency => DataSet::Large,
-        }
-    }
-
-    pub(super) fn is_open_loop(self) -> bool {
-        matches!(self, Part::Latency | Part::LargeLatency)
     }
 
     /// Returns the cases of this part. `rates` are the offered loads of an open loop.
     pub(super) fn cases(self, rates: &[u32]) -> Vec<Case> {
-        let case = |name: &str, read_ratio| Case {
+        let write = |name: &str, subject: System, reference: System| Case {
             part: self,
             name: name.to_owned(),
-            read_ratio,
+            subject,
+            reference,
+            read_ratio: 0.0,
             callers: CALLERS,
-            is_pipelined: false,
+            pipeline_depth: 1,
             rate: None,
+            is_in_readme: false,
+        };
+        let read = |name: &str, subject: System, reference: System| Case {
+            read_ratio: 1.0,
+            ..write(name, subject, reference)
         };
         match self {
             Part::Operations => vec![
-                Case { is_pipelined: true, ..case("Pipelined SET", 0.0) },
-                Case { is_pipelined: true, ..case("Pipelined GET", 1.0) },
-                case("PUT, 64 callers", 0.0),
-                case("GET, 64 callers", 1.0),
-                Case { callers: 1024, ..case("PUT, 1,024 callers", 0.0) },
-                Case { callers: 1024, ..case("GET, 1,024 callers", 1.0) },
+                write("PUT, 64 callers", STRONG, ETCD).in_readme(),
+                read("GET, 64 callers", STRONG, ETCD).in_readme(),
+                write("PUT, 64 callers, only Coterie batches", BATCHING, ETCD).in_readme(),
+                read("GET, 64 callers, only Coterie batches", BATCHING, ETCD),
             ],
-            Part::Ycsb | Part::LargeYcsb => vec![
-                case("YCSB A (50% reads)", 0.5),
-                case("YCSB B (95% reads)", 0.95),
-                case("YCSB C (only reads)", 1.0),
+            Part::OneClient => vec![
+                write("PUT, 1 caller", STRONG, ETCD).with_callers(1).in_readme(),
+                read("GET, 1 caller", STRONG, ETCD).with_callers(1),
+                write("Quorum SET, 1 caller", QUORUM_RESP, MINIMAL).with_callers(1),
+                write("Database SET, 1 caller", DATABASE, MINIMAL).with_callers(1),
             ],
-            Part::Latency | Part::LargeLatency => {
+            Part::Ycsb => vec![
+                Case { read_ratio: 0.5, ..write("YCSB A (50% reads)", STRONG, ETCD) },
+                Case { read_ratio: 0.95, ..write("YCSB B (95% reads)", STRONG, ETCD) },
+            ],
+            Part::Latency => {
                 let at_rate = |&rate: &u32| Case {
-                    rate: Some(rate),
+                    read_ratio: 0.5,
                     callers: OPEN_LOOP_CALLERS,
-                    ..case(&format!("{} offered", format_number(rate.into())), 0.5)
+                    rate: Some(rate),
+                    ..write(&format!("{} offered", format_number(rate.into())), STRONG, ETCD)
                 };
                 rates.iter().map(at_rate).collect()
             }
+            Part::Redis => vec![
+                write("SET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS).in_readme(),
+                read("GET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS),
+                write("Pipelined quorum SET", QUORUM_RESP, VALKEY).pipelined().in_readme(),
+                read("Pipelined quorum GET", QUORUM_RESP, VALKEY).pipelined(),
+                write("Pipelined sharded SET", STRONG_RESP, VALKEY).pipelined(),
+                read("Pipelined sharded GET", STRONG_RESP, VALKEY).pipelined(),
+            ],
+            Part::Regions => {
+                vec![write("50 writers", REGIONS_RESP, REGIONS_GRPC).with_callers(REDIS_CALLERS)]
+            }
+            Part::Flush => vec![read("Pipelined GET", FLUSHING, QUORUM_RESP).pipelined()],
+            // This part is one long run for each engine, without rounds.
+            Part::Sustained => Vec::new(),
         }
     }
 }
 
-/// A workload that each of its systems runs once per round.
+/// A workload that two systems run once per round.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Case {
     pub(super) part: Part,
     pub(super) name: String,
+    /// The numerator of the case's ratios.
+    pub(super) subject: System,
+    /// The system that the subject is compared with.
+    pub(super) reference: System,
     pub(super) read_ratio: f64,
     pub(super) callers: usize,
-    /// Whether each caller pipelines RESP commands over its own connection. Otherwise, all callers
-    /// share one client.
-    pub(super) is_pipelined: bool,
+    /// Number of Redis commands that each caller sends at a time.
+    pub(super) pipeline_depth: u64,
     /// The offered load in operations per second, or `None` for a closed loop.
     pub(super) rate: Option<u32>,
+    pub(super) is_in_readme: bool,
 }
 
 impl Case {
-    /// Returns the systems that run this case. Neighbors in the list run one after the other, so
-    /// the closest rivals are adjacent.
-    pub(super) fn systems(&self) -> &'static [System] {
-        use System::{BaselineQuorum, BaselineStrong, Etcd, Quorum, Strong, Valkey};
-        match self.part {
-            Part::Operations if self.is_pipelined => {
-                &[BaselineQuorum, Quorum, Valkey, Strong, BaselineStrong]
-            }
-            Part::Operations => &[BaselineStrong, Strong, Etcd],
-            Part::Ycsb => &[Valkey, Quorum, Strong, Etcd],
-            Part::Latency => &[Valkey, Quorum, BaselineQuorum, BaselineStrong, Strong, Etcd],
-            Part::LargeYcsb | Part::LargeLatency => &[Quorum, Strong, Etcd],
-        }
+    fn with_callers(self, callers: usize) -> Case {
+        Case { callers, ..self }
+    }
+
+    fn pipelined(self) -> Case {
+        Case { pipeline_depth: PIPELINE_DEPTH, ..self }
+    }
+
+    fn in_readme(self) -> Case {
+        Case { is_in_readme: true, ..self }
     }
 
     /// Returns the skew of the key distribution, or `None` if it is uniform.
     pub(super) fn skew(&self) -> Option<f64> {
-        (self.part != Part::Operations).then_some(ZIPFIAN_SKEW)
-    }
-
-    /// Returns the name with enough context to be understood outside the tables of its part.
-    pub(super) fn full_name(&self) -> String {
-        match self.part.data_set() {
-            DataSet::Small => self.name.clone(),
-            DataSet::Large => format!("{}, large data", self.name),
-        }
+        matches!(self.part, Part::Ycsb | Part::Latency).then_some(ZIPFIAN_SKEW)
     }
 }
 
@@ -246,6 +354,28 @@ pub(super) fn format_number(number: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn etcd_is_compared_only_with_strong_keyspaces() {
+        let cases = Part::ALL.into_iter().flat_map(|part| part.cases(&[100]));
+        for case in cases.filter(|case| case.reference.product == Product::Etcd) {
+            assert_eq!(case.subject.keyspace, KeyspaceKind::Strong, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn cases_with_unequal_clients_are_labeled_and_come_last() {
+        for part in Part::ALL {
+            let cases = part.cases(&[100]);
+            let is_unequal = |case: &Case| {
+                !case.reference.product.is_coterie() && case.subject.client != case.reference.client
+            };
+            assert!(cases.iter().map(is_unequal).is_sorted(), "{part:?}");
+            for case in &cases {
+                assert_eq!(is_unequal(case), case.name.contains("only Coterie"), "{case:?}");
+            }
+        }
+    }
 
     #[test]
     fn numbers_have_three_significant_digits() {

@@ -1,18 +1,12 @@
-//! Minimal RESP2 clients: a connection for explicit pipelines, and one that many callers share.
+//! A minimal RESP2 client.
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, bail, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 
-/// Capacity of the queues of a shared connection. It covers one command from each caller.
-const MAX_QUEUED_COMMANDS: usize = 1024;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// Appends a command to `buffer`.
@@ -30,13 +24,14 @@ pub(crate) fn encode_command(buffer: &mut Vec<u8>, arguments: &[&[u8]]) {
 pub(super) async fn replication_info(server: SocketAddr) -> Result<String> {
     let mut connection = Connection::open(server, None).await?;
     connection.call(&[b"INFO", b"replication"]).await?;
-    Ok(String::from_utf8(connection.reader.buffer)?)
+    Ok(String::from_utf8(connection.buffer)?)
 }
 
 /// A connection with one user.
 pub(crate) struct Connection {
-    reader: ReplyReader,
-    writer: OwnedWriteHalf,
+    stream: BufReader<TcpStream>,
+    /// The contents of the last reply, if it was a bulk string.
+    buffer: Vec<u8>,
 }
 
 impl Connection {
@@ -44,17 +39,15 @@ impl Connection {
     pub(crate) async fn open(server: SocketAddr, keyspace: Option<&str>) -> Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
-        let (reader, writer) = stream.into_split();
-        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, reader);
-        let reader = ReplyReader { stream, buffer: Vec::new() };
-        let mut connection = Connection { reader, writer };
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let mut connection = Connection { stream, buffer: Vec::new() };
         if let Some(keyspace) = keyspace {
             connection.call(&[b"SELECT", keyspace.as_bytes()]).await?;
         }
         Ok(connection)
     }
 
-    async fn call(&mut self, arguments: &[&[u8]]) -> Result<bool> {
+    pub(super) async fn call(&mut self, arguments: &[&[u8]]) -> Result<bool> {
         let mut command = Vec::new();
         encode_command(&mut command, arguments);
         self.pipeline(&command, 1).await
@@ -62,27 +55,30 @@ impl Connection {
 
     /// Sends `count` encoded commands and reads their replies. Returns `false` if any is null.
     pub(crate) async fn pipeline(&mut self, commands: &[u8], count: u64) -> Result<bool> {
-        self.writer.write_all(commands).await?;
+        self.send(commands).await?;
         let mut all_found = true;
         for _ in 0..count {
-            all_found &= self.reader.read().await?;
+            all_found &= self.read().await?;
         }
         Ok(all_found)
     }
-}
 
-struct ReplyReader {
-    stream: BufReader<OwnedReadHalf>,
-    /// The contents of the last reply, if it was a bulk string.
-    buffer: Vec<u8>,
-}
+    /// Sends encoded commands without reading their replies.
+    pub(super) async fn send(&mut self, commands: &[u8]) -> Result<()> {
+        Ok(self.stream.get_mut().write_all(commands).await?)
+    }
 
-impl ReplyReader {
-    /// Reads a reply. Returns `false` if it is null, and fails if it is or contains an error.
-    async fn read(&mut self) -> Result<bool> {
+    /// Reads the first line of a reply, which is all of a status or an error.
+    pub(super) async fn read_line(&mut self) -> Result<&[u8]> {
         self.buffer.clear();
         self.stream.read_until(b'\n', &mut self.buffer).await?;
-        match self.buffer.trim_ascii_end() {
+        ensure!(self.buffer.ends_with(b"\n"), "the server closed the connection");
+        Ok(self.buffer.trim_ascii_end())
+    }
+
+    /// Reads a reply. Returns `false` if it is null, and fails if it is or contains an error.
+    async fn read(&mut self) -> Result<bool> {
+        match self.read_line().await? {
             [b'+' | b':', ..] => Ok(true),
             [b'*', digits @ ..] => {
                 let length: usize = str::from_utf8(digits)?.parse()?;
@@ -98,63 +94,7 @@ impl ReplyReader {
                 self.stream.read_exact(&mut self.buffer).await?;
                 Ok(true)
             }
-            [] => bail!("the server closed the connection"),
             reply => bail!("the server replied {}", String::from_utf8_lossy(reply)),
         }
-    }
-}
-
-/// A connection that pipelines the commands of concurrent callers, as multiplexing Redis clients
-/// do. Coterie's client also combines concurrent requests, so a connection per caller would put
-/// Valkey at a disadvantage.
-#[derive(Clone)]
-pub(super) struct SharedConnection {
-    requests: mpsc::Sender<SharedRequest>,
-    /// The reading and the writing task, which are aborted when the last clone is dropped.
-    _tasks: Arc<JoinSet<()>>,
-}
-
-struct SharedRequest {
-    command: Vec<u8>,
-    reply: oneshot::Sender<Result<bool>>,
-}
-
-impl SharedConnection {
-    pub(super) async fn open(server: SocketAddr) -> Result<Self> {
-        let Connection { mut reader, mut writer } = Connection::open(server, None).await?;
-        let (requests, mut unsent) = mpsc::channel::<SharedRequest>(MAX_QUEUED_COMMANDS);
-        let (sent, mut unanswered) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut batch = Vec::new();
-            while unsent.recv_many(&mut batch, MAX_QUEUED_COMMANDS).await > 0 {
-                let mut commands = Vec::new();
-                batch.iter().for_each(|request| commands.extend_from_slice(&request.command));
-                if writer.write_all(&commands).await.is_err() {
-                    return;
-                }
-                for request in batch.drain(..) {
-                    // If the reading task has ended, dropping the sender notifies the caller.
-                    let _ = sent.send(request.reply).await;
-                }
-            }
-        });
-        tasks.spawn(async move {
-            while let Some(reply) = unanswered.recv().await {
-                // The caller is gone if its measurement timed out.
-                let _ = reply.send(reader.read().await);
-            }
-        });
-        Ok(SharedConnection { requests, _tasks: Arc::new(tasks) })
-    }
-
-    /// Sends a command. Returns `false` if its reply is null.
-    pub(super) async fn call(&self, arguments: &[&[u8]]) -> Result<bool> {
-        let mut command = Vec::new();
-        encode_command(&mut command, arguments);
-        let (reply, response) = oneshot::channel();
-        let sent = self.requests.send(SharedRequest { command, reply }).await;
-        sent.map_err(|_| anyhow!("the connection is closed"))?;
-        response.await.context("the connection is closed")?
     }
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::compare::plan::{Case, DataSet, Part, Product, System};
+use crate::compare::plan::{Case, Part, Product, System};
+use crate::compare::sustained::SustainedRun;
 
 /// The version of the JSON format.
-pub(super) const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 2;
 
 /// A system is overloaded if it completes less than this share of the offered load in time.
 pub(super) const MIN_COMPLETED_SHARE: f64 = 0.9;
@@ -22,11 +23,10 @@ pub(super) struct Results {
     /// The duration of one measurement.
     pub(super) seconds: f64,
     pub(super) products: BTreeMap<Product, ProductInfo>,
-    /// For each data set, its size and the memory limits that were in effect.
-    pub(super) data_sets: BTreeMap<DataSet, String>,
-    /// Deviations from the plan, such as a missing binary.
-    pub(super) notes: Vec<String>,
     pub(super) series: Vec<Series>,
+    pub(super) sustained: Vec<SustainedRun>,
+    /// The errors that prevented a part or a sustained run from being measured.
+    pub(super) errors: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,8 +50,6 @@ pub(super) struct Measurement {
     pub(super) per_second: f64,
     /// CPU time per operation, summed over all servers.
     pub(super) cpu_us: f64,
-    /// Bytes per operation that the servers read from the disk and not from the page cache.
-    pub(super) disk_read_bytes: f64,
     pub(super) read: Option<Latency>,
     pub(super) write: Option<Latency>,
     /// Number of requests that failed.
@@ -73,10 +71,18 @@ pub(super) enum Metric {
     ReadP99,
     WriteP50,
     WriteP99,
-    DiskReadKib,
 }
 
 impl Metric {
+    pub(super) const ALL: [Metric; 6] = [
+        Metric::Throughput,
+        Metric::Cpu,
+        Metric::ReadP50,
+        Metric::ReadP99,
+        Metric::WriteP50,
+        Metric::WriteP99,
+    ];
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Metric::Throughput => "Throughput",
@@ -85,7 +91,6 @@ impl Metric {
             Metric::ReadP99 => "Read p99",
             Metric::WriteP50 => "Write p50",
             Metric::WriteP99 => "Write p99",
-            Metric::DiskReadKib => "Disk reads",
         }
     }
 
@@ -94,24 +99,7 @@ impl Metric {
             Metric::Throughput => "ops/s",
             Metric::Cpu => "µs/op",
             Metric::ReadP50 | Metric::ReadP99 | Metric::WriteP50 | Metric::WriteP99 => "ms",
-            Metric::DiskReadKib => "KiB/op",
         }
-    }
-
-    /// Returns the metrics by which the systems of a part are compared. Throughput is not among
-    /// them in an open loop, where it equals the offered load.
-    pub(super) fn compared_in(part: Part) -> &'static [Metric] {
-        use Metric::{Cpu, ReadP50, ReadP99, Throughput, WriteP50, WriteP99};
-        if part.is_open_loop() {
-            &[Cpu, ReadP50, ReadP99, WriteP50, WriteP99]
-        } else {
-            &[Throughput, Cpu, ReadP99, WriteP99]
-        }
-    }
-
-    /// Returns whether `ratio` means that the system in its numerator is worse.
-    pub(super) fn is_worse(self, ratio: f64) -> bool {
-        if self == Metric::Throughput { ratio < 1.0 } else { ratio > 1.0 }
     }
 
     fn of(self, round: &Result<Measurement, String>) -> Option<f64> {
@@ -123,7 +111,6 @@ impl Metric {
             Metric::ReadP99 => measurement.read?.p99_ms,
             Metric::WriteP50 => measurement.write?.p50_ms,
             Metric::WriteP99 => measurement.write?.p99_ms,
-            Metric::DiskReadKib => measurement.disk_read_bytes / 1024.0,
         })
     }
 }
@@ -194,7 +181,16 @@ impl Results {
 
     /// Returns the parts that have results.
     pub(super) fn parts(&self) -> impl Iterator<Item = Part> {
-        Part::ALL.into_iter().filter(|part| !self.cases(*part).is_empty())
+        Part::ALL.into_iter().filter(|part| match part {
+            Part::Sustained => !self.sustained.is_empty(),
+            _ => !self.cases(*part).is_empty(),
+        })
+    }
+
+    /// Describes everything that makes the command fail.
+    pub(super) fn failures(&self) -> Vec<String> {
+        let sustained = self.sustained.iter().flat_map(SustainedRun::failures);
+        self.errors.iter().cloned().chain(sustained).collect()
     }
 
     /// Returns the cases of a part, in the order in which they ran.
@@ -205,11 +201,9 @@ impl Results {
         cases
     }
 
-    /// Returns the series of a case, ordered by system.
+    /// Returns the series of a case, starting with its subject.
     pub(super) fn series_of(&self, case: &Case) -> Vec<&Series> {
-        let mut all: Vec<&Series> = self.series.iter().filter(|one| one.case == *case).collect();
-        all.sort_by_key(|series| series.system);
-        all
+        self.series.iter().filter(|series| series.case == *case).collect()
     }
 
     pub(super) fn find(&self, case: &Case, system: System) -> Option<&Series> {
@@ -228,7 +222,7 @@ mod tests {
             None => Err("failed".to_owned()),
         };
         let case = Part::Latency.cases(&[100]).remove(0);
-        Series { case, system: System::Strong, rounds: rounds.iter().map(round).collect() }
+        Series { system: case.subject, case, rounds: rounds.iter().map(round).collect() }
     }
 
     #[test]

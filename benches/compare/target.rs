@@ -1,72 +1,62 @@
 //! Connects the load generator of `coterie bench` to each system.
 
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 
 use anyhow::Result;
 use bytes::Bytes;
 use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
 use coterie_client::{Client, Keyspace};
+use coterie_proto::v1;
+use coterie_proto::v1::kv_client::KvClient;
 use rand::rngs::StdRng;
-use rand::{Rng, RngExt, SeedableRng};
+use rand::{Rng, SeedableRng};
+use tonic::Code;
+use tonic::transport::Channel;
 
+use crate::compare::cluster::grpc_channel;
 use crate::compare::etcd::EtcdClient;
-use crate::compare::plan::{PIPELINE_DEPTH, System};
-use crate::compare::resp::{Connection, SharedConnection, encode_command};
+use crate::compare::plan::{ClientKind, KeyspaceKind, Product, System, VALUE_BYTES};
+use crate::compare::resp::{Connection, encode_command};
 
 /// Values start at a random offset below this in a random buffer, so they cannot be compressed.
 const DISTINCT_VALUES: usize = 1 << 20;
 
 /// The clients of one system.
 #[derive(Clone)]
-pub(super) struct Target {
-    /// The callers are assigned to these routes in turn.
-    routes: Vec<Route>,
-    values: Bytes,
-}
-
-/// How a caller sends its operations.
-#[derive(Clone)]
-enum Route {
-    Coterie(Keyspace),
-    Etcd(EtcdClient),
-    Valkey(SharedConnection),
-    /// The caller opens its own connection. Each of its operations is a pipeline, and the key
-    /// number selects a block of [`PIPELINE_DEPTH`] keys.
-    Pipelined {
-        server: SocketAddr,
-        keyspace: Option<&'static str>,
-    },
+pub(super) enum Target {
+    /// A client of each node. A caller sends its operations to the nodes in turn.
+    Coterie { nodes: Vec<KvClient<Channel>>, keyspace: KeyspaceKind },
+    /// The same for the members of etcd.
+    Etcd(Vec<EtcdClient>),
+    /// One client that all callers share, as the tasks of an application do.
+    Batching(Keyspace),
+    /// Each caller opens a connection to one of the servers. Each of its operations is a pipeline,
+    /// and the key number selects a block of `depth` keys.
+    Resp { servers: Vec<SocketAddr>, keyspace: KeyspaceKind, depth: u64 },
 }
 
 impl Target {
-    /// Creates a target whose callers share one client, as the tasks of an application do.
-    pub(super) async fn shared(
-        system: System,
-        servers: &[SocketAddr],
-        value_bytes: usize,
-    ) -> Result<Target> {
-        let routes = match system.keyspace() {
-            Some(keyspace) => {
+    /// Creates clients that connect when they are first used. Only Redis clients use `depth`.
+    pub(super) fn new(system: System, servers: Vec<SocketAddr>, depth: u64) -> Result<Target> {
+        let keyspace = system.keyspace;
+        Ok(match system.client {
+            ClientKind::Grpc => {
+                let channels = servers.into_iter().map(grpc_channel);
+                let channels = channels.collect::<Result<Vec<Channel>>>()?.into_iter();
+                if system.product == Product::Etcd {
+                    Target::Etcd(channels.map(EtcdClient::new).collect())
+                } else {
+                    Target::Coterie { nodes: channels.map(KvClient::new).collect(), keyspace }
+                }
+            }
+            ClientKind::Batching => {
                 let nodes = servers.iter().map(SocketAddr::to_string);
-                vec![Route::Coterie(Client::builder().nodes(nodes).connect()?.keyspace(keyspace))]
+                let client = Client::builder().nodes(nodes).connect()?;
+                Target::Batching(client.keyspace(keyspace.name()))
             }
-            None if system == System::Etcd => {
-                let route = |member: &SocketAddr| EtcdClient::new(*member).map(Route::Etcd);
-                servers.iter().map(route).collect::<Result<_>>()?
-            }
-            None => vec![Route::Valkey(SharedConnection::open(servers[0]).await?)],
-        };
-        let mut values = vec![0; DISTINCT_VALUES + value_bytes];
-        StdRng::seed_from_u64(0).fill_bytes(&mut values);
-        Ok(Target { routes, values: values.into() })
-    }
-
-    /// Returns a target with the same values, whose callers pipeline RESP commands.
-    pub(super) fn to_pipelined(&self, system: System, servers: &[SocketAddr]) -> Target {
-        let servers = if system == System::Valkey { &servers[..1] } else { servers };
-        let keyspace = system.keyspace();
-        let routes = servers.iter().map(|&server| Route::Pipelined { server, keyspace }).collect();
-        Target { routes, values: self.values.clone() }
+            ClientKind::Resp => Target::Resp { servers, keyspace, depth },
+        })
     }
 }
 
@@ -74,23 +64,17 @@ impl BenchTarget for Target {
     type Client = Caller;
 
     fn new_client(&self, index: usize) -> Caller {
-        Caller {
-            route: self.routes[index % self.routes.len()].clone(),
-            connection: None,
-            values: Values {
-                buffer: self.values.clone(),
-                rng: StdRng::seed_from_u64(index as u64),
-            },
-        }
+        Caller { target: self.clone(), position: index, connection: None }
     }
 }
 
 /// One caller, which has one operation in flight.
 pub(super) struct Caller {
-    route: Route,
-    /// The connection of a pipelining caller, once it is open.
+    target: Target,
+    /// Selects a server. It starts at the caller's index, and advances with each operation.
+    position: usize,
+    /// The Redis connection, once it is open.
     connection: Option<Connection>,
-    values: Values,
 }
 
 impl BenchClient for Caller {
@@ -110,32 +94,36 @@ impl BenchClient for Caller {
 impl Caller {
     /// Sends an operation. Returns `false` if it read a key that does not exist.
     async fn send(&mut self, BenchOp { kind, key }: BenchOp) -> Result<bool> {
-        let values = &mut self.values;
-        Ok(match (&mut self.route, kind) {
-            (Route::Coterie(keyspace), OpKind::Get) => {
-                keyspace.get(format_key(key)).await?.is_some()
+        let position = self.position;
+        self.position += 1;
+        Ok(match &mut self.target {
+            Target::Coterie { nodes, keyspace } => {
+                let node = position % nodes.len();
+                call_coterie(&mut nodes[node], *keyspace, kind, format_key(key)).await?
             }
-            (Route::Coterie(keyspace), OpKind::Put) => {
-                keyspace.put(format_key(key), values.choose()).await.map(|_| true)?
+            Target::Etcd(members) => {
+                let member = position % members.len();
+                let client = &mut members[member];
+                match kind {
+                    OpKind::Get => client.get(format_key(key)).await?,
+                    OpKind::Put => {
+                        client.put(format_key(key), random_value()).await.map(|()| true)?
+                    }
+                }
             }
-            (Route::Etcd(client), OpKind::Get) => client.get(format_key(key)).await?,
-            (Route::Etcd(client), OpKind::Put) => {
-                client.put(format_key(key), values.choose()).await.map(|()| true)?
-            }
-            (Route::Valkey(connection), OpKind::Get) => {
-                connection.call(&[b"GET", format_key(key).as_bytes()]).await?
-            }
-            (Route::Valkey(connection), OpKind::Put) => {
-                connection.call(&[b"SET", format_key(key).as_bytes(), &values.choose()]).await?
-            }
-            (Route::Pipelined { server, keyspace }, _) => {
+            Target::Batching(keyspace) => match kind {
+                OpKind::Get => keyspace.get(format_key(key)).await?.is_some(),
+                OpKind::Put => keyspace.put(format_key(key), random_value()).await.map(|_| true)?,
+            },
+            Target::Resp { servers, keyspace, depth } => {
+                let server = servers[position % servers.len()];
                 // After an error, replies may be unread, so the connection is not put back.
                 let mut connection = match self.connection.take() {
                     Some(connection) => connection,
-                    None => Connection::open(*server, *keyspace).await?,
+                    None => Connection::open(server, keyspace.selector()).await?,
                 };
-                let commands = encode_pipeline(kind, key, values);
-                let found = connection.pipeline(&commands, PIPELINE_DEPTH).await?;
+                let commands = encode_pipeline(kind, key, *depth);
+                let found = connection.pipeline(&commands, *depth).await?;
                 self.connection = Some(connection);
                 found
             }
@@ -143,25 +131,48 @@ impl Caller {
     }
 }
 
-struct Values {
-    buffer: Bytes,
-    rng: StdRng,
-}
-
-impl Values {
-    fn choose(&mut self) -> Bytes {
-        let start = self.rng.random_range(0..DISTINCT_VALUES);
-        self.buffer.slice(start..start + self.buffer.len() - DISTINCT_VALUES)
+/// Sends one operation as one gRPC call. Returns `false` if it read a key that does not exist.
+async fn call_coterie(
+    node: &mut KvClient<Channel>,
+    keyspace: KeyspaceKind,
+    kind: OpKind,
+    key: String,
+) -> Result<bool> {
+    let keyspace = keyspace.name().to_owned();
+    match kind {
+        OpKind::Get => {
+            let request = v1::GetRequest { key, keyspace, ..Default::default() };
+            match node.get(request).await {
+                Ok(_) => Ok(true),
+                Err(status) if status.code() == Code::NotFound => Ok(false),
+                Err(status) => Err(status.into()),
+            }
+        }
+        OpKind::Put => {
+            let data = Some(v1::put_request::Data::ValueBytes(random_value()));
+            node.put(v1::PutRequest { key, data, keyspace, ..Default::default() }).await?;
+            Ok(true)
+        }
     }
 }
 
-fn encode_pipeline(kind: OpKind, block: u64, values: &mut Values) -> Vec<u8> {
+pub(super) fn random_value() -> Bytes {
+    static BUFFER: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut buffer = vec![0; DISTINCT_VALUES + VALUE_BYTES];
+        StdRng::seed_from_u64(0).fill_bytes(&mut buffer);
+        buffer
+    });
+    let start: usize = rand::random_range(0..DISTINCT_VALUES);
+    Bytes::from_static(&BUFFER[start..start + VALUE_BYTES])
+}
+
+fn encode_pipeline(kind: OpKind, block: u64, depth: u64) -> Vec<u8> {
     let mut commands = Vec::new();
-    for key in (block * PIPELINE_DEPTH..(block + 1) * PIPELINE_DEPTH).map(format_key) {
+    for key in (block * depth..(block + 1) * depth).map(format_key) {
         let key = key.as_bytes();
         match kind {
             OpKind::Get => encode_command(&mut commands, &[b"GET", key]),
-            OpKind::Put => encode_command(&mut commands, &[b"SET", key, &values.choose()]),
+            OpKind::Put => encode_command(&mut commands, &[b"SET", key, &random_value()]),
         }
     }
     commands

@@ -1,26 +1,27 @@
-//! The clusters that hold one data set, and the measurement of one case on one of them.
+//! The clusters of one part, and the measurement of one case on one of them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use coterie::cli::bench::report::{BenchReport, OpReport};
-use coterie::cli::bench::{self, BenchPlan, StopCondition};
+use coterie::cli::bench::{self, BenchMonitor, BenchPlan, StopCondition};
 
-use crate::compare::cgroup::MemoryCgroup;
-use crate::compare::cluster::{self, Cluster, LARGE_COTERIE_FLAGS, LARGE_ETCD_FLAGS};
-use crate::compare::plan::{Case, DataSet, PIPELINE_DEPTH, Product, System, format_number};
+use crate::compare::cluster::Cluster;
+use crate::compare::plan::{Case, KEYS, KeyOrder, KeyspaceKind, Part, Product, System};
 use crate::compare::results::{Latency, Measurement};
+use crate::compare::sustained::write_new_keys;
 use crate::compare::target::Target;
 
-/// The memory of each server for the large data set, including its page cache.
-const MEMORY_LIMIT_MIB: u64 = 320;
-
 const PRELOAD_CALLERS: usize = 256;
-/// How long to wait for compactions after a preload.
-const PRELOAD_SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+const PRELOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to write new keys at most, to fill a memtable.
+const MAX_FILL_SECONDS: usize = 60;
+/// How long to wait for background work after a preload or a flush.
+const LOAD_SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a case runs before each measurement.
 const WARMUP: Duration = Duration::from_millis(200);
@@ -33,135 +34,31 @@ const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A closed-loop measurement fails if more than this share of its requests fail.
 const MAX_ERROR_SHARE: f64 = 0.01;
 
-/// The keys and values of a data set.
-#[derive(Clone, Copy)]
-pub(super) struct Data {
-    pub(super) set: DataSet,
-    keys: u64,
-    value_bytes: usize,
-}
-
-impl Data {
-    pub(super) const SMALL: Data = Data { set: DataSet::Small, keys: 10_000, value_bytes: 100 };
-
-    /// Returns the large data set. Its values are large, so that it can be loaded quickly.
-    pub(super) fn large(mebibytes: u32) -> Data {
-        Data { set: DataSet::Large, keys: u64::from(mebibytes) * 256, value_bytes: 4096 }
-    }
-
-    fn mebibytes(self) -> f64 {
-        self.keys as f64 * self.value_bytes as f64 / f64::from(1 << 20)
-    }
-}
-
-/// Running clusters that are loaded with a data set.
+/// Running clusters that are loaded with the keys.
 pub(super) struct Testbed {
-    data: Data,
-    /// The memory limit of each server in bytes, or why there is none.
-    memory_limit: Result<u64>,
-    /// The clients of each system, or why it could not be started or loaded.
-    targets: BTreeMap<System, Result<Target>>,
-    clusters: BTreeMap<Product, Result<Cluster>>,
+    clusters: BTreeMap<Product, Cluster>,
 }
 
 impl Testbed {
-    /// Starts and loads `systems`. A failure is returned by each measurement of that system.
+    /// Starts and loads `systems`. `binaries` must include their products.
     pub(super) async fn start(
-        data: Data,
         systems: &BTreeSet<System>,
         binaries: &BTreeMap<Product, PathBuf>,
-        deadline: Instant,
-    ) -> Testbed {
-        let memory_limit = match data.set {
-            DataSet::Small => Err(anyhow!("the data fits in memory")),
-            DataSet::Large => {
-                MemoryCgroup::create(MEMORY_LIMIT_MIB << 20).map(|_| MEMORY_LIMIT_MIB << 20)
-            }
-        };
-        let limit = memory_limit.as_ref().ok().copied();
-        let mut clusters = BTreeMap::new();
-        for (&product, binary) in binaries {
-            if systems.iter().any(|system| system.product() == product) {
-                eprintln!("starting {}", product.name());
-                clusters.insert(product, Cluster::start(product, binary, data.set, limit).await);
-            }
-        }
-        let mut testbed = Testbed { data, memory_limit, targets: BTreeMap::new(), clusters };
+    ) -> Result<Testbed> {
+        let mut clusters: BTreeMap<Product, Cluster> = BTreeMap::new();
         for &system in systems {
-            let started = Instant::now();
-            // A system that is stuck must leave time for the others.
-            let timeout = deadline.saturating_duration_since(started) / 2;
-            let target = testbed.preload(system, timeout).await;
-            match &target {
-                Ok(_) => eprintln!("loaded {} in {:.1?}", system.name(), started.elapsed()),
-                Err(error) => eprintln!("cannot load {}: {error:#}", system.name()),
+            let product = system.product;
+            if let Entry::Vacant(entry) = clusters.entry(product) {
+                let cluster = Cluster::start(product, &binaries[&product], &[]).await;
+                entry.insert(cluster.with_context(|| format!("cannot start {}", product.name()))?);
             }
-            testbed.targets.insert(system, target);
+            // The minimal replicas store no keys.
+            if product != Product::Minimal {
+                let loaded = preload(&clusters[&product], system).await;
+                loaded.with_context(|| format!("cannot load {}", system.name()))?;
+            }
         }
-        testbed
-    }
-
-    /// Describes the data and the memory limits that are really in effect.
-    pub(super) fn describe(&self) -> String {
-        let Data { keys, value_bytes, .. } = self.data;
-        let data = format!("{} keys with {value_bytes}-byte values", format_number(keys as f64));
-        if self.data.set == DataSet::Small {
-            let threads = cluster::coterie_worker_threads();
-            return format!(
-                "{data}. Coterie runs with `--worker-threads={threads}` and otherwise with its \
-                 defaults, including the storage engine. etcd runs with its defaults."
-            );
-        }
-        let mebibytes = self.data.mebibytes();
-        let limit = match &self.memory_limit {
-            Ok(_) => format!(
-                "A cgroup limits each server to {MEMORY_LIMIT_MIB} MiB, including its page cache, \
-                 so the data is {:.1} times the memory. Caches below the kernel, such as that of a \
-                 hypervisor, are not limited.",
-                mebibytes / MEMORY_LIMIT_MIB as f64
-            ),
-            Err(error) => format!(
-                "**The page cache and the memory of etcd were not limited** ({error:#}), so reads \
-                 may not have reached the disk. Only `--memory` was in effect."
-            ),
-        };
-        format!(
-            "{data}, or {mebibytes:.0} MiB per system, of which every server stores a full copy. \
-             {limit} Coterie adds `{}`, and etcd adds `{}`. Valkey keeps all data in memory, so it \
-             cannot hold such a data set and is not measured.",
-            LARGE_COTERIE_FLAGS.join(" "),
-            LARGE_ETCD_FLAGS.join(" "),
-        )
-    }
-
-    /// Returns the cluster of a system, if all of its servers are running.
-    fn cluster(&mut self, system: System) -> Result<&Cluster> {
-        let cluster = self.clusters.get_mut(&system.product()).context("there is no binary")?;
-        let cluster = cluster.as_mut().map_err(|error| anyhow!("cannot start: {error:#}"))?;
-        cluster.check_running()?;
-        Ok(cluster)
-    }
-
-    /// Connects to a system and writes every key.
-    async fn preload(&mut self, system: System, timeout: Duration) -> Result<Target> {
-        let data = self.data;
-        let cluster = self.cluster(system)?;
-        let target = Target::shared(system, &cluster.addresses(), data.value_bytes).await?;
-        let plan = BenchPlan {
-            read_ratio: 0.0,
-            keys: data.keys,
-            skew: None,
-            rate: None,
-            concurrency: PRELOAD_CALLERS,
-            stop: StopCondition::Operations(0),
-            warmup: Duration::ZERO,
-            preload: true,
-            seed: 0,
-        };
-        let loaded = run_plan(&plan, &target, timeout).await;
-        self.cluster(system)?.settle(PRELOAD_SETTLE_TIMEOUT).await?;
-        loaded.context("cannot write the keys")?;
-        Ok(target)
+        Ok(Testbed { clusters })
     }
 
     /// Runs a case on a system for `duration`. Equal seeds select equal sequences of operations.
@@ -172,12 +69,12 @@ impl Testbed {
         duration: Duration,
         seed: u64,
     ) -> Result<Measurement> {
-        let target = self.targets.get(&system).context("the system was not loaded")?;
-        let mut target = target.as_ref().map_err(|error| anyhow!("{error:#}"))?.clone();
-        let keys_per_request = if case.is_pipelined { PIPELINE_DEPTH } else { 1 };
+        let cluster = self.clusters.get_mut(&system.product).context("there is no cluster")?;
+        cluster.check_running()?;
+        let target = Target::new(system, cluster.entry_points(system).await?, case.pipeline_depth)?;
         let warmup = BenchPlan {
             read_ratio: case.read_ratio,
-            keys: self.data.keys / keys_per_request,
+            keys: KEYS / case.pipeline_depth,
             skew: case.skew(),
             rate: case.rate.map(|rate| rate.min(MAX_WARMUP_RATE).into()),
             concurrency: case.callers,
@@ -189,21 +86,36 @@ impl Testbed {
         };
         let rate = case.rate.map(f64::from);
         let plan = BenchPlan { rate, stop: StopCondition::After(duration), seed, ..warmup.clone() };
-        let cluster = self.cluster(system)?;
-        if case.is_pipelined {
-            target = target.to_pipelined(system, &cluster.addresses());
-        }
 
-        run_plan(&warmup, &target, WARMUP + DRAIN_TIMEOUT).await?;
+        run_plan(&warmup, &target, &Arc::default(), WARMUP + DRAIN_TIMEOUT).await?;
+        if system.is_flushing {
+            start_flush(cluster).await?;
+        }
         let before = cluster.usage()?;
-        let report = run_plan(&plan, &target, duration + DRAIN_TIMEOUT).await;
+        let monitor: Arc<BenchMonitor> = Arc::default();
+        let running = run_plan(&plan, &target, &monitor, duration + DRAIN_TIMEOUT);
+        tokio::pin!(running);
+        // A measurement with a flush ends with that flush, and one without ends if a flush starts.
+        // Both poll the nodes, so the cost of polling does not affect their ratio.
+        let flush_changed = cluster.wait_until_flushing(!system.is_flushing);
+        let report = tokio::select! {
+            report = &mut running => report,
+            Ok(()) = flush_changed, if case.part == Part::Flush => {
+                monitor.stop();
+                running.await
+            }
+        };
+        cluster.check_running()?;
         // Work that the servers have deferred is part of the cost, and would otherwise slow down
         // the next system.
-        let after = self.cluster(system)?.settle(SETTLE_TIMEOUT).await?;
+        let after = cluster.settle(SETTLE_TIMEOUT).await?;
+        if system.is_flushing {
+            finish_flush(cluster).await?;
+        }
         let report = report?;
         check_report(case, &report)?;
 
-        let operations = (report.operations * keys_per_request) as f64;
+        let operations = (report.operations * case.pipeline_depth) as f64;
         Ok(Measurement {
             // In a closed loop, count the operations that were in flight at the deadline. Omitting
             // them would penalize the system with the higher latency.
@@ -212,7 +124,6 @@ impl Testbed {
                 None => operations / report.seconds_until_drained,
             },
             cpu_us: after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1e6 / operations,
-            disk_read_bytes: (after.disk_read_bytes - before.disk_read_bytes) as f64 / operations,
             read: report.get.as_ref().map(to_latency),
             write: report.put.as_ref().map(to_latency),
             errors: report.failed_count(),
@@ -220,8 +131,53 @@ impl Testbed {
     }
 }
 
-async fn run_plan(plan: &BenchPlan, target: &Target, timeout: Duration) -> Result<BenchReport> {
-    let report = tokio::time::timeout(timeout, bench::run(plan, target, &Arc::default())).await;
+/// Writes every key.
+async fn preload(cluster: &Cluster, system: System) -> Result<()> {
+    let target = Target::new(system, cluster.entry_points(system).await?, 1)?;
+    let plan = BenchPlan {
+        read_ratio: 0.0,
+        keys: KEYS,
+        skew: None,
+        rate: None,
+        concurrency: PRELOAD_CALLERS,
+        stop: StopCondition::Operations(0),
+        warmup: Duration::ZERO,
+        preload: true,
+        seed: 0,
+    };
+    run_plan(&plan, &target, &Arc::default(), PRELOAD_TIMEOUT).await?;
+    if system.is_flushing {
+        // Move the keys from the memtable to the engine, where the measurements must read them.
+        start_flush(cluster).await?;
+        finish_flush(cluster).await?;
+    }
+    cluster.settle(LOAD_SETTLE_TIMEOUT).await.map(drop)
+}
+
+/// Writes new keys until the nodes start to flush their memtables.
+async fn start_flush(cluster: &Cluster) -> Result<()> {
+    let nodes = cluster.addresses();
+    let writing = write_new_keys(&nodes, KeyspaceKind::Quorum, KeyOrder::Random, MAX_FILL_SECONDS);
+    tokio::select! {
+        started = cluster.wait_until_flushing(true) => started,
+        written = writing => {
+            Err(written.err().unwrap_or_else(|| anyhow!("the writes did not start a flush")))
+        }
+    }
+}
+
+async fn finish_flush(cluster: &Cluster) -> Result<()> {
+    cluster.wait_until_flushing(false).await?;
+    cluster.settle(LOAD_SETTLE_TIMEOUT).await.map(drop)
+}
+
+async fn run_plan(
+    plan: &BenchPlan,
+    target: &Target,
+    monitor: &Arc<BenchMonitor>,
+    timeout: Duration,
+) -> Result<BenchReport> {
+    let report = tokio::time::timeout(timeout, bench::run(plan, target, monitor)).await;
     report.map_err(|_| anyhow!("timed out after {timeout:.1?}"))
 }
 

@@ -8,39 +8,57 @@ use serde_json::{Value, json};
 
 const README: &str = include_str!("../../README.md");
 
-/// Returns the results of a system that has the given throughput in each of two rounds.
-fn series(part: &str, rate: Option<u32>, system: &str, per_second: [f64; 2]) -> Value {
+fn system(product: &str) -> Value {
+    json!({"product": product, "keyspace": "strong", "client": "grpc", "is_flushing": false})
+}
+
+/// Returns the results of a product that has the given throughput in each of two rounds.
+fn series(part: &str, rate: Option<u32>, product: &str, per_second: [f64; 2]) -> Value {
     let latency = json!({"p50_ms": 1.0, "p99_ms": 5.0});
     let rounds = per_second.map(|per_second| {
         json!({"Ok": {
-            "per_second": per_second, "cpu_us": 10.0, "disk_read_bytes": 0.0,
-            "read": latency, "write": latency, "errors": 0,
+            "per_second": per_second, "cpu_us": 10.0, "read": latency, "write": latency, "errors": 0,
         }})
     });
     let case = json!({
-        "part": part, "name": format!("{part} case"), "read_ratio": 0.5, "callers": 64,
-        "is_pipelined": false, "rate": rate,
+        "part": part, "name": format!("{part} case"), "subject": system("coterie"),
+        "reference": system("etcd"), "read_ratio": 0.5, "callers": 64, "pipeline_depth": 1,
+        "rate": rate, "is_in_readme": rate.is_none(),
     });
-    json!({"case": case, "system": system, "rounds": rounds})
+    json!({"case": case, "system": system(product), "rounds": rounds})
+}
+
+/// Returns a sustained run of two seconds, which wrote five bytes for each byte that it stored.
+fn sustained(engine: &str, successes: [u64; 2]) -> Value {
+    let disk_write_bytes = successes.iter().sum::<u64>() * 116 * 3 * 5;
+    let seconds = successes.map(|successes| {
+        let p99_ms = (successes > 0).then_some(20.0);
+        json!({"successes": successes, "rejected": 4, "unknown": 0, "p99_ms": p99_ms})
+    });
+    json!({
+        "engine": engine, "keyspace": "quorum", "key_order": "random",
+        "disk_write_bytes": disk_write_bytes,
+        "timeline": {"seconds": seconds, "longest_gap_seconds": 0.25, "unknown_example": null},
+    })
 }
 
 fn sample_results() -> Value {
-    let mut failed = series("ycsb", None, "valkey", [0.0; 2]);
+    let mut failed = series("operations", None, "etcd", [0.0; 2]);
     failed["rounds"] = json!([{"Err": "a server exited"}]);
     let product = json!({"version": "1.2.3", "durability": "Synced"});
     json!({
-        "format": 1, "date": "2026-01-01", "machine": "2 cores", "rounds": 2, "seconds": 1.0,
-        "products": {"coterie": product, "etcd": product, "valkey": product},
-        "data_sets": {"small": "10 keys."},
-        "notes": [],
+        "format": 2, "date": "2026-01-01", "machine": "2 cores", "rounds": 2, "seconds": 1.0,
+        "products": {"coterie": product, "etcd": product},
         "series": [
-            series("ycsb", None, "quorum", [4000.0, 6000.0]),
-            series("ycsb", None, "strong", [1000.0, 1500.0]),
-            series("ycsb", None, "etcd", [2000.0, 3000.0]),
+            series("operations", None, "coterie", [1000.0, 1500.0]),
             failed,
-            series("latency", Some(1000), "strong", [500.0, 500.0]),
+            series("ycsb", None, "coterie", [4000.0, 6000.0]),
+            series("ycsb", None, "etcd", [2000.0, 3000.0]),
+            series("latency", Some(1000), "coterie", [500.0, 500.0]),
             series("latency", Some(1000), "etcd", [1000.0, 1000.0]),
         ],
+        "sustained": [sustained("sled", [3000, 1000]), sustained("lsm", [4000, 4000])],
+        "errors": [],
     })
 }
 
@@ -53,21 +71,22 @@ fn render(results: &Value, root: &Path) -> Output {
 }
 
 #[test]
-fn results_page_shows_ratios_losses_overload_and_failures() {
+fn results_page_shows_ratios_overload_and_failures() {
     let root = tempfile::tempdir().unwrap();
     let output = render(&sample_results(), root.path());
     assert!(output.status.success(), "{output:?}");
     let page = fs::read_to_string(root.path().join("docs/performance/results.md")).unwrap();
     for expected in [
-        "| ycsb case | Coterie quorum | 5,000 (4,000–6,000) |",
-        "| ycsb case | Coterie quorum / etcd | 2.00× |",
-        "| latency case | Coterie strong | 500 | **overloaded** |  |",
-        "| ycsb case |  | Throughput 0.50× |\n| latency case |  | overloaded |",
-        "| ycsb case | Valkey | `round 1 failed: a server exited` |",
+        "| ycsb case | Coterie strong keyspace | 5,000 (4,000–6,000) |",
+        "| ycsb case | Coterie strong keyspace / etcd | 2.00× |",
+        "| latency case | Coterie strong keyspace | 500 | **overloaded** |  |",
+        "| sled | 2,000 | 0.50 | 0.25 | 8 | 0 | 5.00 |",
+        "new keys in random order to a quorum keyspace",
+        "operations case, etcd: round 1 failed: a server exited",
     ] {
         assert!(page.contains(expected), "{expected} is missing from:\n{page}");
     }
-    for chart in ["performance-ycsb.svg", "performance-latency.svg"] {
+    for chart in ["performance-ycsb.svg", "performance-latency.svg", "performance-sustained.svg"] {
         let svg = fs::read_to_string(root.path().join("docs/images").join(chart)).unwrap();
         assert!(page.contains(chart) && !svg.contains("NaN") && !svg.contains("inf"), "{svg}");
     }
@@ -80,8 +99,11 @@ fn only_the_generated_section_of_the_readme_is_replaced() {
     fs::write(&path, README).unwrap();
     assert!(render(&sample_results(), root.path()).status.success());
     let updated = fs::read_to_string(&path).unwrap();
-    assert!(updated.contains("| ycsb case | 5,000 (10.0 µs) | 1,250 (10.0 µs) |"), "{updated}");
-    assert!(updated.contains("| failed |"), "{updated}");
+    let row = "| ycsb case | strong keyspace | etcd 1.2.3 | 5,000 / 2,500 | 2.00× |";
+    assert!(updated.contains(row), "{updated}");
+    assert!(updated.contains("| 1,250 / failed | failed |"), "{updated}");
+    assert!(updated.contains("| LSM | 4,000 | 1.00 |"), "{updated}");
+    assert!(!updated.contains("latency case"), "{updated}");
     assert!(updated.starts_with(README.split_once("<!-- Start of the output").unwrap().0));
     assert!(updated.ends_with(README.split_once("<!-- End of the output").unwrap().1));
 
@@ -90,10 +112,28 @@ fn only_the_generated_section_of_the_readme_is_replaced() {
 }
 
 #[test]
+fn stall_or_unknown_outcome_fails_the_command_after_the_results_are_written() {
+    let mut unknown = sustained("sled", [1000, 1000]);
+    unknown["timeline"]["seconds"][1]["unknown"] = json!(3);
+    for (run, expected) in [
+        (sustained("sled", [1000, 0]), "sled: no write succeeded in 1 of the seconds"),
+        (sustained("lsm", [0, 0]), "| LSM | 0.00 | n/a |"),
+        (unknown, "sled: 3 writes had an unknown outcome"),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        let mut results = sample_results();
+        results["sustained"] = json!([run]);
+        assert!(!render(&results, root.path()).status.success(), "{expected}");
+        let page = fs::read_to_string(root.path().join("docs/performance/results.md")).unwrap();
+        assert!(page.contains(expected), "{expected} is missing from:\n{page}");
+    }
+}
+
+#[test]
 fn unknown_results_format_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let mut results = sample_results();
-    results["format"] = json!(2);
+    results["format"] = json!(1);
     assert!(!render(&results, root.path()).status.success());
     assert!(!root.path().join("docs").exists());
 }

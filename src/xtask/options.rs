@@ -26,7 +26,7 @@ Commands:
 Benchmarks, which have their own options (see `cargo xtask compare --help`):
   compare       Compare Coterie with etcd and Valkey, and write the tables and charts
   counters      Count the work that the nodes do per operation
-  redis         Measure a Redis database: writes, a rate limiter and large collections
+  redis         Measure a Redis database: a rate limiter and large collections
   regions       Measure the latency of local quorums and strong writes with distant regions
   size          Measure how one node scales with the amount of data
   transactions  Measure contended updates and transactions across shards
