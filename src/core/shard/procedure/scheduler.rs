@@ -168,7 +168,6 @@ pub struct CallScheduler<R, P> {
     /// The results that the driver has not taken yet.
     results: Vec<(R, ImmediateResult)>,
     next_ticket: u64,
-    was_last_turn_discarded: bool,
     /// The call that used up the time of the last turn.
     slow_call: Option<SlowCall>,
 }
@@ -186,7 +185,6 @@ impl<R, P> Default for CallScheduler<R, P> {
             held_bytes: 0,
             results: Vec::new(),
             next_ticket: 0,
-            was_last_turn_discarded: false,
             slow_call: None,
         }
     }
@@ -227,8 +225,7 @@ impl<R, P> CallScheduler<R, P> {
 
     /// Marks each running call as cancelled if `is_abandoned` returns `true` for it.
     ///
-    /// Cancelled calls are not parked. Their writes are discarded, unless the previous turn was
-    /// discarded and this turn also executes a call that is not cancelled.
+    /// Cancelled calls are not parked, and their writes are discarded.
     pub fn cancel_running(&mut self, is_abandoned: impl Fn(&PendingCall<R>) -> bool) {
         for call in self.running.iter_mut().flat_map(|turn| &mut turn.calls) {
             call.is_cancelled |= is_abandoned(&call.scheduled.pending);
@@ -366,29 +363,31 @@ impl<R, P> CallScheduler<R, P> {
     /// Ends the running turn. `last` is the last entry of the log.
     ///
     /// Returns the executed calls, whose entries the driver must append in order before anything
-    /// else. Returns `None` if the turn is discarded.
+    /// else. Returns `None` if the whole turn is discarded.
     pub fn finish_turn(
         &mut self,
         last: LogPosition,
         output: TurnOutput,
     ) -> Option<Vec<ExecutedCall<R>>> {
         let RunningTurn { base, calls } = self.running.take()?;
-        self.slow_call = output.slow_call;
+        let TurnOutput { mut outcomes, mut exhausted_keys, slow_call } = output;
+        self.slow_call = slow_call;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
-        // Later calls may have read the writes of a cancelled call, so the whole turn is discarded.
-        let has_cancelled_write = calls.iter().zip(&output.outcomes).any(|(call, outcome)| {
+        // Later calls may have read the writes of a cancelled call, so they are executed again. They
+        // cannot starve: the earlier calls are kept, and new calls queue behind them.
+        let cancelled_write = calls.iter().zip(&outcomes).position(|(call, outcome)| {
             call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
         });
-        // The other calls of a discarded turn must run again, so repeated cancellations could starve
-        // them. The next turn is therefore kept if it has executed a call that is not cancelled.
-        let has_other_call =
-            calls.iter().take(output.outcomes.len()).any(|call| !call.is_cancelled);
-        let must_keep = self.was_last_turn_discarded && has_other_call;
-        let is_valid = is_valid && (!has_cancelled_write || must_keep);
-        self.was_last_turn_discarded = !is_valid;
-        let TurnOutput { outcomes, exhausted_keys, .. } =
-            if is_valid { output } else { TurnOutput::default() };
+        if cancelled_write.is_some() && !calls[outcomes.len() - 1].is_cancelled {
+            // A slow call that must run again keeps its place, or new calls could overtake it.
+            self.slow_call = None;
+        }
+        let first_discarded = if is_valid { cancelled_write } else { Some(0) };
+        if let Some(index) = first_discarded {
+            outcomes.truncate(index);
+            exhausted_keys.clear();
+        }
         let mut executed = Vec::with_capacity(outcomes.len());
         let mut outcomes = outcomes.into_iter();
         let mut unexecuted = Vec::new();
@@ -409,7 +408,7 @@ impl<R, P> CallScheduler<R, P> {
         }
         self.requeue(unexecuted);
         exhausted_keys.iter().for_each(|key| self.parked.on_key_exhausted(key));
-        is_valid.then_some(executed)
+        (first_discarded != Some(0)).then_some(executed)
     }
 
     /// Ends the scheduler's term. Returns the requesters of all calls, none of which has taken

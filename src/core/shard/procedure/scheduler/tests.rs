@@ -362,17 +362,28 @@ fn cancelled_and_superseded_calls_are_not_parked() {
 #[test]
 fn write_that_is_cancelled_during_its_turn_is_discarded_but_cannot_starve_others() {
     let mut leader = Leader::new();
-    leader.submit(1, "add");
-    for cancelled in [2, 3] {
-        leader.submit(cancelled, "add");
+    (1..=5).for_each(|id| leader.submit(id, "add"));
+    for (cancelled, kept) in [(1, None), (3, Some(vec![(2, 0)])), (5, Some(vec![(4, 1)]))] {
         let output = leader.start_turn();
         leader.scheduler.cancel(|pending| pending.requester == cancelled);
-        let executed = leader.scheduler.finish_turn(leader.last, output);
-        let requesters: Option<Vec<u64>> =
-            executed.map(|calls| calls.iter().map(|call| call.requester).collect());
-        assert_eq!(requesters, (cancelled == 3).then(|| vec![1, 3]));
+        assert_eq!(leader.finish_turn(output), kept);
+        assert_eq!(leader.scheduler.take_results(), [(cancelled, Err(ForwardRejection::Expired))]);
     }
-    assert_eq!(leader.scheduler.take_results(), [(2, Err(ForwardRejection::Expired))]);
+    assert_eq!(leader.entry_count(), 2);
+}
+
+#[test]
+fn slow_call_behind_a_cancelled_write_is_not_overtaken() {
+    let mut leader = Leader::new();
+    leader.call_ms = 30;
+    leader.submit(1, "add");
+    leader.submit(2, "script");
+    let output = leader.start_turn();
+    assert!(output.slow_call.is_some());
+    leader.scheduler.cancel(|pending| pending.requester == 1);
+    assert_eq!(leader.finish_turn(output), None);
+    leader.submit(3, "add");
+    assert_eq!(leader.run_turn(), [(2, 0), (3, 0)]);
 }
 
 #[test]
