@@ -329,6 +329,12 @@ pub enum PlantedBug {
     TurnKeptAfterLogChanged,
     /// Bug: a call does not see the writes of the earlier calls in its turn.
     TurnIgnoresEarlierCalls,
+    /// Bug: a turn does not see the writes of earlier turns that are not applied yet.
+    TurnIgnoresUnappliedWrites,
+    /// Bug: a call is executed although a turn that is not applied yet has used its session.
+    TurnIgnoresUnappliedSessions,
+    /// Bug: a turn that wrote nothing replies before the earlier turns that it read are committed.
+    CallReadUncommitted,
     /// Bug: a call's reply is sent before the entries of its turn are committed.
     CallRepliedBeforeCommit,
     /// Bug: a turn that wrote nothing replies without confirming the leadership.

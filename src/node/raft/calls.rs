@@ -3,12 +3,13 @@
 //! [`coterie_core::shard::procedure::scheduler`] makes the decisions. This module connects it to
 //! Raft:
 //!
-//! 1. Once the whole log is applied, retries are answered from the session table, and the other
-//!    calls go to a [`TurnJob`].
+//! 1. Once the log is applied, except for the entries of earlier turns, retries are answered from
+//!    the session table, and the other calls go to a [`TurnJob`].
 //! 2. When the job returns, its entries are appended, followed by the held proposals.
 //! 3. Responses are sent when the entries are applied. If there are none, they are sent when a read
-//!    index confirms the leadership.
+//!    index has confirmed the leadership and the entries that the turn saw are applied.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,9 +26,10 @@ use coterie_core::shard::procedure::rows::Table;
 use coterie_core::shard::procedure::scheduler::{CallScheduler, ExecutedCall, PendingCall};
 use coterie_core::shard::procedure::tombstone_runs::TombstoneRuns;
 use coterie_core::shard::procedure::turn::{TurnContext, TurnTime};
+use coterie_core::shard::procedure::unapplied::TurnStart;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
-use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, Row, Term};
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, NodeId, Row, Term};
 
 use crate::context::slots::Slot;
 use crate::raft::dependencies::RaftDriverDependencies;
@@ -113,10 +115,13 @@ pub(super) struct LeaderCalls {
     pub(super) scheduler: CallScheduler<CallOrigin, HeldProposal>,
     /// A running turn takes these, and returns them unless it is discarded.
     pub(super) tombstone_runs: ShardTombstoneRuns,
+    /// The rows that applied entries have written during the running turn. They are removed from the
+    /// tombstone runs when the turn returns those. The limit on unapplied turns bounds this list.
+    written_during_turn: Vec<(Table, Key)>,
     /// Whether a call that reclaims garbage is queued or running.
     pub(super) is_reclaiming: bool,
-    /// The memory grant of the last turn. It is held until the entry at this index is applied.
-    unapplied_turn: Option<(LogIndex, Arc<TurnGrant>)>,
+    /// The memory grant of each unapplied turn, with the index of the turn's last entry.
+    unapplied_grants: VecDeque<(LogIndex, Arc<TurnGrant>)>,
 }
 
 impl LeaderCalls {
@@ -125,8 +130,9 @@ impl LeaderCalls {
             term,
             scheduler: CallScheduler::default(),
             tombstone_runs: ShardTombstoneRuns::default(),
+            written_during_turn: Vec::new(),
             is_reclaiming: false,
-            unapplied_turn: None,
+            unapplied_grants: VecDeque::new(),
         }
     }
 
@@ -222,13 +228,22 @@ impl LeaderCalls {
 
     /// Handles the rows that an applied entry has changed.
     pub(super) fn on_rows_applied(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
-        self.unapplied_turn.take_if(|(last_index, _)| *last_index <= index);
-        for row in rows.iter().filter(|row| row.record.value.is_some()) {
-            if row.keyspace == group.keyspace {
-                self.scheduler.on_key_written(&row.key);
-                self.tombstone_runs.keys.on_value_written(&row.key);
-            } else if row.keyspace == KeyspaceId::ELEMENTS {
-                self.tombstone_runs.elements.on_value_written(&row.key);
+        if self.unapplied_grants.front().is_some_and(|(last_index, _)| *last_index <= index) {
+            self.unapplied_grants.pop_front();
+        }
+        let values = rows.iter().filter(|row| row.record.value.is_some());
+        let keys = values.clone().filter(|row| row.keyspace == group.keyspace);
+        self.scheduler.on_entry_applied(index, keys.map(|row| &row.key));
+        for row in values {
+            let table = match row.keyspace {
+                keyspace if keyspace == group.keyspace => Table::Keys,
+                KeyspaceId::ELEMENTS => Table::Elements,
+                _ => continue,
+            };
+            if self.scheduler.is_turn_running() {
+                self.written_during_turn.push((table, row.key.clone()));
+            } else {
+                self.tombstone_runs.table_mut(table).on_value_written(&row.key);
             }
         }
     }
@@ -287,13 +302,21 @@ impl CallRunner<'_> {
     pub(super) fn on_turn_finished(&mut self, turn: FinishedTurn) {
         let id = turn.group;
         let mut responses = Vec::new();
+        let now = self.deps.local.env.now();
         let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);
-        let result = group.and_then(|group| group.finish_turn(turn, &mut responses));
+        let result = group.and_then(|group| group.finish_turn(turn, now, &mut responses));
         self.deps.send_responses(responses);
         match result {
             None => _ = self.deps.local.metrics.turns_discarded.inc(),
             Some(AppendedTurn { has_more_garbage: true }) => self.reclaim_garbage(id),
             Some(_) => {}
+        }
+    }
+
+    /// Lets a group start the turn that has been collecting calls.
+    pub(super) fn on_turn_delay_elapsed(&mut self, id: GroupId) {
+        if let Some(calls) = self.host.group_mut(id).and_then(|group| group.calls.as_mut()) {
+            calls.scheduler.unapplied.end_delay();
         }
     }
 
@@ -324,22 +347,30 @@ impl GroupReplica {
         self.machine.applied_state().garbage_markers
     }
 
-    /// Starts a turn if one is due and the whole log is applied, and returns the job to run.
+    /// Starts a turn if one is due and the state of the log allows it, and returns the job to run.
     fn start_turn(
         &mut self,
         deps: &RaftDriverDependencies,
         partitioning: Partitioning,
         now: u64,
     ) -> Option<TurnJob> {
-        let is_log_applied = self.is_log_applied();
         let GroupStateMachine::Strong(machine) = &self.machine else { return None };
         let calls = self.calls.as_mut().filter(|calls| calls.scheduler.is_turn_due());
-        let calls = calls.filter(|_| is_log_applied)?;
+        let calls = calls.filter(|_| !self.installing)?;
         let applied = machine.applied_state();
+        let base = self.raft.log().last_position();
+        match calls.scheduler.unapplied.plan_turn(applied.position, base, deps.local.env.now()) {
+            TurnStart::Now => {}
+            TurnStart::DelayedUntil(until) => {
+                spawn_delay_timer(deps, self.id, until);
+                return None;
+            }
+            TurnStart::Later => return None,
+        }
         let clock = &deps.local.clock;
         let confirmed = clock.confirmed_time();
         let time = TurnTime {
-            applied_ms: applied.time_ms,
+            applied_ms: applied.time_ms.max(calls.scheduler.unapplied.time_ms()),
             confirmed_ms: confirmed.map(|time| time.reached_ms),
             ttl_start_ms: confirmed
                 .map_or_else(|| clock.corrected_wall_ms(), |time| time.ttl_start_ms),
@@ -352,7 +383,7 @@ impl GroupReplica {
             machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
         };
         let procedures = &deps.turns.procedures;
-        let turn_calls = calls.scheduler.start_turn(applied.position, now, procedures, preempt);
+        let turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
         if turn_calls.is_empty() {
             return None;
         }
@@ -364,6 +395,7 @@ impl GroupReplica {
                 procedures: procedures.clone(),
                 partitioning,
                 shard: self.id.shard,
+                unapplied_writes: calls.scheduler.unapplied.writes(),
                 locks: machine.transactions().lock_snapshot(time.time_ms()),
                 awaited_keys: calls.scheduler.awaited_keys(),
                 time,
@@ -385,18 +417,25 @@ impl GroupReplica {
     fn finish_turn(
         &mut self,
         turn: FinishedTurn,
+        now: Moment,
         responses: &mut Responses,
     ) -> Option<AppendedTurn> {
         let FinishedTurn { term, output, tombstone_runs, read_error, grant, .. } = turn;
         // Without its leadership, the replica rejects the calls when it is next stepped.
         let calls = self.calls.as_mut();
         let calls = calls.filter(|calls| calls.term == term && calls.is_current(&self.raft))?;
-        let output = if self.installing { Default::default() } else { output };
+        let mut output = if self.installing { Default::default() } else { output };
+        let effects = output.effects.take();
+        let written = std::mem::take(&mut calls.written_during_turn);
         calls.scheduler.cancel_running(has_stopped_waiting);
-        let executed = calls.scheduler.finish_turn(self.raft.log().last_position(), output);
+        let base = self.raft.log().last_position();
+        let executed = calls.scheduler.finish_turn(base, output);
         let mut appended = None;
         if let Some(executed) = executed {
             calls.tombstone_runs = tombstone_runs;
+            for (table, key) in written {
+                calls.tombstone_runs.table_mut(table).on_value_written(&key);
+            }
             let reclaimed = executed.iter().find(|call| call.requester.requester().is_none());
             calls.is_reclaiming &= reclaimed.is_none();
             let has_more_garbage = reclaimed.is_some_and(|call| {
@@ -407,11 +446,14 @@ impl GroupReplica {
                 self.machine.on_read_error(&error);
                 tracing::error!(group = %self.id, %error, "failed to read rows for a procedure");
             }
-            let base_index = self.raft.log().last_position().index;
             self.append_executed_calls(executed, responses);
-            let last_index = self.raft.log().last_position().index;
-            if last_index > base_index {
-                self.leader_calls().unapplied_turn = Some((last_index, grant));
+            let last = self.raft.log().last_position();
+            if last != base {
+                let calls = self.leader_calls();
+                calls.unapplied_grants.push_back((last.index, grant));
+                if let Some(effects) = effects {
+                    calls.scheduler.on_turn_appended(effects, base, last, now);
+                }
             }
         }
         self.append_held_proposals(responses);
@@ -464,7 +506,11 @@ impl GroupReplica {
         }
     }
 
-    /// Holds the responses of a turn without entries until a quorum has confirmed the leadership.
+    /// Holds the responses of a turn without entries until a quorum has confirmed the leadership,
+    /// and the entries that the turn saw are applied.
+    ///
+    /// The commit of those entries does not confirm the leadership, because the followers may have
+    /// acknowledged them before the calls arrived.
     fn confirm_leadership(
         &mut self,
         unlogged: Vec<(Requester, CallResponse)>,
@@ -476,8 +522,10 @@ impl GroupReplica {
             return responses.extend(unlogged.into_iter().map(called));
         });
         let token = self.pending.next_read_token();
+        let base = self.raft.log().last_position();
+        plant!(CallReadUncommitted, let base = self.machine.applied_state().position);
         match self.raft.request_read_index(token) {
-            Ok(()) => self.pending.add_unconfirmed_calls(token, unlogged),
+            Ok(()) => self.pending.add_unconfirmed_calls(token, base, unlogged),
             Err(error) => {
                 let rejection = self.to_forward_rejection(&error);
                 responses.extend(unlogged.into_iter().map(|(to, _)| (to, Err(rejection))));
@@ -500,6 +548,18 @@ impl GroupReplica {
             }
         }
     }
+}
+
+/// Notifies the driver when the delay of a group's next turn ends. The delay is much shorter than a
+/// tick, so it cannot use the group's timers.
+fn spawn_delay_timer(deps: &RaftDriverDependencies, group: GroupId, until: Moment) {
+    let local = Arc::clone(&deps.local);
+    let gateway = Arc::clone(&deps.gateway);
+    deps.tasks.spawn_until_stop(async move {
+        local.env.sleep_until(until).await;
+        // If the driver has exited, the event is no longer needed.
+        let _gone = gateway.try_push_event(DriverEvent::TurnDelayElapsed(group));
+    });
 }
 
 /// Returns whether the call is local and its caller has stopped waiting for the response.

@@ -284,6 +284,9 @@ impl RaftDriver {
             DriverEvent::Fetched(fetched) => deps.send_responses(host.on_fetch_completed(*fetched)),
             DriverEvent::ArchiveRead(job) => self.archive.on_read_finished(host, *job),
             DriverEvent::TurnFinished(turn) => CallRunner { deps, host }.on_turn_finished(*turn),
+            DriverEvent::TurnDelayElapsed(group) => {
+                CallRunner { deps, host }.on_turn_delay_elapsed(group)
+            }
             DriverEvent::SnapshotRows(key, transfer, rows) => {
                 snapshots.on_snapshot_rows(host, balancer, key, transfer, rows)
             }

@@ -77,6 +77,8 @@ pub(crate) enum DriverEvent {
     ArchiveRead(Box<ArchiveJob>),
     /// A turn has executed its calls.
     TurnFinished(Box<FinishedTurn>),
+    /// A group has collected calls for long enough to start its next turn.
+    TurnDelayElapsed(GroupId),
     /// Rows of an outgoing snapshot have been read from disk. The fields are the group and replica
     /// that receive the snapshot, the ID of the snapshot transfer, and the rows.
     SnapshotRows((GroupId, ReplicaId), u64, Result<FetchedRows, StoreError>),
@@ -114,6 +116,7 @@ impl DriverEvent {
             DriverEvent::ArchiveRead(job) => job.group,
             DriverEvent::TurnFinished(turn) => turn.group,
             DriverEvent::SnapshotRows((group, _), ..)
+            | DriverEvent::TurnDelayElapsed(group)
             | DriverEvent::Request(group, ..)
             | DriverEvent::Transfer(group, ..)
             | DriverEvent::StartCopy(group, ..)

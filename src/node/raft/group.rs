@@ -281,16 +281,14 @@ impl GroupReplica {
         self.calls.as_deref_mut().filter(|calls| calls.scheduler.is_holding_proposals())
     }
 
-    /// Returns whether every entry in the log has been applied, so that the rows are the state after
-    /// the last entry.
-    pub(super) fn is_log_applied(&self) -> bool {
-        !self.installing && self.machine.applied_state().position == self.raft.log().last_position()
-    }
-
     /// Returns whether the group's calls need attention at tick `now`.
     pub(super) fn has_calls_due(&self, now: u64) -> bool {
         self.calls.as_ref().is_some_and(|calls| {
-            !calls.is_current(&self.raft) || calls.scheduler.has_work(now, self.is_log_applied())
+            let applied = self.machine.applied_state().position;
+            let last = self.raft.log().last_position();
+            let allows_turn =
+                !self.installing && calls.scheduler.unapplied.allows_turn(applied, last);
+            !calls.is_current(&self.raft) || calls.scheduler.has_work(now, allows_turn)
         })
     }
 
@@ -389,7 +387,8 @@ impl GroupReplica {
             }
             self.backlog.append(committed);
             for read in reads.drain(..) {
-                self.pending.on_read_index(read.token, read.index, &mut effects.responses);
+                let applied = self.machine.applied_state().position;
+                self.pending.on_read_index(read.token, read.index, applied, &mut effects.responses);
             }
             if !reads_lost.is_empty() {
                 let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };

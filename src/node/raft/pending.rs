@@ -120,6 +120,14 @@ struct Proposer {
     _share: Option<Slot>,
 }
 
+/// The responses of a turn without entries, which wait for confirmed leadership.
+#[derive(Debug)]
+struct UnconfirmedTurn {
+    /// The last entry whose effects the turn saw.
+    base: LogPosition,
+    responses: Vec<(Requester, CallResponse)>,
+}
+
 /// The proposals and reads of one replica that are waiting for a response.
 ///
 /// Each queue is sorted by the first field of its elements. Requests normally arrive and complete
@@ -128,8 +136,8 @@ struct Proposer {
 pub(crate) struct PendingRequests {
     /// Proposals, with their log position.
     proposals: VecDeque<(LogPosition, Proposer)>,
-    /// The responses of turns without entries, with the token that confirms the leadership.
-    unconfirmed: VecDeque<(u64, Vec<(Requester, CallResponse)>)>,
+    /// The turns without entries, with the token that confirms the leadership.
+    unconfirmed: VecDeque<(u64, UnconfirmedTurn)>,
     /// The term of the last applied entry. `proposals` contains no proposal from an earlier term,
     /// because such proposals can no longer commit, and their requesters have already received an
     /// error.
@@ -193,19 +201,20 @@ impl PendingRequests {
         insert_sorted(&mut self.proposals, position, proposer);
     }
 
-    /// Holds the responses to calls until the read index for `token` confirms the leadership.
+    /// Holds the responses to calls until the read index for `token` confirms the leadership, and
+    /// the entry at `base` is applied.
     pub(crate) fn add_unconfirmed_calls(
         &mut self,
         token: u64,
+        base: LogPosition,
         responses: Vec<(Requester, CallResponse)>,
     ) {
-        self.unconfirmed.push_back((token, responses));
+        self.unconfirmed.push_back((token, UnconfirmedTurn { base, responses }));
     }
 
-    fn remove_unconfirmed_calls(&mut self, token: u64) -> Vec<(Requester, CallResponse)> {
-        let index = self.unconfirmed.binary_search_by_key(&token, |(queued, _)| *queued).ok();
-        let removed = index.and_then(|index| self.unconfirmed.remove(index));
-        removed.map(|(_, responses)| responses).unwrap_or_default()
+    fn remove_unconfirmed_turn(&mut self, token: u64) -> Option<UnconfirmedTurn> {
+        let index = self.unconfirmed.binary_search_by_key(&token, |(queued, _)| *queued).ok()?;
+        self.unconfirmed.remove(index).map(|(_, turn)| turn)
     }
 
     /// Returns whether another call can be accepted.
@@ -231,16 +240,24 @@ impl PendingRequests {
     }
 
     /// Handles a confirmed read index. Responses that waited only for it are added to `responses`.
+    /// `applied` is the last applied entry.
     pub(crate) fn on_read_index(
         &mut self,
         token: u64,
         index: LogIndex,
+        applied: LogPosition,
         responses: &mut Vec<(Requester, GroupResult)>,
     ) {
-        let calls = self.remove_unconfirmed_calls(token);
-        if !calls.is_empty() {
-            let called = |(requester, response)| (requester, Ok(GroupResponse::Called(response)));
-            responses.extend(calls.into_iter().map(called));
+        if let Some(turn) = self.remove_unconfirmed_turn(token) {
+            let is_base_applied =
+                applied.term == turn.base.term && applied.index >= turn.base.index;
+            for (requester, response) in turn.responses {
+                if is_base_applied {
+                    responses.push((requester, Ok(GroupResponse::Called(response))));
+                } else {
+                    self.add_call(turn.base, requester, response);
+                }
+            }
         } else if let Some(read) = self.remove_read(token) {
             self.queue_read_until_applied(index, read);
         }
@@ -259,8 +276,9 @@ impl PendingRequests {
     ) -> Vec<(Requester, GroupResult)> {
         let mut lost = Vec::new();
         for token in tokens {
-            let calls = self.remove_unconfirmed_calls(*token);
-            lost.extend(calls.into_iter().map(|(requester, _)| (requester, Err(rejection))));
+            let turn = self.remove_unconfirmed_turn(*token);
+            let calls = turn.into_iter().flat_map(|turn| turn.responses);
+            lost.extend(calls.map(|(requester, _)| (requester, Err(rejection))));
             lost.extend(self.remove_read(*token).map(|read| (read.requester, Err(rejection))));
         }
         lost
@@ -364,7 +382,7 @@ impl PendingRequests {
         let reads = reads.into_iter().map(|(_, read)| read);
         let reads = reads.chain(awaiting_apply.into_iter().map(|(_, read)| read));
         let reads = reads.chain(blocked.into_iter().map(|(_, read)| read));
-        let calls = unconfirmed.into_iter().flat_map(|(_, responses)| responses);
+        let calls = unconfirmed.into_iter().flat_map(|(_, turn)| turn.responses);
         let reads = reads.map(|read| read.requester).chain(calls.map(|(requester, _)| requester));
         let reads = reads.map(|requester| (requester, Err(ForwardRejection::NotReplica)));
         // Report an unknown outcome for proposals, because they are already in the log and the
@@ -383,7 +401,7 @@ impl PendingRequests {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let calls: usize = self.unconfirmed.iter().map(|(_, responses)| responses.len()).sum();
+        let calls: usize = self.unconfirmed.iter().map(|(_, turn)| turn.responses.len()).sum();
         let reads = self.reads.len() + self.awaiting_apply.len() + self.blocked.len();
         self.proposals.len() + calls + reads
     }

@@ -1,8 +1,9 @@
 //! Executes a turn on the blocking pool, so that a slow call or disk never delays the Raft driver.
 //!
 //! The job reads the store through a snapshot of the group's overlay. Together they are the state
-//! after the last applied entry, for as long as no further entry is applied. If one is, the
-//! scheduler discards the turn.
+//! after the last applied entry, for as long as no further entry is applied. The entries of earlier
+//! turns may be applied in the meantime, because the job reads their writes from memory instead. If
+//! any other entry is, the scheduler discards the turn.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;

@@ -87,7 +87,7 @@ impl TurnGrant {
 impl MemorySource for TurnGrant {
     fn try_grant(&self, total_bytes: usize) -> bool {
         // The first `GRANT_BYTES` are not charged to the pool, so that small calls never wait. The
-        // limit on concurrent turns bounds this uncharged memory.
+        // limits on concurrent and on unapplied turns bound this uncharged memory.
         let pooled_bytes = total_bytes.saturating_sub(GRANT_BYTES);
         let mut held = self.held.lock();
         let missing_bytes = pooled_bytes.saturating_sub(held.pooled.bytes());

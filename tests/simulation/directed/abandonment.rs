@@ -110,7 +110,7 @@ fn abandoned_command_is_not_retried() {
 
 /// Abandons a command that is queued at the leader, and returns whether it has no effect.
 ///
-/// A turn starts only when the whole log is applied, so an uncommitted entry keeps the command in
+/// No turn starts while an ordinary write is unapplied, so an uncommitted one keeps the command in
 /// the queue. The fault is shorter than an election timeout, so the leader keeps that queue.
 async fn queued_command_is_cancelled(is_forwarded: bool) -> bool {
     let (cluster, leader) = start_cluster_and_find_leader().await;

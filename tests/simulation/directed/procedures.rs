@@ -39,6 +39,7 @@ use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
 use crate::faults::{FAULT_KINDS_WITH_RAFT, Fault, inject_faults, plan_faults};
+use crate::network::NetworkConditions;
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
@@ -385,6 +386,7 @@ fn planted_procedure_bugs_are_caught() {
     let bugs = [
         (PlantedBug::TurnKeptAfterLogChanged, 0),
         (PlantedBug::TurnIgnoresEarlierCalls, 0),
+        (PlantedBug::TurnIgnoresUnappliedWrites, 0),
         (PlantedBug::CallsIgnoreLocks, 0),
         (PlantedBug::RemovedHeaderNotMarked, 0),
         (PlantedBug::RenamedCollectionMarked, 0),
@@ -432,6 +434,83 @@ fn isolated_leader_does_not_reply_to_calls() {
     assert_detects_planted_bug(PlantedBug::CallRepliedBeforeCommit, write);
     let read = async || isolated_leader_fails(Request::Read(0)).await;
     assert_detects_planted_bug(PlantedBug::CallReadUnconfirmed, read);
+}
+
+/// The delay of each message between distant nodes.
+const LINK_DELAY: Duration = Duration::from_millis(50);
+
+/// The time between two calls. It is longer than a turn, and much shorter than a round trip.
+const CALL_GAP: Duration = Duration::from_millis(20);
+
+/// Starts a cluster whose nodes are [`LINK_DELAY`] apart. Also returns the machine that leads.
+async fn start_distant_nodes() -> (Fixture, usize) {
+    let fixture = Fixture::new(&SimRng::new(1)).await;
+    let cluster = &fixture.cluster;
+    // Let all replicas start, and let the leader balancer finish.
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let leader = fixture.leader().await;
+    for other in (0..cluster.spec.machines).filter(|machine| *machine != leader) {
+        cluster.network.set_link_delay(leader, other, LINK_DELAY);
+        cluster.network.set_link_delay(other, leader, LINK_DELAY);
+    }
+    (fixture, leader)
+}
+
+/// Sends each request [`CALL_GAP`] after the previous one, without waiting for responses.
+async fn send_staggered(fixture: &Fixture, machine: usize, requests: &[Request]) -> Vec<Event> {
+    let sends = (0_u32..).zip(requests).map(|(id, request)| async move {
+        fixture.cluster.scheduler.sleep(CALL_GAP * id).await;
+        fixture.send(machine, u64::from(id), *request).await
+    });
+    join_all(sends).await
+}
+
+#[test]
+fn turns_overlap_with_the_replication_of_earlier_turns() {
+    assert_detects_planted_bug(PlantedBug::TurnIgnoresUnappliedWrites, async || {
+        let (fixture, leader) = start_distant_nodes().await;
+        let requests = [Request::Push(0), Request::Push(0), Request::Read(0), Request::Pop(0)];
+        let events = send_staggered(&fixture, leader, &requests).await;
+        fixture.cluster.shut_down();
+        // A call that waited for the previous turn would need almost two round trips.
+        for event in &events {
+            assert!(event.ended.since(event.started) < 3 * LINK_DELAY, "{event:?}");
+        }
+        check_history(&events, &[0, 1, 3]).is_ok()
+    });
+}
+
+/// The followers confirm the leadership, but cannot store the write that the read has seen.
+#[test]
+fn read_does_not_return_the_uncommitted_write_of_an_earlier_turn() {
+    assert_detects_planted_bug(PlantedBug::CallReadUncommitted, async || {
+        let (fixture, leader) = start_distant_nodes().await;
+        let cluster = &fixture.cluster;
+        for other in (0..cluster.spec.machines).filter(|machine| *machine != leader) {
+            cluster.machine(other).set_disk_stalled(true);
+        }
+        let events = send_staggered(&fixture, leader, &[Request::Push(0), Request::Read(0)]).await;
+        cluster.shut_down();
+        !matches!(events[1].response, Response::Replied { journal_len: 1, .. })
+    });
+}
+
+#[test]
+fn duplicate_of_an_unapplied_call_is_not_executed() {
+    assert_detects_planted_bug(PlantedBug::TurnIgnoresUnappliedSessions, async || {
+        let (fixture, leader) = start_distant_nodes().await;
+        let cluster = &fixture.cluster;
+        let coordinator = (leader + 1) % cluster.spec.machines;
+        // This call lets the coordinator learn who leads.
+        fixture.send(coordinator, 0, Request::Push(0)).await;
+        let conditions =
+            NetworkConditions { duplicate_per_mille: 1000, ..NetworkConditions::default() };
+        cluster.network.set_conditions(conditions);
+        fixture.send(coordinator, 1, Request::Push(0)).await;
+        let read = fixture.send(leader, 2, Request::Read(0)).await;
+        cluster.shut_down();
+        matches!(read.response, Response::Replied { journal_len: 2, .. })
+    });
 }
 
 #[test]

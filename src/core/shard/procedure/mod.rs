@@ -9,7 +9,8 @@
 //! * [`transaction`] is the interface that a procedure uses. It checks permissions and limits, and
 //!   buffers the writes. [`accesses`] records the accessed keys for the audit log.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
-//!   parks those that wait for a key, and [`turn`] executes them.
+//!   parks those that wait for a key, and [`turn`] executes them. [`unapplied`] lets a turn run
+//!   while earlier ones are being replicated.
 //! * [`working_memory`] limits the memory that calls allocate.
 //! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
 //! * `memory` is an in-memory shard for tests.
@@ -26,6 +27,7 @@ mod tests;
 pub mod tombstone_runs;
 pub mod transaction;
 pub mod turn;
+pub mod unapplied;
 pub mod waits;
 pub mod working_memory;
 

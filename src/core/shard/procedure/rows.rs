@@ -89,7 +89,7 @@ pub enum Modified {
     Never,
     /// By the applied entry with this revision.
     At(Revision),
-    /// By a write that is not in the Raft log yet, and therefore has no revision.
+    /// By a write that is not applied yet, and therefore has no revision.
     Pending,
 }
 

@@ -3,7 +3,8 @@
 //! A scheduler belongs to one term of one leader, and cycles through three phases:
 //!
 //! 1. Calls are queued. Other proposals are *held* from now on, so the log stops growing.
-//! 2. The whole log is applied. A [turn](crate::shard::procedure::turn) executes the queued calls.
+//! 2. The whole log is applied, except for [earlier turns](crate::shard::procedure::unapplied). A
+//!    [turn](crate::shard::procedure::turn) executes the queued calls.
 //! 3. The turn's entries are appended, followed by the held proposals.
 //!
 //! Calls and other proposals thus alternate, and neither can starve the other. The writes of a turn
@@ -16,7 +17,7 @@
 //! call was not plain, its user's plain calls also overtake that user's other calls.
 //!
 //! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
-//! proposal. All times are in ticks.
+//! proposal. Times are in ticks, unless they are a [`Moment`].
 
 #[cfg(test)]
 mod tests;
@@ -32,9 +33,11 @@ use crate::raft::entry::LogPosition;
 use crate::shard::ForwardRejection;
 use crate::shard::procedure::ProcedureRegistry;
 use crate::shard::procedure::call::{Call, CallResponse};
+use crate::shard::procedure::rows::Table;
 use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
+use crate::shard::procedure::unapplied::{TurnEffects, UnappliedTurns};
 use crate::shard::procedure::waits::{AwaitedKeys, WaitList, Waiter};
-use crate::types::{ClientId, Key, ROW_OVERHEAD_BYTES};
+use crate::types::{ClientId, Key, LogIndex, Moment, ROW_OVERHEAD_BYTES};
 
 /// The maximum number of calls in one turn.
 const MAX_TURN_CALLS: usize = 1024;
@@ -105,6 +108,8 @@ pub struct PendingCall<R> {
 struct ScheduledCall<R> {
     ticket: u64,
     pending: PendingCall<R>,
+    /// Whether an earlier execution ended with [`CallOutcome::NeedsAppliedLog`].
+    needs_applied_log: bool,
 }
 
 impl<R> ScheduledCall<R> {
@@ -118,6 +123,14 @@ impl<R> ScheduledCall<R> {
 
     fn input_bytes(&self) -> usize {
         self.pending.call.input.len()
+    }
+
+    /// Returns whether the call can be executed on top of `unapplied`.
+    fn can_overlap_with(&self, unapplied: &UnappliedTurns) -> bool {
+        // The session table does not reflect unapplied turns, so it could miss a duplicate.
+        let is_session_stale =
+            self.client().is_some_and(|client| unapplied.changes_session(client));
+        unapplied.is_empty() || !(self.needs_applied_log || is_session_stale)
     }
 }
 
@@ -141,8 +154,8 @@ struct RunningTurn<R> {
 /// The result of a call that can be sent without waiting for the log.
 pub type ImmediateResult = Result<CallResponse, ForwardRejection>;
 
-/// A call whose response must wait for the commit of its turn, or for confirmed leadership if the
-/// turn has no entries.
+/// A call whose response must wait for the commit of its turn. If the turn has no entries, the
+/// response waits for confirmed leadership, and for the commit of the entries that the turn saw.
 #[derive(Debug)]
 pub struct ExecutedCall<R> {
     /// The recipient of the response.
@@ -156,6 +169,8 @@ pub struct ExecutedCall<R> {
 /// The calls and held proposals of one leader in one term.
 #[derive(Debug)]
 pub struct CallScheduler<R, P> {
+    /// The turns that are being replicated. They determine when the next one may start.
+    pub unapplied: UnappliedTurns,
     queue: VecDeque<ScheduledCall<R>>,
     queued_shares: CallShares,
     running: Option<RunningTurn<R>>,
@@ -175,6 +190,7 @@ pub struct CallScheduler<R, P> {
 impl<R, P> Default for CallScheduler<R, P> {
     fn default() -> Self {
         CallScheduler {
+            unapplied: UnappliedTurns::default(),
             queue: VecDeque::new(),
             queued_shares: CallShares::default(),
             running: None,
@@ -197,7 +213,8 @@ impl<R, P> CallScheduler<R, P> {
         if !self.queued_shares.allows(pending.call.user, pending.call.input.len(), MAX_QUEUED) {
             return self.reject(pending, ForwardRejection::Overloaded);
         }
-        let scheduled = ScheduledCall { ticket: self.next_ticket, pending };
+        let scheduled =
+            ScheduledCall { ticket: self.next_ticket, pending, needs_applied_log: false };
         self.next_ticket += 1;
         self.queued_shares.add(scheduled.user(), scheduled.input_bytes());
         self.queue.push_back(scheduled);
@@ -263,9 +280,29 @@ impl<R, P> CallScheduler<R, P> {
         std::mem::take(&mut self.results)
     }
 
-    /// Records that an applied entry has written a value to `key`, which wakes its waiters.
-    pub fn on_key_written(&mut self, key: &Key) {
-        self.parked.on_key_written(key);
+    /// Records that the entries of a turn were appended after `base`, up to `last`.
+    ///
+    /// The waiters of the written keys are woken now. The next turn can see the writes before they
+    /// are applied, and its new calls must not take what the waiters have waited for.
+    pub fn on_turn_appended(
+        &mut self,
+        effects: TurnEffects,
+        base: LogPosition,
+        last: LogPosition,
+        now: Moment,
+    ) {
+        let Some(writes) = self.unapplied.push(effects, base, last, now) else { return };
+        for (key, _) in writes.table(Table::Keys).iter().filter(|(_, value)| value.is_some()) {
+            self.parked.on_key_written(key);
+        }
+    }
+
+    /// Records that the next entry was applied, and has written values to `keys`. This wakes their
+    /// waiters, unless [`Self::on_turn_appended`] has done so.
+    pub fn on_entry_applied<'a>(&mut self, index: LogIndex, keys: impl Iterator<Item = &'a Key>) {
+        if !self.unapplied.on_entry_applied(index) {
+            keys.for_each(|key| self.parked.on_key_written(key));
+        }
     }
 
     /// Returns the next tick at which [`tick`](Self::tick) has work to do.
@@ -294,22 +331,27 @@ impl<R, P> CallScheduler<R, P> {
         }
     }
 
-    /// Returns whether the driver has something to do. `is_log_applied` is whether every entry in
-    /// the leader's log has been applied.
-    pub fn has_work(&self, now: u64, is_log_applied: bool) -> bool {
-        is_log_applied && self.is_turn_due()
+    /// Returns whether the driver has something to do. `allows_turn` is whether the state of the log
+    /// [allows a turn](UnappliedTurns::allows_turn).
+    pub fn has_work(&self, now: u64, allows_turn: bool) -> bool {
+        allows_turn && self.is_turn_due()
             || !self.results.is_empty()
             || !self.held.is_empty() && !self.is_holding_proposals()
             || self.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Returns whether a turn should start as soon as the whole log is applied.
+    /// Returns whether a turn should start as soon as the state of the log allows it.
     pub fn is_turn_due(&self) -> bool {
         self.running.is_none() && self.has_runnable_calls()
     }
 
-    /// Starts a turn that sees the state after `base`, which must be both the last entry of the log
-    /// and the last applied entry. Returns its calls. No turn is started if there are none.
+    /// Returns whether a turn has started and not finished.
+    pub fn is_turn_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Starts a turn that sees the state after `base`, the last entry of the log. Returns its calls.
+    /// No turn is started if there are none. [`UnappliedTurns::plan_turn`] must have allowed it.
     ///
     /// `preempt` returns the result of a call that must not be executed, such as a retry of a call
     /// that has taken effect.
@@ -340,6 +382,12 @@ impl<R, P> CallScheduler<R, P> {
             let next = waiter.map(|waiter| (waiter.item, waiter.keys));
             let next = next.or_else(|| Some((self.pop_queued()?, Vec::new())));
             let Some((scheduled, wait_keys)) = next else { break };
+            if !scheduled.can_overlap_with(&self.unapplied) {
+                // The later calls wait too. If they could overtake this one, it might starve.
+                self.unapplied.drain();
+                postponed.push(scheduled);
+                break;
+            }
             let pending = &scheduled.pending;
             let expired = (pending.expires_at <= now).then_some(Err(ForwardRejection::Expired));
             if let Some(result) = expired.or_else(|| preempt(pending)) {
@@ -370,7 +418,7 @@ impl<R, P> CallScheduler<R, P> {
         output: TurnOutput,
     ) -> Option<Vec<ExecutedCall<R>>> {
         let RunningTurn { base, calls } = self.running.take()?;
-        let TurnOutput { mut outcomes, mut exhausted_keys, slow_call } = output;
+        let TurnOutput { mut outcomes, mut exhausted_keys, slow_call, .. } = output;
         self.slow_call = slow_call;
         let is_valid = base == last;
         plant!(TurnKeptAfterLogChanged, let is_valid = true);
@@ -379,9 +427,14 @@ impl<R, P> CallScheduler<R, P> {
         let cancelled_write = calls.iter().zip(&outcomes).position(|(call, outcome)| {
             call.is_cancelled && matches!(outcome, CallOutcome::Executed { entry: Some(_), .. })
         });
-        if cancelled_write.is_some() && !calls[outcomes.len() - 1].is_cancelled {
-            // A slow call that must run again keeps its place, or new calls could overtake it.
-            self.slow_call = None;
+        if let Some(index) = cancelled_write
+            && !calls[outcomes.len() - 1].is_cancelled
+        {
+            // A slow call that must run again keeps its place, so that it cannot starve. Other users
+            // still get the next turn if the slow call's own user caused the cancellation.
+            let user = calls[index].scheduled.user();
+            let is_same_user = slow_call.is_some_and(|slow| slow.user == user);
+            self.slow_call = is_same_user.then_some(SlowCall { user, was_expected: false });
         }
         let first_discarded = if is_valid { cancelled_write } else { Some(0) };
         if let Some(index) = first_discarded {
@@ -403,6 +456,9 @@ impl<R, P> CallScheduler<R, P> {
                 _ if is_cancelled => self.reject(scheduled.pending, ForwardRejection::Expired),
                 Some(CallOutcome::Blocked(keys)) => self.park(scheduled, keys),
                 Some(CallOutcome::StillBlocked) => self.park(scheduled, wait_keys),
+                Some(CallOutcome::NeedsAppliedLog) => {
+                    unexecuted.push(ScheduledCall { needs_applied_log: true, ..scheduled });
+                }
                 None => unexecuted.push(scheduled),
             }
         }

@@ -23,10 +23,11 @@ use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::shard::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
+use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, UnappliedRows};
 use crate::shard::procedure::waits::AwaitedKeys;
 use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
-use crate::types::{Key, PartitionId, Timestamp};
+use crate::types::{ClientId, Key, PartitionId, Timestamp};
 
 /// The maximum cost of one call's writes.
 pub const MAX_CALL_WRITE_BYTES: usize = 12 << 20;
@@ -39,7 +40,7 @@ pub const MAX_CALL_REPLY_BYTES: usize = 28 << 20;
 const MAX_ENTRY_BYTES: usize = 13 << 20;
 
 /// A turn ends once its entries and replies reach this size. Together with one more entry of the
-/// maximum size, they stay below Raft's limit on uncommitted entries.
+/// maximum size and the unapplied turns, they stay below Raft's limit on uncommitted entries.
 const MAX_TURN_BYTES: usize = 2 << 20;
 
 /// A turn ends once it has run for this long, because it delays the group's other proposals.
@@ -59,7 +60,7 @@ pub struct TurnCall {
 /// The time of a turn, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct TurnTime {
-    /// The group's time before the turn.
+    /// The group's time once the entries before the turn are applied.
     pub applied_ms: u64,
     /// The time that the members' clocks confirm, if enough of them are known.
     pub confirmed_ms: Option<u64>,
@@ -67,7 +68,7 @@ pub struct TurnTime {
     pub ttl_start_ms: u64,
 }
 
-/// The shard's state, other than its rows, that all calls of a turn share.
+/// The shard's state, other than its applied rows, that all calls of a turn share.
 #[derive(Clone, Debug)]
 pub struct TurnContext {
     /// The procedures that calls may name.
@@ -76,6 +77,8 @@ pub struct TurnContext {
     pub partitioning: Partitioning,
     /// The shard that executes the turn.
     pub shard: PartitionId,
+    /// The writes of the earlier turns that are not applied yet, oldest first.
+    pub unapplied_writes: Vec<Arc<WriteSet>>,
     /// The keys that prepared transactions lock, and whether each lock also blocks reads.
     pub locks: BTreeMap<Key, bool>,
     /// The keys that calls outside of this turn wait for.
@@ -130,19 +133,25 @@ pub enum CallOutcome {
     Blocked(Vec<Key>),
     /// The call was woken but not executed, because an earlier call is blocked on the same keys.
     StillBlocked,
+    /// The call counted the keys on top of unapplied turns, so its result may be wrong. It had no
+    /// effect, and must be executed again once the whole log is applied.
+    NeedsAppliedLog,
 }
 
 /// The result of a turn.
 #[derive(Clone, Debug, Default)]
 pub struct TurnOutput {
     /// The outcomes of the calls that were executed, in order. The remaining calls were skipped
-    /// because the turn reached its size or time limit, or ran out of memory. The list is empty
-    /// only if the turn ran out of memory.
+    /// because the turn reached its size or time limit, ran out of memory, or ended with
+    /// [`CallOutcome::NeedsAppliedLog`]. The list is empty only if the turn ran out of memory.
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
     /// Set if the turn reached its time limit.
     pub slow_call: Option<SlowCall>,
+    /// The changes that the turn's entries make. `None` if there are no entries, or if they are so
+    /// large that the next turn must wait until they are applied.
+    pub effects: Option<TurnEffects>,
 }
 
 /// The call that was running when a turn reached its time limit.
@@ -155,20 +164,25 @@ pub struct SlowCall {
 }
 
 impl TurnContext {
-    /// Executes `calls` against `rows`, until all are done or the turn reaches a limit.
+    /// Executes `calls` against the applied `rows` and the unapplied writes, until all are done or
+    /// the turn reaches a limit.
     pub fn execute(
         &self,
         calls: &[TurnCall],
         rows: &dyn ShardRows,
         resources: &dyn TurnResources,
     ) -> TurnOutput {
+        let rows = UnappliedRows::new(rows, &self.unapplied_writes);
         let mut turn = Turn {
             context: self,
-            rows,
+            rows: &rows,
             resources,
             call_seed: self.seed,
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
+            sessions: BTreeSet::new(),
+            entry_count: 0,
+            entry_bytes: 0,
             bytes: 0,
             is_time_logged: self.time_ms() == self.time.applied_ms,
         };
@@ -193,11 +207,20 @@ impl TurnContext {
                 user: call.call.user,
                 was_expected: self.procedures.may_be_slow(call.call.procedure, &call.call.input),
             });
-            if turn.bytes >= MAX_TURN_BYTES || slow_call.is_some() {
+            if turn.bytes >= MAX_TURN_BYTES || slow_call.is_some() || rows.has_miscounted_keys() {
                 break;
             }
         }
-        TurnOutput { outcomes, exhausted_keys: turn.exhausted_keys, slow_call }
+        let Turn { writes, exhausted_keys, sessions, entry_count, entry_bytes, .. } = turn;
+        let bytes = entry_bytes + writes.cost_bytes();
+        let effects = (entry_count > 0 && bytes < MAX_UNAPPLIED_BYTES).then(|| TurnEffects {
+            writes: Arc::new(writes),
+            sessions,
+            time_ms: self.time_ms(),
+            entry_count,
+            bytes,
+        });
+        TurnOutput { outcomes, exhausted_keys, slow_call, effects }
     }
 
     /// Returns the group's time once an entry of this turn is applied.
@@ -216,7 +239,7 @@ impl TurnTime {
 /// A turn that is being executed.
 struct Turn<'a> {
     context: &'a TurnContext,
-    rows: &'a dyn ShardRows,
+    rows: &'a UnappliedRows<'a>,
     resources: &'a dyn TurnResources,
     /// The seed of the latest call. Calls can have consecutive seeds, because they see only hashes
     /// of them.
@@ -224,6 +247,10 @@ struct Turn<'a> {
     /// The writes of the calls so far.
     writes: WriteSet,
     exhausted_keys: BTreeSet<Key>,
+    /// The sessions in which the entries so far cache a reply.
+    sessions: BTreeSet<ClientId>,
+    entry_count: u64,
+    entry_bytes: usize,
     /// The size of the entries and replies so far.
     bytes: usize,
     /// Whether the turn's time is in the log, or in one of the turn's entries.
@@ -236,7 +263,11 @@ impl Turn<'_> {
         if !woken_by.is_empty() && woken_by.iter().all(|key| self.exhausted_keys.contains(key)) {
             return CallOutcome::StillBlocked;
         }
-        let (output, effects) = match self.run_procedure(call, started_ms) {
+        let result = self.run_procedure(call, started_ms);
+        if self.rows.has_miscounted_keys() {
+            return CallOutcome::NeedsAppliedLog;
+        }
+        let (output, effects) = match result {
             Ok(result) => result,
             Err(rejection) => return CallOutcome::Rejected(rejection),
         };
@@ -280,7 +311,7 @@ impl Turn<'_> {
             has_read_ttl_start: Cell::new(false),
         };
         let rows: &dyn ShardRows = &PendingRows { base: self.rows, writes: &self.writes };
-        plant!(TurnIgnoresEarlierCalls, let rows = self.rows);
+        plant!(TurnIgnoresEarlierCalls, let rows = self.rows as &dyn ShardRows);
         let _scope = resources.memory().enter_scope();
         self.call_seed = self.call_seed.wrapping_add(1);
         let mut transaction = ShardTransaction::new(rows, &environment, self.call_seed);
@@ -318,6 +349,7 @@ impl Turn<'_> {
             && reply.len() + writes.cost_bytes() <= MAX_ENTRY_BYTES;
         let operation = Operation::Effects { writes, reply: is_cached.then(|| reply.clone()) };
         let session = call.session;
+        self.sessions.extend(session.map(|tag| tag.client));
         self.encode_entry(Command { session, max_value_bytes, ..Command::new(operation) })
     }
 
@@ -325,7 +357,10 @@ impl Turn<'_> {
         self.is_time_logged = true;
         let TurnTime { confirmed_ms, ttl_start_ms, .. } = self.context.time;
         let timestamp = Timestamp::from_wall_ms(confirmed_ms.unwrap_or(0));
-        Command { timestamp, ttl_start_ms, ..command }.encode()
+        let entry = Command { timestamp, ttl_start_ms, ..command }.encode();
+        self.entry_count += 1;
+        self.entry_bytes += entry.len();
+        entry
     }
 }
 

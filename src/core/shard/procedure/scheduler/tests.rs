@@ -28,6 +28,7 @@ impl Procedure for Permits {
             b"add" | b"add with ttl" => Some(Value::string(vec![0; before + 1])),
             b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
             b"large" => Some(Value::string(vec![0; 1 << 20])),
+            b"count" => Some(Value::string(vec![0; transaction.key_count() as usize])),
             b"panic" => panic!("the procedure has a bug"),
             _ => None,
         };
@@ -117,6 +118,7 @@ impl Leader {
             procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, Permits),
             partitioning: Partitioning::new(1).unwrap(),
             shard: PartitionId(0),
+            unapplied_writes: Vec::new(),
             locks: BTreeMap::new(),
             awaited_keys: Default::default(),
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
@@ -142,6 +144,7 @@ impl Leader {
     fn start_turn(&mut self) -> TurnOutput {
         let calls =
             self.scheduler.start_turn(self.last, self.now, &self.context.procedures, |_| None);
+        self.context.unapplied_writes = self.scheduler.unapplied.writes();
         let memory = self.shard.memory.clone();
         let resources = Resources { memory, now_ms: Cell::new(0), call_ms: self.call_ms };
         self.context.execute(&calls, &self.shard, &resources)
@@ -164,8 +167,30 @@ impl Leader {
         self.last.index = self.last.index.next();
         if let Operation::Effects { writes, .. } = Command::decode(entry).unwrap().operation {
             self.shard.apply(&writes);
-            writes.table(Table::Keys).keys().for_each(|key| self.scheduler.on_key_written(key));
+            self.scheduler.on_entry_applied(self.last.index, writes.table(Table::Keys).keys());
         }
+    }
+
+    /// Like [`Self::run_turn`], but the entries are not applied.
+    fn append_turn(&mut self) -> Vec<(u64, u8)> {
+        let mut output = self.start_turn();
+        let effects = output.effects.take();
+        let base = self.last;
+        let executed = self.scheduler.finish_turn(base, output).unwrap_or_default();
+        self.last.index.0 += executed.iter().filter(|call| call.entry.is_some()).count() as u64;
+        if let Some(effects) = effects {
+            self.scheduler.on_turn_appended(effects, base, self.last, Moment(0));
+        }
+        let replies = executed.into_iter().map(|ExecutedCall { requester, response, .. }| {
+            let CallResponse::Replied { reply, .. } = response else { panic!("{response:?}") };
+            (requester, reply[0])
+        });
+        replies.collect()
+    }
+
+    /// Returns whether a turn may start if no entry has been applied.
+    fn allows_overlap(&self) -> bool {
+        self.scheduler.unapplied.allows_turn(LogPosition::default(), self.last)
     }
 
     fn run_turn(&mut self) -> Vec<(u64, u8)> {
@@ -191,6 +216,82 @@ fn calls_of_a_turn_see_each_other_and_only_writes_get_entries() {
     assert_eq!(leader.run_turn(), [(1, 0), (2, 1), (3, 1), (4, 2)]);
     assert_eq!(leader.entry_count(), 2);
     assert!(!leader.scheduler.has_work(0, true));
+}
+
+#[test]
+fn turn_sees_the_writes_and_the_time_of_unapplied_turns() {
+    let mut leader = Leader::new();
+    leader.context.time.confirmed_ms = Some(200);
+    for (id, input, reply) in [(1, "add", 0), (2, "add", 1), (3, "read", 2)] {
+        leader.submit(id, input);
+        assert_eq!(leader.append_turn(), [(id, reply)]);
+        assert!(leader.allows_overlap());
+    }
+    assert_eq!(leader.scheduler.unapplied.time_ms(), 200);
+    leader.submit(4, "large");
+    leader.append_turn();
+    assert!(!leader.allows_overlap());
+}
+
+#[test]
+fn calls_that_need_the_applied_state_wait_for_it() {
+    for second in [call(1, "add"), call(2, "count")] {
+        let mut leader = Leader::new();
+        leader.submit(1, "add");
+        leader.append_turn();
+        leader.submit_call(2, second);
+        leader.submit(3, "add");
+        // The first turn discovers that a call counts the keys, and the second postpones it.
+        assert_eq!(leader.append_turn(), []);
+        assert_eq!(leader.append_turn(), []);
+        assert!(leader.scheduler.is_turn_due());
+        assert!(!leader.allows_overlap());
+    }
+}
+
+#[test]
+fn slow_call_that_counts_the_keys_is_repeated_only_on_the_applied_log() {
+    let mut leader = Leader::new();
+    leader.submit(1, "add");
+    leader.append_turn();
+    leader.submit(2, "count");
+    leader.call_ms = 1000;
+    assert_eq!(leader.append_turn(), []);
+    leader.call_ms = 0;
+    leader.scheduler.submit(pending_call(2, 3, "add".into()));
+    assert_eq!(leader.append_turn(), [(3, 1)], "the other user gets the next turn");
+    assert!(leader.start_turn().outcomes.is_empty());
+    assert!(!leader.allows_overlap());
+    for index in 1..=2 {
+        leader.scheduler.on_entry_applied(LogIndex(index), std::iter::empty());
+    }
+    assert_eq!(leader.run_turn().len(), 1);
+}
+
+#[test]
+fn waiter_precedes_new_calls_on_top_of_an_unapplied_write() {
+    let mut leader = Leader::new();
+    leader.submit(1, "take");
+    leader.submit(2, "add");
+    assert_eq!(leader.append_turn(), [(2, 0)]);
+    leader.submit(3, "take");
+    assert_eq!(leader.append_turn(), [(1, 1)]);
+    leader.append_turn();
+    leader.scheduler.on_entry_applied(LogIndex(1), [Key::from("k")].iter());
+    assert!(!leader.scheduler.is_turn_due(), "the same write woke the waiters again");
+}
+
+#[test]
+fn cancellation_leaves_no_trace_in_the_unapplied_writes() {
+    let mut leader = Leader::new();
+    (1..=2).for_each(|id| leader.submit(id, "add"));
+    let mut output = leader.start_turn();
+    let effects = output.effects.take().unwrap();
+    leader.scheduler.cancel(|pending| pending.requester == 2);
+    let base = leader.last;
+    assert_eq!(leader.finish_turn(output), Some(vec![(1, 0)]));
+    leader.scheduler.on_turn_appended(effects, base, leader.last, Moment(0));
+    assert!(leader.scheduler.unapplied.writes().is_empty());
 }
 
 #[test]
@@ -387,6 +488,21 @@ fn slow_call_behind_a_cancelled_write_is_not_overtaken() {
 }
 
 #[test]
+fn user_cannot_keep_the_next_turn_by_cancelling_a_write_before_a_slow_call() {
+    for (writer, expected) in [(1, &[(3, 0)][..]), (2, &[(2, 0), (3, 0)][..])] {
+        let mut leader = Leader::new();
+        leader.call_ms = 30;
+        leader.scheduler.submit(pending_call(writer, 1, "add".into()));
+        leader.scheduler.submit(pending_call(1, 2, "script".into()));
+        let output = leader.start_turn();
+        leader.scheduler.cancel(|pending| pending.requester == 1);
+        assert_eq!(leader.finish_turn(output), None);
+        leader.scheduler.submit(pending_call(2, 3, "read".into()));
+        assert_eq!(leader.run_turn(), expected);
+    }
+}
+
+#[test]
 fn cancelled_write_is_always_discarded_if_its_turn_executed_nothing_else() {
     let mut leader = Leader::new();
     leader.call_ms = 1000;
@@ -434,7 +550,8 @@ fn parked_calls_of_one_user_leave_space_for_others() {
     let input = Bytes::from(vec![0; MAX_PARKED.bytes / 8]);
     let mut park = |user, id| {
         let pending = pending_call(user, id, input.clone());
-        scheduler.park(ScheduledCall { ticket: id, pending }, vec![Key::from("k")]);
+        let scheduled = ScheduledCall { ticket: id, pending, needs_applied_log: false };
+        scheduler.park(scheduled, vec![Key::from("k")]);
         scheduler.take_results().is_empty()
     };
     assert_eq!((0..10).filter(|id| park(1, *id)).count(), 5);
