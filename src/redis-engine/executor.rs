@@ -30,6 +30,13 @@ const MAX_UNIT_TIME_MS: u64 = 5000;
 /// The minimum amount by which the time limit of a batch exceeds the time limit of scripts.
 const SCRIPT_MARGIN_MS: u64 = 1000;
 
+/// The [cheap](Procedure::is_cheap) commands. Each reads or writes one row per key, and returns at
+/// most one value. A command whose arguments determine the size of its result must not be listed.
+const CHEAP_COMMANDS: &[&str] = &[
+    "decr", "decrby", "del", "exists", "expire", "get", "incr", "incrby", "pexpire", "psetex",
+    "pttl", "set", "setex", "setnx", "ttl",
+];
+
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
 #[derive(Debug, Default)]
@@ -48,6 +55,14 @@ impl Procedure for RedisProcedure {
     fn may_be_slow(&self, input: &[u8]) -> bool {
         Batch::is_plain(input, is_script) != Ok(true)
     }
+
+    fn is_cheap(&self, input: &[u8]) -> bool {
+        Batch::is_plain(input, may_be_expensive) == Ok(true)
+    }
+}
+
+fn may_be_expensive(name: &[u8]) -> bool {
+    !CHEAP_COMMANDS.iter().any(|cheap| cheap.as_bytes().eq_ignore_ascii_case(name))
 }
 
 fn is_script(name: &[u8]) -> bool {

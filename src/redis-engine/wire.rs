@@ -43,11 +43,11 @@ impl Batch {
         BATCH_FORMAT.decode(Reader::sharing(&input)).ok()
     }
 
-    /// Returns whether an encoded batch is short and has no transactions or scripts, without
-    /// allocating. `is_script` receives the name of each command.
+    /// Returns whether an encoded batch is short and has no transactions or excluded commands,
+    /// without allocating. `is_excluded` receives the name of each command.
     pub(crate) fn is_plain(
         input: &[u8],
-        is_script: fn(&[u8]) -> bool,
+        is_excluded: fn(&[u8]) -> bool,
     ) -> Result<bool, DecodeError> {
         let field = BATCH_FORMAT.name;
         let mut reader = Reader::new(input);
@@ -62,7 +62,7 @@ impl Batch {
             }
             let length = reader.read_length(field)?;
             argument_count = argument_count.saturating_add(length.max(1));
-            if argument_count > MAX_PLAIN_ARGUMENTS || is_script(reader.read_slice(field)?) {
+            if argument_count > MAX_PLAIN_ARGUMENTS || is_excluded(reader.read_slice(field)?) {
                 return Ok(false);
             }
             for _ in 1..length {

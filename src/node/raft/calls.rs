@@ -270,7 +270,8 @@ pub(super) struct CallRunner<'a> {
 }
 
 impl CallRunner<'_> {
-    /// Does the work that is due for a group's calls, after which none is due.
+    /// Does the work that is due for a group's calls. An inline turn can leave more work for the
+    /// group's next step.
     pub(super) fn advance_calls(&mut self, id: GroupId) {
         let now = self.host.now;
         let state = self.host.system.latest(&self.deps.gateway);
@@ -284,18 +285,21 @@ impl CallRunner<'_> {
             return self.deps.send_responses(failed);
         };
         calls.scheduler.tick(now);
-        if let Some(job) = group.start_turn(self.deps, partitioning, now) {
-            let gateway = Arc::clone(&self.deps.gateway);
-            self.deps.turns.spawn(Box::new(job), move |turn| {
-                // If the driver has exited, the result is no longer needed.
-                let _gone = gateway.try_push_event(DriverEvent::TurnFinished(turn));
-            });
-        }
+        let job = group.start_turn(self.deps, partitioning, now);
         let mut responses = group.leader_calls().take_responses();
         if group.calls_holding_proposals().is_none() {
             group.append_held_proposals(&mut responses);
         }
         self.deps.send_responses(responses);
+        let Some(mut job) = job else { return };
+        if let Some(turn) = self.deps.turns.try_run_inline(&mut job) {
+            return self.on_turn_finished(turn);
+        }
+        let gateway = Arc::clone(&self.deps.gateway);
+        self.deps.turns.spawn(Box::new(job), move |turn| {
+            // If the driver has exited, the result is no longer needed.
+            let _gone = gateway.try_push_event(DriverEvent::TurnFinished(turn));
+        });
     }
 
     /// Appends the entries of a turn, unless the turn must be discarded.

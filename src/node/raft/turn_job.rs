@@ -1,4 +1,5 @@
 //! Executes a turn on the blocking pool, so that a slow call or disk never delays the Raft driver.
+//! Only a small turn of cheap calls runs *inline*, on the driver's task.
 //!
 //! The job reads the store through a snapshot of the group's overlay. Together they are the state
 //! after the last applied entry, for as long as no further entry is applied. The entries of earlier
@@ -49,6 +50,26 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(2);
 /// The size at which a page that is read from the store ends.
 const MAX_PAGE_BYTES: u32 = 1 << 20;
 
+/// The maximum number of calls in an inline turn.
+const MAX_INLINE_CALLS: usize = 8;
+
+/// The maximum total size of the inputs of an inline turn.
+const MAX_INLINE_INPUT_BYTES: usize = 2 << 10;
+
+/// The maximum number of applied rows that an inline turn reads.
+const MAX_INLINE_ROWS: usize = 32;
+
+/// The maximum size of an applied value that an inline turn reads.
+const MAX_INLINE_VALUE_BYTES: usize = 16 << 10;
+
+/// Where a turn is executed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnThread {
+    BlockingPool,
+    /// The Raft driver's task. Reads fail if they could block or exceed the inline limits.
+    Inline,
+}
+
 /// A turn, with everything that it needs from its group.
 pub(super) struct TurnJob {
     pub(super) group: GroupId,
@@ -74,6 +95,14 @@ pub(crate) struct FinishedTurn {
     pub(super) read_error: Option<GroupError>,
     /// The memory grant that covers the turn's log entries. It must be held until they are applied.
     pub(super) grant: Arc<TurnGrant>,
+}
+
+impl FinishedTurn {
+    fn record_metrics(&self, local: &LocalNode, started: Moment) {
+        local.metrics.turn_seconds.observe(local.env.now().since(started));
+        local.metrics.turns.inc();
+        local.metrics.calls_executed.inc_by(self.output.outcomes.len() as u64);
+    }
 }
 
 /// Runs the turns of all groups on a node.
@@ -106,6 +135,30 @@ impl TurnRunner {
                 max_reply_bytes: MAX_CALL_REPLY_BYTES,
             },
         }
+    }
+
+    /// Executes a small turn of cheap calls on the caller's task, which saves two thread switches.
+    ///
+    /// Returns `None` if the job must be [spawned](Self::spawn) instead. It may have been executed
+    /// in part by then, which has no effect.
+    pub(super) fn try_run_inline(&self, job: &mut TurnJob) -> Option<FinishedTurn> {
+        let mut calls = job.calls.iter().map(|turn_call| &turn_call.call);
+        let input_bytes: usize = calls.clone().map(|call| call.input.len()).sum();
+        if job.calls.len() > MAX_INLINE_CALLS
+            || input_bytes > MAX_INLINE_INPUT_BYTES
+            || !calls.all(|call| self.procedures.is_cheap(call.procedure, &call.input))
+        {
+            return None;
+        }
+        let started = self.local.env.now();
+        let grant = self.memory.new_grant(job.user());
+        let turn = job.run(&self.local, grant, TurnThread::Inline);
+        if turn.read_error.is_some() || turn.output.outcomes.is_empty() {
+            job.tombstone_runs = turn.tombstone_runs;
+            return None;
+        }
+        turn.record_metrics(&self.local, started);
+        Some(turn)
     }
 
     /// Starts a job, and calls `deliver` with its result. Each group has at most one job per term,
@@ -154,7 +207,9 @@ impl TurnRunner {
         let _permit = self.running.acquire(job.user()).await;
         let local = Arc::clone(&self.local);
         run_blocking(&*self.local.env, move || {
-            let turn = Box::new(job.run(&local, grant));
+            let started = local.env.now();
+            let turn = Box::new(job.run(&local, grant, TurnThread::BlockingPool));
+            turn.record_metrics(&local, started);
             (job, turn)
         })
         .await
@@ -167,8 +222,13 @@ impl TurnJob {
         self.calls.first().map_or(UserId::ANONYMOUS, |first| first.call.user)
     }
 
-    /// Executes the turn. Blocks on the disk and on the procedures.
-    fn run(&mut self, local: &LocalNode, grant: Arc<TurnGrant>) -> FinishedTurn {
+    /// Executes the turn. On the blocking pool, this blocks on the disk and on the procedures.
+    fn run(
+        &mut self,
+        local: &LocalNode,
+        grant: Arc<TurnGrant>,
+        thread: TurnThread,
+    ) -> FinishedTurn {
         let TurnJob { group, replica, term, .. } = *self;
         let rows = TurnRows {
             store: &local.store,
@@ -178,18 +238,16 @@ impl TurnJob {
             watermark: self.watermark,
             tombstone_runs: RefCell::new(std::mem::take(&mut self.tombstone_runs)),
             read_error: OnceCell::new(),
+            thread,
+            inline_rows: Cell::new(0),
         };
-        let started = local.env.now();
         let resources = NodeResources {
             local,
             memory: grant.working_memory(),
-            turn: local.turns.register(group, started),
+            turn: local.turns.register(group, local.env.now()),
             last_cpu_reading: Cell::new(None),
         };
         let output = self.context.execute(&self.calls, &rows, &resources);
-        local.metrics.turn_seconds.observe(local.env.now().since(started));
-        local.metrics.turns.inc();
-        local.metrics.calls_executed.inc_by(output.outcomes.len() as u64);
         let tombstone_runs = rows.tombstone_runs.into_inner();
         let read_error = rows.read_error.into_inner();
         FinishedTurn { group, replica, term, output, tombstone_runs, read_error, grant }
@@ -255,6 +313,9 @@ struct TurnRows<'a> {
     watermark: Revision,
     tombstone_runs: RefCell<ShardTombstoneRuns>,
     read_error: OnceCell<GroupError>,
+    thread: TurnThread,
+    /// The number of rows that have been read inline.
+    inline_rows: Cell<usize>,
 }
 
 impl TurnRows<'_> {
@@ -263,10 +324,34 @@ impl TurnRows<'_> {
     }
 
     fn read_row(&self, keyspace: KeyspaceId, key: &Key) -> Result<RowState, GroupError> {
+        if self.thread == TurnThread::Inline {
+            return self.read_row_inline(keyspace, key);
+        }
         if let Some(record) = self.overlay.get(keyspace, key) {
             return to_row_state(record);
         }
         let record = self.store.read_monotonic(self.group.location_of(keyspace), key)?;
+        record.as_ref().map_or(Ok(RowState::default()), to_row_state)
+    }
+
+    /// Reads a row without blocking. Fails with [`GroupError::NeedsPrefetch`] if that is impossible,
+    /// or if the turn exceeds the inline limits.
+    fn read_row_inline(&self, keyspace: KeyspaceId, key: &Key) -> Result<RowState, GroupError> {
+        self.inline_rows.set(self.inline_rows.get() + 1);
+        if self.inline_rows.get() > MAX_INLINE_ROWS || self.read_error.get().is_some() {
+            return Err(GroupError::NeedsPrefetch);
+        }
+        let record = match self.overlay.get(keyspace, key) {
+            Some(record) => Some(record.clone()),
+            None => {
+                let location = self.group.location_of(keyspace);
+                let read = self.store.read_monotonic_nonblocking(location, key)?;
+                read.ok_or(GroupError::NeedsPrefetch)?
+            }
+        };
+        if record.as_ref().is_some_and(|record| record.value_len() > MAX_INLINE_VALUE_BYTES) {
+            return Err(GroupError::NeedsPrefetch);
+        }
         record.as_ref().map_or(Ok(RowState::default()), to_row_state)
     }
 
@@ -276,6 +361,9 @@ impl TurnRows<'_> {
         keyspace: KeyspaceId,
         range: &ListRange,
     ) -> Result<Page<Option<Value>>, GroupError> {
+        if self.thread == TurnThread::Inline {
+            return Err(GroupError::NeedsPrefetch);
+        }
         let direction = range.direction;
         let stored = self.store.list_monotonic(self.group.location_of(keyspace), range)?;
         let mut newer = direction.iterate(self.overlay.rows_in(keyspace, &range.keys)).peekable();

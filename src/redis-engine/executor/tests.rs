@@ -57,6 +57,20 @@ fn only_scripts_transactions_and_long_batches_may_be_slow() {
 }
 
 #[test]
+fn only_batches_of_simple_commands_are_cheap() {
+    let cases = [
+        (commands(&["GET k", "incr n", "SET k v EX 10"]), true),
+        (commands(&["GET k", "SETRANGE k 1000000 x"]), false),
+        (commands(&["EVAL return 0"]), false),
+        (vec![transaction(Vec::new(), &["GET k"])], false),
+    ];
+    for (units, expected) in cases {
+        let input = Batch::encode_units(&units, None, false);
+        assert_eq!(RedisProcedure.is_cheap(&input), expected, "{units:?}");
+    }
+}
+
+#[test]
 fn command_blocks_only_as_the_first_unit() {
     let mut database = TestDatabase::default();
     let reply = database.execute(commands(&["SET k v", "BLPOP list 2", "DEL k"]));

@@ -513,6 +513,52 @@ fn duplicate_of_an_unapplied_call_is_not_executed() {
     });
 }
 
+/// The other requests of this module append to the journal, so their turns never run inline.
+#[test]
+fn inline_turns_see_the_writes_of_unapplied_turns() {
+    assert_detects_planted_bug(PlantedBug::TurnIgnoresUnappliedWrites, async || {
+        let (fixture, leader) = start_distant_nodes().await;
+        let fixture = &fixture;
+        let node = &fixture.cluster.session(leader).expect("node is running").node;
+        let increments = (0..3_u32).map(|number| async move {
+            fixture.cluster.scheduler.sleep(CALL_GAP * number).await;
+            let commands = [format!("INCR {COUNTER}")];
+            let reply = fixture.call(node, CallMode::Write, Duration::ZERO, &commands).await;
+            flatten(&reply.expect("there are no faults").replies[0])
+        });
+        let replies: Vec<FlatReply> = join_all(increments).await;
+        fixture.cluster.shut_down();
+        replies.concat() == ["1", "2", "3"]
+    });
+}
+
+/// A stalled disk also stalls the simulated blocking pool, so only an inline turn can finish.
+#[test]
+fn only_cheap_commands_on_small_values_run_inline() {
+    for (command, is_inline) in
+        [("GET {a}small", true), ("GET {a}large", false), ("GETRANGE {a}small 0 1", false)]
+    {
+        run_in_virtual_time(async {
+            let (fixture, leader) = start_distant_nodes().await;
+            let cluster = &fixture.cluster;
+            let node = cluster.session(leader).expect("node is running").node;
+            let writes = ["SET {a}small 1", "SETRANGE {a}large 20000 x"].map(str::to_owned);
+            let written = fixture.call(&node, CallMode::Write, Duration::ZERO, &writes).await;
+            written.expect("there are no faults");
+            cluster.machine(leader).set_disk_stalled(true);
+            let commands = [command.to_owned()];
+            let has_replied = tokio::select! { biased;
+                () = cluster.scheduler.sleep(4 * LINK_DELAY) => false,
+                read = fixture.call(&node, CallMode::ReadOnly, Duration::ZERO, &commands) => {
+                    read.is_ok()
+                }
+            };
+            cluster.shut_down();
+            assert_eq!(has_replied, is_inline, "{command}");
+        });
+    }
+}
+
 #[test]
 fn call_whose_reply_was_lost_gets_it_from_the_next_leader() {
     assert_detects_planted_bug(PlantedBug::CallRetryExecutedAgain, async || {

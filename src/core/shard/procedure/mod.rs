@@ -56,6 +56,14 @@ pub trait Procedure: Send + Sync {
     fn may_be_slow(&self, _input: &[u8]) -> bool {
         false
     }
+
+    /// Returns whether the call's work is proportional to its input and to the rows that it reads.
+    ///
+    /// The node may execute such a call on an async worker, within small limits on both. It calls
+    /// this method on that worker, so the method must be fast and must not panic.
+    fn is_cheap(&self, _input: &[u8]) -> bool {
+        false
+    }
 }
 
 /// The result of executing a call.
@@ -105,6 +113,11 @@ impl ProcedureRegistry {
     /// Returns whether a call to the procedure `id` [may be slow](Procedure::may_be_slow).
     pub fn may_be_slow(&self, id: ProcedureId, input: &[u8]) -> bool {
         self.get(id).is_some_and(|procedure| procedure.may_be_slow(input))
+    }
+
+    /// Returns whether a call to the procedure `id` [is cheap](Procedure::is_cheap).
+    pub fn is_cheap(&self, id: ProcedureId, input: &[u8]) -> bool {
+        self.get(id).is_some_and(|procedure| procedure.is_cheap(input))
     }
 }
 
