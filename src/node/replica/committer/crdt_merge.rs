@@ -32,6 +32,15 @@ use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
 };
 
+/// The limit on the total size of the large rows that client updates rewrite in one commit.
+///
+/// The commit queue counts only the size of an update, but each update copies its whole row, and
+/// all other writes wait for the commit.
+const MAX_REWRITTEN_BYTES: usize = 16 << 20;
+
+/// Updates of rows up to this size are exempt from [`MAX_REWRITTEN_BYTES`].
+const MAX_SMALL_ROW_BYTES: usize = 4 << 10;
+
 /// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
 /// timestamp and the writer's incarnation.
 pub(crate) struct DotGenerator {
@@ -80,6 +89,8 @@ struct BatchMerger<'s> {
     rows: BTreeMap<(KeyspacePartition, Key), &'s mut QueuedRow>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
+    /// The total size of the large rows that client updates have rewritten.
+    rewritten_bytes: usize,
     /// Set when the storage engine failed.
     engine_error: Option<StoreError>,
 }
@@ -95,7 +106,8 @@ pub(super) fn merge_batch(
 ) -> Option<StoreError> {
     let rows = BTreeMap::new();
     let dropped = BTreeSet::new();
-    let mut merger = BatchMerger { store, dot_generator, rows, dropped, engine_error: None };
+    let mut merger =
+        BatchMerger { store, dot_generator, rows, dropped, rewritten_bytes: 0, engine_error: None };
     for entry in batch {
         match entry {
             QueueEntry::Row(queued) => {
@@ -178,6 +190,13 @@ impl<'s> BatchMerger<'s> {
             }
             Ok(stored) => stored,
         };
+        let stored_bytes = stored.as_ref().map_or(0, Record::value_len);
+        if update.is_some() && stored_bytes > MAX_SMALL_ROW_BYTES {
+            if self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
+                return Err(ReplicaRejection::Overloaded);
+            }
+            self.rewritten_bytes += stored_bytes;
+        }
         let after = match update {
             Some(update) => apply_update(self.dot_generator, stored.as_ref(), *update)?,
             None => self.merge_with_stored_record(stored.clone(), row),

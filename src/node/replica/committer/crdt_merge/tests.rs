@@ -143,6 +143,21 @@ fn writes_without_context_stay_siblings_until_a_write_has_seen_them() {
 }
 
 #[test]
+fn one_commit_rewrites_a_limited_amount_of_large_rows() {
+    let mut replica = CrdtTestReplica::new();
+    let small = replica.commit_one(put_input("a", None)).expect("taken");
+    let seen = decode_siblings(&small).context();
+    let change = CrdtChange::Put(vec![7; 60 << 10].into());
+    let large = CommitInput::Update(ClientCrdtUpdate { change, context: None });
+    replica.commit_one(large).expect("taken");
+    // Each delete leaves the large sibling in the row.
+    let (_, results) = replica.commit((0..300).map(|_| delete_input(Some(seen.clone()))).collect());
+    assert!(results[0].is_ok());
+    assert_eq!(results[299], Err(ReplicaRejection::Overloaded));
+    assert_ne!(replica.commit_one(put_input("b", None)), Err(ReplicaRejection::Overloaded));
+}
+
+#[test]
 fn delete_removes_only_the_values_in_its_context() {
     let mut replica = CrdtTestReplica::new();
     let first = replica.commit_one(put_input("a", None)).expect("taken");
