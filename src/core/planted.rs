@@ -314,6 +314,8 @@ pub enum PlantedBug {
     FencedCommitAttemptedAgain,
     /// Bug: a transaction locks keys that an older request has reserved.
     ReservationsIgnored,
+    /// Bug: a leader admits appends and TTL changes regardless of the size of their values.
+    RewritesNotCharged,
     /// Bug: a replica does not load its prepared transactions after a restart or a snapshot.
     PreparedTransactionsNotLoaded,
     /// Bug: a backup copies each shard at its own time, and can contain part of a transaction.

@@ -1,6 +1,11 @@
 //! Tests of large values in strong keyspaces.
 
+use bytes::Bytes;
+use coterie_proto::v1;
+use coterie_proto::v1::operation::Action;
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use futures_util::future::join_all;
+use tonic::Code;
 
 /// Regression test: a Raft log must be compacted when it takes too many bytes, even if it has few
 /// entries. Logs used to be compacted by entry count only, so each group kept up to 256 large
@@ -28,4 +33,47 @@ fn raft_logs_are_compacted_by_size() {
             if bytes < 5 << 20 { Ok(()) } else { Err(bytes) }
         });
     }
+}
+
+/// Regression test: appends used to be admitted by the size of the request. A burst of them could
+/// commit so much rewriting that the node rejected all writes for a minute.
+#[test]
+fn burst_of_appends_to_large_values_is_limited() {
+    const VALUE_BYTES: usize = 1_000_000;
+    let cluster = Cluster::start_with(1, &["--replication-factor=1", "--request-timeout=60s"]);
+    let node = &cluster.nodes[0];
+    let create = ["keyspace", "create", "firm", "--mode", "strong", "--shards", "1"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    let keys = || (0..9).map(|number| format!("key{number}"));
+    let headers = [("content-type", "application/octet-stream")];
+    let value = vec![7; VALUE_BYTES];
+    for key in keys() {
+        node.http_request("PUT", &format!("/v1/firm/{key}"), &headers, &value).expect_status(200);
+    }
+
+    let grpc = node.grpc_clients();
+    let append_to_all_keys = async |_: usize| {
+        let action = Some(Action::Append(Bytes::from("x")));
+        let append = |key| v1::Operation { key, action: action.clone(), ..Default::default() };
+        let keyspace = "firm".to_owned();
+        let operations = keys().map(append).collect();
+        grpc.kv().transact(v1::TransactRequest { keyspace, operations, session: None }).await
+    };
+    let results = grpc.block_on(join_all((0..40).map(append_to_all_keys)));
+    let accepted = results.iter().filter(|result| result.is_ok()).count();
+    // The exact number depends on how many are applied while the others are still arriving.
+    assert!((1..40).contains(&accepted), "{accepted} of 40 transactions were accepted");
+    for error in results.into_iter().filter_map(Result::err) {
+        assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
+    }
+
+    // The rejected transactions had no effect.
+    wait_until("an append is accepted", WAIT_TIMEOUT, || {
+        let reply = node.http_request("POST", "/v1/firm/key0?op=append", &headers, b"x");
+        if reply.status == 429 {
+            return Err(reply.text());
+        }
+        assert_eq!(reply.expect_status(200).json()["value_bytes"], VALUE_BYTES + accepted + 1);
+        Ok(())
+    });
 }

@@ -25,6 +25,7 @@ mod ranges;
 mod recovery;
 mod regions;
 mod restores;
+mod rewrites;
 mod rollbacks;
 mod scale;
 mod sessions;

@@ -150,7 +150,8 @@ pub enum RequestError {
     #[error(
         "shard {group} is overloaded; retry later. Either the leader's disk is falling behind, \
          or the leader has reached its limit of {max_uncommitted_bytes} uncommitted bytes, its \
-         limit of {max_queued_requests} queued requests, or --max-pending-bytes"
+         limit of {max_queued_requests} queued requests, its limit on concurrent appends and TTL \
+         changes to large values, or --max-pending-bytes"
     )]
     GroupOverloaded {
         /// The name of the Raft group, such as `orders/3` or `system`.

@@ -236,6 +236,23 @@ impl StateMachine {
         self.sessions.usage()
     }
 
+    /// Returns the size of the cached replies in the session of the command with this tag.
+    pub(super) fn cached_reply_bytes(&self, tag: SessionTag) -> usize {
+        self.sessions.reply_bytes(tag)
+    }
+
+    /// Returns whether the shard has already executed `command` and still knows its outcome.
+    pub(super) fn is_duplicate(&self, command: &Command) -> bool {
+        if let Operation::CrossShard(step) = &command.operation
+            && let CrossShardCommand::Commit { id, .. } = &**step
+            && self.transactions.decision(*id).is_some()
+        {
+            return true;
+        }
+        let decision = command.session.map(|tag| self.sessions.check_command(tag));
+        matches!(decision, Some(Ok(SessionDecision::Duplicate(_))))
+    }
+
     /// Returns what this replica knows about the integrity of its rows.
     pub fn verification(&self) -> &Verification {
         &self.verification

@@ -18,6 +18,7 @@
 //! * `value`: the effect of each action on a value.
 //! * `set_update`: the effect of a set update on the rows of a set.
 //! * `replaced`: the summary of a value that a write replaces.
+//! * [`rewrites`]: the existing data that a command stores again.
 //! * [`integer`]: numeric conditions and the bounds of increments.
 //! * [`range_delete`]: the batch of values that a range delete removes.
 //! * `expiry`: the index of values that expire next.
@@ -44,6 +45,7 @@ pub mod range_delete;
 mod rejection;
 mod replaced;
 pub mod reply;
+pub mod rewrites;
 mod row_error;
 pub mod row_source;
 pub mod session_expiry;

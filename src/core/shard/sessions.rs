@@ -244,6 +244,11 @@ impl SessionTable {
         check_sequence_in_window(tag.sequence, tag.acknowledged).map(|()| SessionDecision::Open)
     }
 
+    /// Returns the size of the cached replies in the session of the command with this tag.
+    pub(super) fn reply_bytes(&self, tag: SessionTag) -> usize {
+        self.sessions_matching_tag(tag).next().map_or(0, |session| session.replies.reply_bytes())
+    }
+
     /// Returns the sessions in which the command with this tag may have been executed before.
     ///
     /// There can be several while authentication is being enabled on the cluster, because one

@@ -52,6 +52,26 @@ impl Slots {
         Some(Slot { shares: Arc::clone(&self.0), user, count })
     }
 
+    /// Acquires `count` of `max` slots for `user`, or returns `None` if the user's share is already
+    /// used up.
+    ///
+    /// The last request may exceed the share, so that small requests cannot starve a large one. A
+    /// request takes at most one full share, and a user who holds no slots is never rejected.
+    pub(crate) fn acquire_with_overdraft(
+        &self,
+        user: UserId,
+        count: usize,
+        max: usize,
+    ) -> Option<Slot> {
+        let mut shares = self.0.lock();
+        if shares.held_by(user) > 0 && !shares.allows(user, 1, max) {
+            return None;
+        }
+        let count = count.min(user.max_share(max));
+        shares.add(user, count);
+        Some(Slot { shares: Arc::clone(&self.0), user, count })
+    }
+
     /// Returns the number of slots in use.
     pub fn used(&self) -> usize {
         self.0.lock().total()

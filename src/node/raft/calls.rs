@@ -31,7 +31,6 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, NodeId, Row, Term};
 
-use crate::context::slots::Slot;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::disk_reserve::shard_disk_space;
 use crate::raft::gateway::DriverEvent;
@@ -40,6 +39,7 @@ use crate::raft::host::GroupHost;
 use crate::raft::housekeeping::has_garbage_to_reclaim;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::rewrites::ProposalTicket;
 use crate::raft::timers::duration_to_ticks;
 use crate::raft::turn_job::{FinishedTurn, TurnJob};
 use crate::raft::turn_memory::TurnGrant;
@@ -74,9 +74,8 @@ impl CallOrigin {
 /// A proposal that enters the log after the next turn.
 #[derive(Debug)]
 pub(super) enum HeldProposal {
-    /// A command whose requester waits for the reply. The slot charges the command to its user's
-    /// share of pending proposals.
-    Request(Bytes, Requester, Option<Slot>),
+    /// A command whose requester waits for the reply.
+    Request(Bytes, Requester, ProposalTicket),
     /// A command from housekeeping.
     Maintenance(Bytes),
     /// The removal of the values that have expired by this confirmed time.
@@ -541,8 +540,8 @@ impl GroupReplica {
         for proposal in self.leader_calls().scheduler.take_held_proposals() {
             match proposal {
                 HeldProposal::Request(_, requester, _) if requester.has_stopped_waiting() => {}
-                HeldProposal::Request(command, requester, share) => {
-                    responses.extend(self.append_proposal(command, requester, share));
+                HeldProposal::Request(command, requester, ticket) => {
+                    responses.extend(self.append_proposal(command, requester, ticket));
                 }
                 // If this fails and the command is still needed, housekeeping proposes it again.
                 HeldProposal::Maintenance(command) => _ = self.raft.propose(command),

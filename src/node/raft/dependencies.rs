@@ -71,8 +71,8 @@ impl RaftDriverDependencies {
         let local = Arc::clone(&self.local);
         let gateway = Arc::clone(&self.gateway);
         // Pass no limit for the queue of blocking reads, because the number of these reads is
-        // already bounded: there is at most one per pending client read, one per Raft group, one per
-        // outgoing snapshot and one per follower that needs archived entries.
+        // already bounded: there is at most one per pending client read, two per Raft group, one
+        // per outgoing snapshot and one per follower that needs archived entries.
         self.blocking_reads.spawn(None, async move {
             let store = Arc::clone(&local.store);
             let fetched = run_blocking(&*local.env, move || read(&store)).await;

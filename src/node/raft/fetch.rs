@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
+use coterie_core::shard::rewrites::ValueSizes;
 use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision, cost_bytes,
@@ -25,6 +26,7 @@ use coterie_storage::store::{Store, StoreError};
 use crate::raft::feed::FeedRead;
 use crate::raft::pending::{PendingRead, ReadTarget, Requester};
 use crate::raft::range_fetch::{FetchedRange, RangeToFetch};
+use crate::raft::rewrites::fetch_sizes;
 use crate::raft::set_read::read_member_rows;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
@@ -78,6 +80,8 @@ pub(crate) enum FetchRequest {
     Read(FetchStartState, PendingRead),
     /// A page of the change feed, for a watch.
     Feed(FetchStartState, FeedRead),
+    /// The sizes of the values that parked proposals rewrite. Each list has one proposal's keys.
+    Sizes(FetchStartState, Vec<Vec<Key>>),
 }
 
 /// The state of a Raft replica at the time when it started reading rows from disk in the
@@ -104,6 +108,7 @@ pub(crate) enum FetchedData {
     Rows(FetchStartState, Result<FetchedRows, StoreError>),
     Read(FetchStartState, PendingRead, Result<FetchedRead, GroupError>),
     Feed(FetchStartState, Requester, Result<WatchPage, StoreError>),
+    Sizes(FetchStartState, ValueSizes),
 }
 
 /// The rows that were read from disk for a client read.
@@ -124,6 +129,9 @@ impl RowFetch {
         let data = match request {
             FetchRequest::Rows(start, keys) => {
                 FetchedData::Rows(start, keys.read_rows_from_store(store, group))
+            }
+            FetchRequest::Sizes(start, keys) => {
+                FetchedData::Sizes(start, fetch_sizes(store, group, &keys))
             }
             FetchRequest::Feed(start, read) => {
                 let page = read.read_page(group, store);

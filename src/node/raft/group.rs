@@ -7,6 +7,7 @@
 mod apply;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::load::shares::UserId;
@@ -29,7 +30,6 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::context::observer::AppliedEntry;
-use crate::context::slots::Slot;
 use crate::raft::batch::{AppliedChanges, WalBatch};
 use crate::raft::calls::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::raft::fetch::{FetchTracker, RowFetch};
@@ -40,6 +40,7 @@ use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
 use crate::raft::report::GroupStatus;
 use crate::raft::reservations::Reservations;
+use crate::raft::rewrites::{ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision};
 use crate::raft::shrinks::PendingShrink;
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
@@ -51,7 +52,7 @@ pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 
 /// The minimum number of bytes that a proposal is charged to its user's share. Without it, one user
 /// could reach the limit on the number of held proposals with many small proposals.
-const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
+pub(super) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
 /// exceeds the size of any real group, and only guards against unbounded growth.
@@ -112,6 +113,7 @@ pub(crate) struct GroupReplica {
     /// The calls to procedures. `None` unless this replica has received one as the leader.
     pub(super) calls: Option<Box<LeaderCalls>>,
     pub(super) reservations: Reservations,
+    pub(super) rewrites: RewriteAdmission,
     /// Maps each replica from which this replica has received a message to the node that hosts it.
     /// The map is used to reply to replicas that are not in the local Raft membership yet.
     learned_nodes: BTreeMap<ReplicaId, NodeId>,
@@ -159,6 +161,7 @@ impl GroupReplica {
     pub(crate) fn new(
         init: ReplicaInitialState,
         options: RaftOptions,
+        rewrite_budget: Arc<RewriteBudget>,
         seed: u64,
         now: u64,
     ) -> GroupReplica {
@@ -185,6 +188,7 @@ impl GroupReplica {
             pending: PendingRequests::default(),
             calls: None,
             reservations: Reservations::default(),
+            rewrites: RewriteAdmission::new(rewrite_budget),
             learned_nodes: BTreeMap::new(),
             logged: durable,
             durable,
@@ -242,9 +246,19 @@ impl GroupReplica {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
         }
+        self.hold_or_append_proposal(command, requester, ProposalTicket::new(user, share))
+    }
+
+    /// Like [`GroupReplica::propose`], for a command that already has its user's share.
+    pub(super) fn hold_or_append_proposal(
+        &mut self,
+        command: Bytes,
+        requester: Requester,
+        ticket: ProposalTicket,
+    ) -> Option<(Requester, GroupResult)> {
         match self.calls_holding_proposals() {
-            Some(calls) => calls.hold(HeldProposal::Request(command, requester, share)),
-            None => self.append_proposal(command, requester, share),
+            Some(calls) => calls.hold(HeldProposal::Request(command, requester, ticket)),
+            None => self.append_proposal(command, requester, ticket),
         }
     }
 
@@ -292,19 +306,27 @@ impl GroupReplica {
         })
     }
 
-    /// Like [`GroupReplica::propose`], but never holds the command.
+    /// Like [`GroupReplica::propose`], but does not hold the command for a turn.
     pub(super) fn append_proposal(
         &mut self,
         command: Bytes,
         requester: Requester,
-        share: Option<Slot>,
+        ticket: ProposalTicket,
     ) -> Option<(Requester, GroupResult)> {
         if self.backlog.is_full() {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         }
+        let charge = match self.admit_rewrites(&command, &ticket) {
+            RewriteDecision::Admit(charge) => charge,
+            RewriteDecision::Park(keys) => {
+                return self.rewrites.park(command, requester, ticket, keys);
+            }
+            RewriteDecision::Reject => return Some((requester, Err(ForwardRejection::Overloaded))),
+        };
         match self.raft.propose(command) {
             Ok(position) => {
-                self.pending.add_proposal(position, requester, share);
+                self.rewrites.on_appended(position.index, charge);
+                self.pending.add_proposal(position, requester, ticket.share);
                 None
             }
             Err(error) => Some((requester, Err(self.to_forward_rejection(&error)))),
@@ -367,6 +389,7 @@ impl GroupReplica {
         if self.finishing_snapshot {
             return Ok(());
         }
+        self.advance_rewrites(effects);
         while self.raft.has_ready_without_write() {
             let mut ready = std::mem::take(&mut effects.ready);
             self.raft.ready_without_write(&mut ready);

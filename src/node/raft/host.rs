@@ -47,6 +47,7 @@ use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
 use crate::raft::quiet::QuietGroups;
+use crate::raft::rewrites::RewriteBudget;
 use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
 use crate::raft::watches::WatchPolls;
@@ -86,6 +87,7 @@ pub(crate) struct GroupHost {
     /// The feed settings of the keyspaces that have or had a change feed.
     pub(super) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
     pub(super) value_budget: ValueBudget,
+    rewrite_budget: Arc<RewriteBudget>,
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
     pub(super) flush_backlog: Utilization,
@@ -131,6 +133,7 @@ impl GroupHost {
     pub(crate) fn new(
         options: RaftOptions,
         limits: GroupOptions,
+        rewrite_budget: Arc<RewriteBudget>,
         seed: u64,
         now: u64,
     ) -> GroupHost {
@@ -144,6 +147,7 @@ impl GroupHost {
             watches: WatchPolls::new(limits.watch_history),
             feed_settings: BTreeMap::new(),
             value_budget: ValueBudget::default(),
+            rewrite_budget,
             flush_backlog: Utilization { used: 0, max: usize::MAX },
             throttled: BTreeMap::new(),
             dirty: Vec::new(),
@@ -176,7 +180,8 @@ impl GroupHost {
         // Advance a linear congruential generator, so that each group draws different election
         // timeouts.
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let mut group = GroupReplica::new(init, self.options.clone(), self.seed, self.now);
+        let budget = Arc::clone(&self.rewrite_budget);
+        let mut group = GroupReplica::new(init, self.options.clone(), budget, self.seed, self.now);
         if id != GroupId::SYSTEM && self.limits.max_archive_bytes > 0 {
             group.raft.enable_archive();
         }
@@ -200,6 +205,7 @@ impl GroupHost {
         let calls = group.calls.take().into_iter();
         responses.extend(calls.flat_map(|calls| calls.fail_all(ForwardRejection::NotReplica)));
         responses.extend(group.reservations.fail_all(ForwardRejection::NotReplica));
+        responses.extend(group.rewrites.fail_all(ForwardRejection::NotReplica));
         responses.extend(self.watches.remove_group(id));
         Some((group, responses))
     }
@@ -464,6 +470,7 @@ impl GroupHost {
             GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
             GroupRequest::Cancel(request) => {
                 if let Requester::Peer(from, _) = requester {
+                    group.rewrites.cancel_request(from, request);
                     group.calls.as_mut()?.cancel_request(from, request);
                 }
                 return None;
@@ -515,9 +522,13 @@ impl GroupHost {
     ) -> Option<(Requester, GroupResult)> {
         let FetchResult { group: id, replica, data } = fetched;
         let has_failed = matches!(data, FetchedData::Rows(_, Err(_)));
+        // The next step proposes commands, so the group must be as up to date as for a request.
+        if let (FetchedData::Sizes(..), Some(group)) = (&data, self.groups.get_mut(&id)) {
+            self.quiet.advance_to(group, self.now);
+        }
         let Some(group) = self.replica_mut(id, replica) else {
             let requester = match data {
-                FetchedData::Rows(..) => return None,
+                FetchedData::Rows(..) | FetchedData::Sizes(..) => return None,
                 FetchedData::Read(_, read, _) => read.requester,
                 FetchedData::Feed(_, requester, _) => requester,
             };
@@ -701,7 +712,10 @@ impl GroupHost {
 
     /// Frees the capacity that a burst of requests has left in the groups' queues.
     pub(super) fn shrink_request_queues(&mut self) {
-        self.groups.values_mut().for_each(|group| group.pending.shrink_to_fit());
+        for group in self.groups.values_mut() {
+            group.pending.shrink_to_fit();
+            group.rewrites.shrink_to_fit();
+        }
     }
 
     /// Adds records to the next batch that is written to the WAL.

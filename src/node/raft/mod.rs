@@ -19,6 +19,7 @@
 //! * `calls` executes procedures, `maintenance` proposes expiries and watermarks, and
 //!   `verification` checks the rows.
 //! * `reservations` queues the requests that wait for locks.
+//! * `rewrites` limits the commands that store large values again.
 //! * `replica_reports` reports the status of the groups to the rest of the node.
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
@@ -61,6 +62,7 @@ mod replica_reports;
 pub mod report;
 mod reservations;
 pub(crate) mod retry;
+mod rewrites;
 mod set_read;
 mod shrinks;
 mod snapshot_source;

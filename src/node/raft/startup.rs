@@ -26,6 +26,7 @@ use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
+use crate::raft::rewrites::RewriteBudget;
 use crate::raft::system::SystemClient;
 use crate::raft::system_state::load_fetched_state;
 use crate::raft::timers::TICK_US;
@@ -126,8 +127,11 @@ fn open_group_hosts(
     limits.max_log_bytes /= driver_count;
     limits.watch_history.max_events /= driver_count;
     limits.watch_history.max_bytes /= driver_count;
+    let rewrite_budget = RewriteBudget::new(&local.store);
     let host = |_| {
-        let mut host = GroupHost::new(raft_options(limits.lease_reads), limits, env.random(), now);
+        let options = raft_options(limits.lease_reads);
+        let budget = Arc::clone(&rewrite_budget);
+        let mut host = GroupHost::new(options, limits, budget, env.random(), now);
         host.value_budget = local.admission.values.clone();
         host.observation = env.group_observer().map(|observer| {
             let logs = Arc::clone(&local.committer.group_logs);

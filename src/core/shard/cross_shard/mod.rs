@@ -72,7 +72,7 @@ impl TransactionId {
 
     /// Returns the user's tag, which identifies a share of the prepared transactions. It equals
     /// [`UserId::ANONYMOUS`] only for that user.
-    fn user_tag(self) -> UserId {
+    pub(in crate::shard) fn user_tag(self) -> UserId {
         UserId(self.started.0 & USER_TAG_MASK)
     }
 }

@@ -226,6 +226,14 @@ impl TransactionTable {
         self.locks.contains_key(key)
     }
 
+    /// Returns the size of the value that a prepared transaction writes to `key`, or 0.
+    pub(in crate::shard) fn prepared_value_bytes(&self, key: &Key) -> usize {
+        let writers = self.locks.get(key).into_iter().flatten().filter(|(_, it)| it.is_exclusive);
+        let mut writes = writers.flat_map(|(id, _)| &self.prepared[id].state.writes);
+        let write = writes.find(|it| it.keyspace != KeyspaceId::ELEMENTS && it.key == *key);
+        write.and_then(|write| write.stored.value.as_ref()).map_or(0, |value| value.len())
+    }
+
     /// Returns whether a prepared transaction locks any key in the range.
     pub(in crate::shard) fn is_range_locked(&self, keys: &KeyRange) -> bool {
         let first = self.locks.range::<Key, _>(&keys.start..).next();

@@ -120,6 +120,7 @@ impl GroupReplica {
         if !effects.is_throttled {
             self.fetches.clear_fetched_rows();
         }
+        self.rewrites.on_applied(self.machine.applied_state().position.index);
         self.trim_overlay();
         self.add_changes_to_wal_batch(changes, changes_bytes, effects);
         result
@@ -290,6 +291,11 @@ impl GroupReplica {
                 }
                 let is_usable = !self.installing && !self.finishing_snapshot;
                 self.fetches.finish_command_fetch(start, fetched.ok().filter(|_| is_usable));
+                None
+            }
+            FetchedData::Sizes(start, sizes) => {
+                self.fetches.finish_fetch(start);
+                self.on_sizes_fetched(&sizes);
                 None
             }
             FetchedData::Feed(start, requester, page) => {

@@ -8,6 +8,7 @@ use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
+use coterie_core::shard::cross_shard::{CrossShardCommand, Priority, TransactionId};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{KeyspaceId, Term, Timestamp};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
@@ -22,12 +23,13 @@ const GROUPS: [GroupId; 2] = [GroupId::for_test(3), GroupId::for_test(4)];
 /// A node that is the only voter of both test groups. Its WAL writes are immediately durable.
 struct TestNode {
     host: GroupHost,
-    store: Store,
+    store: Arc<Store>,
 }
 
 impl TestNode {
     fn new() -> TestNode {
         let store = Store::new(Arc::new(MemoryEngine::open(MemoryDisk::new()))).unwrap();
+        let store = Arc::new(store);
         let options = RaftOptions {
             election_ticks: 4,
             heartbeat_ticks: 1,
@@ -37,7 +39,8 @@ impl TestNode {
             max_uncommitted_bytes: 1 << 20,
             lease_reads: false,
         };
-        let mut host = GroupHost::new(options, GroupOptions::default(), 1, 0);
+        let budget = RewriteBudget::new(&store);
+        let mut host = GroupHost::new(options, GroupOptions::default(), budget, 1, 0);
         for id in GROUPS {
             let voters = Membership::initial(BTreeMap::from([(LOCAL_REPLICA, NodeId(1))]));
             host.add_group(
@@ -85,8 +88,15 @@ impl TestNode {
         group: GroupId,
         operations: Vec<TxnOp>,
     ) -> oneshot::Receiver<GroupResult> {
+        self.propose_operation(group, Operation::Write(operations.into()))
+    }
+
+    fn propose_operation(
+        &mut self,
+        group: GroupId,
+        operation: Operation,
+    ) -> oneshot::Receiver<GroupResult> {
         let (sender, receiver) = oneshot::channel();
-        let operation = Operation::Write(operations.into());
         let timestamp = Timestamp(1);
         let max_value_bytes = u32::MAX;
         let command = Command { timestamp, max_value_bytes, ..Command::new(operation) };
@@ -225,6 +235,47 @@ fn one_user_cannot_fill_the_pending_reads() {
     let accepted = (0..8192).filter(|_| is_accepted(&mut node, UserId(1))).count();
     assert_eq!(accepted, 6144);
     assert!(is_accepted(&mut node, UserId(2)));
+}
+
+#[test]
+fn rewrites_in_all_groups_share_one_budget() {
+    let mut node = TestNode::new();
+    let op = |action| TxnOp { keyspace: GROUPS[0].keyspace, key: "k".into(), action };
+    let mut puts = Vec::new();
+    for group in GROUPS {
+        puts.push(node.propose_write(group, vec![op(Action::Put(vec![7; 512 << 10].into()))]));
+    }
+    // The puts are not applied yet, so only the log shows how large the values are.
+    let mut rejected = 0;
+    for group in GROUPS.into_iter().cycle().take(40) {
+        let mut response = node.propose_write(group, vec![op(Action::SetExpiry(None))]);
+        rejected += usize::from(response.try_recv() == Ok(Err(ForwardRejection::Overloaded)));
+    }
+    assert_eq!(rejected, 8);
+}
+
+#[test]
+fn transaction_is_not_rejected_because_of_its_own_prepares() {
+    let [first, second] = GROUPS;
+    let mut node = TestNode::new();
+    let op = |action| TxnOp { keyspace: first.keyspace, key: "k".into(), action };
+    for group in GROUPS {
+        node.propose_write(group, vec![op(Action::Put(vec![7; 512 << 10].into()))]);
+    }
+    // Each prepare exceeds the whole budget.
+    let mut is_rejected = |group: GroupId, nonce: u64| {
+        let prepare = CrossShardCommand::Prepare {
+            id: TransactionId { started: Timestamp(1), nonce },
+            home: GroupId::for_test(5).shard,
+            priority: Priority::default(),
+            ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
+        };
+        let mut response = node.propose_operation(group, Operation::CrossShard(Box::new(prepare)));
+        response.try_recv() == Ok(Err(ForwardRejection::Overloaded))
+    };
+    assert!(!is_rejected(first, 1));
+    assert!(is_rejected(second, 2));
+    assert!(!is_rejected(second, 1));
 }
 
 /// Regression test: groups used to keep writing regardless of the flush backlog.

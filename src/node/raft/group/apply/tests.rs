@@ -9,14 +9,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
+use coterie_core::message::RequestId;
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::collection::header::CollectionHeader;
-use coterie_core::shard::command::{Action, Command, Operation, Precondition, SetUpdate, TxnOp};
+use coterie_core::shard::command::{
+    Action, Command, Operation, Precondition, SessionTag, SetUpdate, TxnOp,
+};
 use coterie_core::shard::expiry::ExpiryScanEvent;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
-    Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId, Timestamp,
+    ClientId, Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId,
+    Timestamp,
 };
 use coterie_net::budget::ByteBudget;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
@@ -26,13 +30,14 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
 use crate::raft::open::initial_state_for_new_replica;
+use crate::raft::rewrites::RewriteBudget;
 
 const KEYSPACE: KeyspaceId = GroupId::for_test(3).keyspace;
 
 /// A replica that is the only voter of its Raft group. The test controls when its background row
 /// reads (fetches) run, and when its applied changes are written to the store.
 struct TestReplica {
-    store: Store,
+    store: Arc<Store>,
     group: GroupReplica,
     fetches: Vec<RowFetch>,
     /// Applied changes, with their rows, that have not been written to the store yet.
@@ -45,7 +50,7 @@ struct TestReplica {
 impl TestReplica {
     fn new() -> TestReplica {
         let engine = MemoryEngine::open(MemoryDisk::new());
-        let store = Store::new(Arc::new(engine)).unwrap();
+        let store = Arc::new(Store::new(Arc::new(engine)).unwrap());
         store.create_keyspace(KEYSPACE).unwrap();
         let id = GroupId::for_test(3);
         let local_id = ReplicaId(1);
@@ -60,7 +65,7 @@ impl TestReplica {
             max_uncommitted_bytes: 1 << 20,
             lease_reads: false,
         };
-        let group = GroupReplica::new(init, options, 1, 0);
+        let group = GroupReplica::new(init, options, RewriteBudget::new(&store), 1, 0);
         let (fetches, unpublished, values, responses) = Default::default();
         let mut replica =
             TestReplica { store, group, fetches, unpublished, lsn: 0, values, responses };
@@ -143,6 +148,16 @@ impl TestReplica {
         let requester = Requester::Local(sender);
         assert!(self.group.propose(command.encode(), UserId::ANONYMOUS, requester).is_none());
         response
+    }
+
+    /// Proposes one-byte appends to `key`, and returns how many are not rejected immediately.
+    fn propose_appends_as(&mut self, user: UserId, key: &str, count: u64) -> usize {
+        let op = TxnOp { keyspace: KEYSPACE, key: Key::from(key), action: append_action("x") };
+        let operation = Operation::Write([op].into_iter().collect());
+        let command = Command { max_value_bytes: 1 << 20, ..Command::new(operation) }.encode();
+        let requesters = (0..count).map(|number| Requester::Peer(NodeId(2), RequestId(number)));
+        let rejections = requesters.map(|it| self.group.propose(command.clone(), user, it));
+        rejections.filter(Option::is_none).count()
     }
 
     fn start_read(&mut self, target: ReadTarget) -> oneshot::Receiver<GroupResult> {
@@ -668,4 +683,82 @@ fn held_proposals_of_one_user_leave_space_for_others() {
     };
     assert_eq!((0..20).filter(|_| propose(1)).count(), 12);
     assert!(propose(2));
+}
+
+#[test]
+fn rewrites_of_one_user_are_limited_until_they_are_applied() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["large"]);
+    assert_eq!(replica.propose_appends_as(UserId(1), "large", 100), 48);
+    assert_eq!(replica.propose_appends_as(UserId(1), "small", 100), 100);
+    assert_eq!(replica.propose_appends_as(UserId(2), "large", 5), 5);
+    replica.step_and_write_changes();
+    assert!(replica.fetches.is_empty());
+    assert_eq!(replica.stored_value("large").unwrap().len(), MAX_FETCHED_BYTES + 53);
+    assert_eq!(replica.propose_appends_as(UserId(1), "large", 1), 1);
+}
+
+#[test]
+fn retry_of_an_executed_rewrite_is_served_while_new_rewrites_are_rejected() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["large"]);
+    let op = TxnOp { keyspace: KEYSPACE, key: Key::from("large"), action: append_action("x") };
+    let session = SessionTag {
+        client: ClientId(1),
+        started_ms: 1000,
+        sequence: 1,
+        acknowledged: 0,
+        request: None,
+    };
+    let command = Command {
+        timestamp: Timestamp::from_wall_ms(session.started_ms),
+        max_value_bytes: 1 << 20,
+        session: Some(session),
+        ..Command::new(Operation::Write([op].into_iter().collect()))
+    };
+    let requester = || Requester::Peer(NodeId(3), RequestId(0));
+    assert!(replica.group.propose(command.encode(), UserId(1), requester()).is_none());
+    replica.step_and_write_changes();
+    assert_eq!(replica.propose_appends_as(UserId(1), "large", 100), 48);
+    assert!(replica.group.propose(command.encode(), UserId(1), requester()).is_none());
+    replica.step_and_write_changes();
+    assert_eq!(replica.responses.first(), replica.responses.last());
+    assert_eq!(replica.stored_value("large").unwrap().len(), MAX_FETCHED_BYTES + 49);
+}
+
+#[test]
+fn former_leader_releases_its_charges_and_redirects_parked_proposals() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["large"]);
+    replica.flush_memtable();
+    // The first eight count as values of the maximum size, and the others are parked.
+    assert_eq!(replica.propose_appends_as(UserId(1), "large", 10), 10);
+    assert_eq!(replica.group.rewrites.charged_bytes(), 8 << 20);
+    replica.group.raft.step_down();
+    replica.step_until_idle();
+    assert_eq!(replica.group.rewrites.charged_bytes(), 0);
+    run_all_fetches(&mut replica);
+    let is_redirect =
+        |response: &&GroupResult| matches!(response, Err(ForwardRejection::NotLeader { .. }));
+    assert_eq!(replica.responses.iter().filter(is_redirect).count(), 2);
+}
+
+#[test]
+fn rewrites_of_flushed_values_are_admitted_by_their_fetched_size() {
+    let mut replica = TestReplica::new();
+    replica.propose_append("small", "x");
+    replica.put_values_that_each_fill_a_fetch(&["large"]);
+    replica.flush_memtable();
+    for key in ["large", "small"] {
+        assert_eq!(replica.propose_appends_as(UserId(1), key, 100), 100);
+    }
+    // This cancels one parked append to each key.
+    replica.group.rewrites.cancel_request(NodeId(2), RequestId(99));
+    replica.step_until_idle();
+    run_all_fetches(&mut replica);
+    let rejected = replica.responses.iter().filter(|response| response.is_err()).count();
+    assert_eq!(replica.responses.len(), 198);
+    assert!((40..99).contains(&rejected), "{rejected}");
+    assert_eq!(replica.stored_value("large").unwrap().len(), MAX_FETCHED_BYTES + 99 - rejected);
+    assert_eq!(replica.stored_value("small").unwrap().len(), 100);
 }

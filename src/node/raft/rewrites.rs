@@ -1,0 +1,366 @@
+//! Admits commands by the existing data that they store again, as an append to a large value does.
+//!
+//! The leader charges a command's [`Rewrites`] to its user until the entry is applied, and rejects
+//! the command if the user's share of the node's budget is used up. This happens just before the
+//! command enters the log, so that the sizes of the values can account for all earlier entries.
+//!
+//! A value that cannot be read without blocking counts as a value of the maximum size while the
+//! budget has ample capacity. Otherwise the proposal is *parked* until the size has been fetched.
+//! Other proposals pass a parked one. That is safe, because requests that are in flight together
+//! have no defined order: a pipeline starts a write only when the previous write of the key has
+//! finished. See decision 0111.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::load::shares::UserId;
+use coterie_core::message::RequestId;
+use coterie_core::plant;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::Command;
+use coterie_core::shard::cross_shard::TransactionId;
+use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
+use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, NodeId, Record};
+use coterie_storage::store::Store;
+use parking_lot::Mutex;
+
+use crate::context::slots::{Slot, Slots};
+use crate::raft::fetch::{FetchRequest, RowFetch};
+use crate::raft::group::{
+    GroupReplica, MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, StepEffects,
+};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::pending::{GroupResult, Requester};
+
+/// The limit on the data that unapplied entries rewrite, in all shards that a node leads. It is not
+/// per shard, because the shards share the node's storage.
+const MAX_REWRITE_BYTES: usize = 16 << 20;
+
+/// A command that rewrites at most this much is not charged, so that it is served even while large
+/// rewrites of the same user are rejected.
+const MAX_UNCHARGED_BYTES: usize = 4 << 10;
+
+/// Commands with values of unknown size may fill the budget up to this level. It is below a user's
+/// share, so that overestimates alone never cause a rejection.
+const MAX_OVERESTIMATED_BYTES: usize = MAX_REWRITE_BYTES / 2;
+
+/// The values of a command are read from the storage engine only until they reach this size. A
+/// rejected command therefore costs about as much as one read of a large value.
+const MAX_MEASURED_BYTES: usize = 1 << 20;
+
+/// Maximum number of parked proposals whose sizes are fetched together.
+const MAX_PROPOSALS_PER_FETCH: usize = 256;
+
+/// The budget for rewrites, which all groups of a node share.
+pub(crate) struct RewriteBudget {
+    store: Arc<Store>,
+    rewritten_bytes: Slots,
+    /// The size of the commands of parked proposals.
+    parked_bytes: Slots,
+    /// The transaction across shards whose prepare was charged most recently.
+    last_transaction: Mutex<Option<TransactionId>>,
+}
+
+impl RewriteBudget {
+    pub(crate) fn new(store: &Arc<Store>) -> Arc<RewriteBudget> {
+        Arc::new(RewriteBudget {
+            store: Arc::clone(store),
+            rewritten_bytes: Slots::default(),
+            parked_bytes: Slots::default(),
+            last_transaction: Mutex::default(),
+        })
+    }
+
+    /// Charges `bytes` to `user`, or rejects the command. `prepared` is the transaction across
+    /// shards that the command prepares, if any.
+    fn charge(
+        &self,
+        user: UserId,
+        bytes: usize,
+        prepared: Option<TransactionId>,
+    ) -> RewriteDecision {
+        let mut last_transaction = self.last_transaction.lock();
+        match self.rewritten_bytes.acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES) {
+            Some(charge) => {
+                *last_transaction = prepared.or(*last_transaction);
+                RewriteDecision::Admit(Some(charge))
+            }
+            // A transaction sends all of its prepares at once. If the first ones could cause the
+            // rejection of the others, a large transaction would fail even on an idle node.
+            None if prepared.is_some() && prepared == *last_transaction => {
+                RewriteDecision::Admit(None)
+            }
+            None => RewriteDecision::Reject,
+        }
+    }
+}
+
+/// The admission state of a proposal that is not in the log yet.
+#[derive(Debug)]
+pub(super) struct ProposalTicket {
+    user: UserId,
+    /// Charges the command to its user's share of pending proposals.
+    pub(super) share: Option<Slot>,
+    /// The sizes of the values that the command rewrites, if they have been fetched.
+    fetched_sizes: Option<ValueSizes>,
+}
+
+impl ProposalTicket {
+    pub(super) fn new(user: UserId, share: Option<Slot>) -> ProposalTicket {
+        ProposalTicket { user, share, fetched_sizes: None }
+    }
+}
+
+/// Whether a command may enter the log.
+pub(super) enum RewriteDecision {
+    /// The command is admitted. Its charge, if any, must be held until the entry is applied.
+    Admit(Option<Slot>),
+    /// The proposal must be parked until the sizes of these keys' values have been fetched.
+    Park(Vec<Key>),
+    Reject,
+}
+
+/// A proposal that waits for the sizes of the values that it rewrites.
+struct ParkedProposal {
+    command: Bytes,
+    requester: Requester,
+    ticket: ProposalTicket,
+    keys: Vec<Key>,
+    is_fetch_started: bool,
+    _memory: Slot,
+}
+
+/// The rewrites that one replica has admitted or is about to admit as the leader.
+pub(super) struct RewriteAdmission {
+    budget: Arc<RewriteBudget>,
+    /// The charges of the unapplied entries.
+    charges: BTreeMap<LogIndex, Slot>,
+    growth: ValueGrowth,
+    /// The parked proposals, in arrival order.
+    parked: VecDeque<ParkedProposal>,
+    is_fetching: bool,
+}
+
+impl RewriteAdmission {
+    pub(super) fn new(budget: Arc<RewriteBudget>) -> RewriteAdmission {
+        RewriteAdmission {
+            budget,
+            charges: BTreeMap::new(),
+            growth: ValueGrowth::default(),
+            parked: VecDeque::new(),
+            is_fetching: false,
+        }
+    }
+
+    /// Holds `charge` until the entry at `index` is applied.
+    pub(super) fn on_appended(&mut self, index: LogIndex, charge: Option<Slot>) {
+        self.charges.extend(charge.map(|charge| (index, charge)));
+    }
+
+    /// Releases the charges of the entries up to `applied`.
+    pub(super) fn on_applied(&mut self, applied: LogIndex) {
+        while let Some(charge) = self.charges.first_entry().filter(|it| *it.key() <= applied) {
+            charge.remove();
+        }
+        self.growth.on_applied(applied);
+    }
+
+    /// Parks a proposal. Returns the rejection to send if too many are parked.
+    pub(super) fn park(
+        &mut self,
+        command: Bytes,
+        requester: Requester,
+        ticket: ProposalTicket,
+        keys: Vec<Key>,
+    ) -> Option<(Requester, GroupResult)> {
+        let bytes = command.len().max(MIN_PROPOSAL_SHARE_BYTES);
+        let slots = &self.budget.parked_bytes;
+        let Some(memory) = slots.acquire_many(ticket.user, bytes, MAX_UNCOMMITTED_BYTES) else {
+            return Some((requester, Err(ForwardRejection::Overloaded)));
+        };
+        self.parked.push_back(ParkedProposal {
+            command,
+            requester,
+            ticket,
+            keys,
+            is_fetch_started: false,
+            _memory: memory,
+        });
+        None
+    }
+
+    /// Discards a peer's proposal if it is parked.
+    pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
+        self.parked.retain(|parked| {
+            !matches!(parked.requester, Requester::Peer(from, id) if from == node && id == request)
+        });
+    }
+
+    /// Rejects all parked proposals. None of them is in the log.
+    pub(super) fn fail_all(
+        &mut self,
+        rejection: ForwardRejection,
+    ) -> Vec<(Requester, GroupResult)> {
+        self.parked.drain(..).map(|parked| (parked.requester, Err(rejection))).collect()
+    }
+
+    /// Returns the total charge in the node's budget.
+    #[cfg(test)]
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.budget.rewritten_bytes.used()
+    }
+
+    /// Frees the unused capacity of the queue of parked proposals.
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.parked.shrink_to_fit();
+    }
+}
+
+impl GroupReplica {
+    /// Decides whether `command` may become the next entry of the log, and charges its rewrites.
+    pub(super) fn admit_rewrites(
+        &mut self,
+        command: &Bytes,
+        ticket: &ProposalTicket,
+    ) -> RewriteDecision {
+        plant!(RewritesNotCharged, return RewriteDecision::Admit(None));
+        let Some(rewrites) = self.rewrites_of(command) else { return RewriteDecision::Admit(None) };
+        let keys = rewrites.keys();
+        let store = &self.rewrites.budget.store;
+        let mut sizes = self.sizes_in_overlay(&keys);
+        let measured_bytes = read_sizes(store, self.id, &keys, &mut sizes, |location, key| {
+            store.read_monotonic_nonblocking(location, key).ok().flatten()
+        });
+        for (key, size) in ticket.fetched_sizes.iter().flatten() {
+            sizes.entry(key.clone()).or_insert(*size);
+        }
+        self.add_growth_to(&mut sizes);
+        let bytes = rewrites.bytes(&sizes);
+        if bytes <= MAX_UNCHARGED_BYTES {
+            return RewriteDecision::Admit(None);
+        }
+        let budget = &self.rewrites.budget;
+        let can_fetch = sizes.len() < keys.len()
+            && measured_bytes < MAX_MEASURED_BYTES
+            && ticket.fetched_sizes.is_none();
+        if can_fetch && budget.rewritten_bytes.used() + bytes > MAX_OVERESTIMATED_BYTES {
+            return RewriteDecision::Park(keys);
+        }
+        budget.charge(rewrites.charged_user(ticket.user), bytes, rewrites.prepared_transaction())
+    }
+
+    /// Returns what `command` rewrites, or `None` if this replica does not lead a shard or the
+    /// command is malformed.
+    fn rewrites_of(&self, command: &Bytes) -> Option<Rewrites> {
+        match &self.machine {
+            GroupStateMachine::Strong(machine) if self.raft.is_leader() => {
+                Some(Rewrites::new(&Command::decode_shared(command).ok()?, machine))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the sizes for those `keys` whose latest rows may not be in the store yet.
+    fn sizes_in_overlay(&self, keys: &[Key]) -> ValueSizes {
+        let size_of = |key: &Key| {
+            self.overlay.get(self.id.keyspace, key).map(|record| (key.clone(), record.value_len()))
+        };
+        keys.iter().filter_map(size_of).collect()
+    }
+
+    /// Raises the `sizes` of applied values by the growth that unapplied entries can cause.
+    fn add_growth_to(&mut self, sizes: &mut ValueSizes) {
+        if !sizes.is_empty()
+            && let GroupStateMachine::Strong(machine) = &self.machine
+        {
+            let applied = machine.applied_state().position.index;
+            self.rewrites.growth.add_entries(self.raft.log().entries_from(applied.next()));
+            self.rewrites.growth.add_to(sizes, machine.transactions());
+        }
+    }
+
+    /// Proposes the parked commands whose sizes have arrived, and starts a fetch for the next ones.
+    pub(super) fn advance_rewrites(&mut self, effects: &mut StepEffects) {
+        // A former leader, or a replica that waits for a snapshot, may apply nothing for a long
+        // time. Release its charges, because the node's other shards need the budget.
+        if !self.raft.is_leader() || self.needs_snapshot_to_apply() {
+            self.rewrites.charges.clear();
+            self.rewrites.growth = ValueGrowth::default();
+        }
+        while self.rewrites.parked.front().is_some_and(|it| it.ticket.fetched_sizes.is_some())
+            && let Some(parked) = self.rewrites.parked.pop_front()
+        {
+            let ParkedProposal { command, requester, ticket, .. } = parked;
+            if !requester.has_stopped_waiting() {
+                effects.responses.extend(self.hold_or_append_proposal(command, requester, ticket));
+            }
+        }
+        if self.rewrites.is_fetching || self.rewrites.parked.is_empty() {
+            return;
+        }
+        self.rewrites.is_fetching = true;
+        let mut keys = Vec::new();
+        for parked in self.rewrites.parked.iter_mut().take(MAX_PROPOSALS_PER_FETCH) {
+            parked.is_fetch_started = true;
+            keys.push(parked.keys.clone());
+        }
+        let request = FetchRequest::Sizes(self.fetches.start_fetch(self.overlay.published), keys);
+        effects.fetches.push(RowFetch { group: self.id, replica: self.replica, request });
+    }
+
+    /// Passes fetched sizes to the parked proposals. The overlay must still have the rows that were
+    /// applied during the fetch.
+    pub(super) fn on_sizes_fetched(&mut self, fetched: &ValueSizes) {
+        self.rewrites.is_fetching = false;
+        let mut proposals = std::mem::take(&mut self.rewrites.parked);
+        for parked in proposals.iter_mut().take_while(|parked| parked.is_fetch_started) {
+            let mut sizes = self.sizes_in_overlay(&parked.keys);
+            for (key, size) in parked.keys.iter().filter_map(|key| fetched.get_key_value(key)) {
+                sizes.entry(key.clone()).or_insert(*size);
+            }
+            // The proposal may be held for a turn while these entries are applied and flushed.
+            self.add_growth_to(&mut sizes);
+            parked.ticket.fetched_sizes = Some(sizes);
+        }
+        self.rewrites.parked = proposals;
+    }
+}
+
+/// Reads the sizes of the values that each of several commands rewrites. Blocks on the disk.
+///
+/// A row that cannot be read is omitted. The error surfaces when the command is applied.
+pub(super) fn fetch_sizes(store: &Store, group: GroupId, commands: &[Vec<Key>]) -> ValueSizes {
+    let mut sizes = ValueSizes::new();
+    for keys in commands {
+        read_sizes(store, group, keys, &mut sizes, |location, key| {
+            store.read_monotonic(location, key).ok()
+        });
+    }
+    sizes
+}
+
+/// Adds the missing sizes for the `keys` of one command to `sizes`, and returns the total of those
+/// that are known. `read` returns `None` if the row is not available.
+fn read_sizes(
+    store: &Store,
+    group: GroupId,
+    keys: &[Key],
+    sizes: &mut ValueSizes,
+    read: impl Fn(KeyspacePartition, &Key) -> Option<Option<Record>>,
+) -> usize {
+    let mut total = 0;
+    for key in keys {
+        if !sizes.contains_key(key) {
+            let location = group.location_of(group.keyspace);
+            let row = match total < MAX_MEASURED_BYTES {
+                true => read(location, key),
+                false => store.read_from_memtables(location, key).map(Some),
+            };
+            let Some(record) = row else { continue };
+            sizes.insert(key.clone(), record.map_or(0, |record| record.value_len()));
+        }
+        total += sizes[key];
+    }
+    total
+}
