@@ -678,7 +678,11 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let before = match buffered {
             Some(stored) => Some(stored.clone()),
             None => self.rows.stored_value(op.keyspace, &op.key)?.inspect(|stored| {
-                self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
+                // This hashes the whole value, and only a write needs the result. A read-only
+                // action writes only if the value has expired.
+                if !op.action.is_read_only() || !stored.is_live_at(self.time.reached_ms) {
+                    self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
+                }
             }),
         };
         if let (Action::UpdateSet(update), Some(before)) = (&op.action, &before) {
