@@ -180,8 +180,8 @@ metrics! {
     engine_reusable_bytes: IntGauge, "Bytes in the storage engine's files that can be reused";
     engine_stalls: Counter, "Times that a stalled storage engine call had to be unblocked";
     engine_compactions: Counter, "Compactions (LSM engine only)";
-    engine_cache_hits: Counter, "Row cache hits (LSM engine only)";
-    engine_cache_misses: Counter, "Row cache misses (LSM engine only)";
+    engine_cache_hits: Counter, "Row cache hits";
+    engine_cache_misses: Counter, "Row cache misses";
     engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";

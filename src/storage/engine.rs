@@ -5,6 +5,7 @@
 //! last checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding,
 //! versions and checksums are handled by [`crate::store`].
 
+pub(crate) mod cache;
 pub(crate) mod guard;
 mod markers;
 
@@ -134,6 +135,9 @@ pub trait Engine: Send + Sync {
     fn is_dirty(&self) -> bool;
 
     /// Returns whether [`Engine::get`] for this key is currently likely to block on disk I/O.
+    ///
+    /// The result may depend on the row cache, so reading other keys can change it. A caller that
+    /// needs several rows at once must not expect a cached row to stay cached.
     fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool;
 
     /// Returns up to `max_rows` rows of a partition after the key `after`, in key order. A

@@ -181,6 +181,13 @@ impl GroupRows<'_> {
             }
         }
     }
+
+    /// Returns whether the overlay or a memtable has a record of the key. Unlike the storage
+    /// engine's row cache, these never evict a row because other rows are read.
+    pub(crate) fn is_in_overlay_or_memtable(&self, keyspace: KeyspaceId, key: &Key) -> bool {
+        self.overlay.get(keyspace, key).is_some()
+            || self.store.read_from_memtables(self.group.location_of(keyspace), key).is_some()
+    }
 }
 
 impl RowSource for GroupRows<'_> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
@@ -50,6 +51,8 @@ macro_rules! conformance_tests {
             random_ranges_match_model
             delete_partition_is_incremental_and_isolated
             recreated_keyspace_is_empty
+            repeated_read_sees_every_kind_of_change
+            read_sees_completed_write_despite_concurrent_readers
             checkpoint_survives_crash
             engine_is_dirty_until_checkpoint
             applied_lsn_never_decreases
@@ -345,6 +348,54 @@ pub(crate) fn recreated_keyspace_is_empty<H: Harness>() {
     harness.engine().create_keyspace(B).expect("creating a keyspace must be idempotent");
     assert_eq!(get(harness.engine(), A, FIRST, "a"), None);
     assert_eq!(get(harness.engine(), B, FIRST, "b"), Some(Bytes::from_static(b"v")));
+}
+
+/// Each read may fill a cache, which the next change must invalidate.
+pub(crate) fn repeated_read_sees_every_kind_of_change<H: Harness>() {
+    let harness = start_with_keyspaces::<H>(&[A, B]);
+    let engine = harness.engine();
+    let write_and_read = |value: Option<Bytes>| {
+        let change = RowChange { value: value.clone(), ..delete_change(A, FIRST, "k") };
+        engine.apply(&[change], Lsn(1)).unwrap();
+        assert!(get(engine, A, FIRST, "k") == value);
+        assert_eq!(get(engine, B, FIRST, "k"), None);
+        assert_eq!(get(engine, A, LAST, "k"), None);
+    };
+    assert_eq!(get(engine, A, FIRST, "k"), None);
+    for len in [Some(10), Some(20), Some(40_000), Some(50_000), None, Some(0)] {
+        write_and_read(len.map(|len| random_value(1, len)));
+    }
+    while !engine.delete_partition((A, FIRST), 10).unwrap() {}
+    assert_eq!(get(engine, A, FIRST, "k"), None);
+    write_and_read(Some(random_value(2, 10)));
+    engine.drop_keyspace(A).unwrap();
+    engine.create_keyspace(A).unwrap();
+    assert_eq!(get(engine, A, FIRST, "k"), None);
+}
+
+/// A reader that races with a write must not leave the replaced value in a cache.
+pub(crate) fn read_sees_completed_write_despite_concurrent_readers<H: Harness>() {
+    let harness = start_with_keyspaces::<H>(&[A]);
+    let engine = harness.engine();
+    let is_done = AtomicBool::new(false);
+    let is_stale = |lsn: &u64| {
+        let value = (!lsn.is_multiple_of(3)).then(|| Bytes::from(lsn.to_string()));
+        let change = RowChange { value: value.clone(), ..delete_change(A, FIRST, "k") };
+        // Do not panic on an error, because the reader would then never stop.
+        engine.apply(&[change], Lsn(*lsn)).is_err()
+            || engine.get((A, FIRST), &Key::from("k")).ok() != Some(value)
+    };
+    let first_stale = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Acquire) {
+                get(engine, A, FIRST, "k");
+            }
+        });
+        let first_stale = (1..=2000).find(is_stale);
+        is_done.store(true, Ordering::Release);
+        first_stale
+    });
+    assert_eq!(first_stale, None);
 }
 
 pub(crate) fn engine_is_dirty_until_checkpoint<H: Harness>() {

@@ -6,11 +6,10 @@
 //! LSN.
 //!
 //! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
-//! flushes the tree, `view` serves point reads, and `cache` holds hot rows. `compaction` limits the
-//! number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
+//! flushes the tree, and `view` serves the point reads that miss the row cache. `compaction` limits
+//! the number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
 //! writes from delaying WAL commits. See decision record 0033 for the rationale.
 
-mod cache;
 mod compaction;
 mod garbage;
 mod layout;

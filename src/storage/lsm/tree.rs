@@ -19,13 +19,13 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
 
 use super::LATEST_SEQNO;
-use super::cache::RowCache;
 use super::garbage::GarbageEstimate;
 use super::layout::{self, KeyspacePrefix, META_PREFIX};
 use super::view::ReadView;
 use super::writeback::WritebackPacer;
 use crate::disk::sync_parent_dir;
 use crate::engine::EngineError;
+use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, is_corruption};
 
 /// The file that holds the number and checksum of the current manifest (the list of tables).

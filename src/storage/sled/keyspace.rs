@@ -11,11 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ::sled::{IVec, Tree};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::PartitionId;
+use smallvec::SmallVec;
 
 use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};
+use crate::engine::cache::RowCache;
 use crate::engine::guard::ErrorContext;
 use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
 
@@ -33,11 +35,23 @@ pub(super) struct KeyspaceTrees {
     pub(super) chunks: Tree,
     /// The total size of the keys and values in both trees. May be slightly off after a crash.
     pub(super) stored_bytes: Arc<AtomicI64>,
+    /// The engine's row cache, which all keyspaces share.
+    pub(super) row_cache: Arc<RowCache>,
+    /// The prefix of this keyspace's keys in the row cache. It is never reused, so a keyspace that
+    /// is dropped and created again does not see its old rows.
+    pub(super) cache_prefix: u64,
 }
 
 impl KeyspaceTrees {
     pub(super) fn stored_bytes(&self) -> u64 {
         u64::try_from(self.stored_bytes.load(Ordering::Relaxed)).unwrap_or(0)
+    }
+
+    /// Returns the key under which a row is stored in the row cache.
+    pub(super) fn cache_key(&self, row_key: &[u8]) -> SmallVec<[u8; 64]> {
+        let mut cache_key = SmallVec::from_slice(&self.cache_prefix.to_be_bytes());
+        cache_key.extend_from_slice(row_key);
+        cache_key
     }
 
     /// Writes or removes one row, splitting a large value into chunks.
@@ -65,6 +79,7 @@ impl KeyspaceTrees {
         self.replace_row(&row_key, Some(&manifest.encode()), Some(generation))
     }
 
+    /// Reads a row from sled, bypassing the row cache.
     pub(super) fn get(&self, row_key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let mut missing = None;
         while let Some(stored) =
@@ -180,7 +195,11 @@ impl KeyspaceTrees {
         generation: Option<u64>,
     ) -> Result<(), EngineError> {
         let during = if stored.is_some() { "writing a row" } else { "removing a row" };
-        let old = self.put_or_remove(&self.rows, row_key, stored).with_operation_context(during)?;
+        let written = self.put_or_remove(&self.rows, row_key, stored);
+        // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
+        // value. A write that failed may still have changed the row.
+        self.row_cache.invalidate(&self.cache_key(row_key));
+        let old = written.with_operation_context(during)?;
         // Fast path: neither the old nor the new value is chunked.
         if generation.is_none() && old.as_deref().and_then(ChunkManifest::decode).is_none() {
             return Ok(());
@@ -205,7 +224,7 @@ impl KeyspaceTrees {
         manifest: ChunkManifest,
     ) -> Result<Option<Bytes>, EngineError> {
         let prefix = layout::chunk_prefix(row_key);
-        let mut value = BytesMut::new();
+        let mut value = Vec::<u8>::new();
         let mut index = 0;
         while (value.len() as u64) < manifest.len {
             let key = layout::chunk_key(&prefix, manifest.generation, index);
@@ -215,7 +234,9 @@ impl KeyspaceTrees {
             }
             index += 1;
         }
-        Ok((value.len() as u64 == manifest.len).then(|| value.freeze()))
+        // Release the spare capacity, because the row cache counts only the length of a value.
+        value.shrink_to_fit();
+        Ok((value.len() as u64 == manifest.len).then(|| Bytes::from(value)))
     }
 }
 

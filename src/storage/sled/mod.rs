@@ -14,6 +14,7 @@
 //! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
 //! key order. With a million rows in sorted batches of 1,000, that takes 9 µs of CPU per row.
 //! Unsorted inserts take 14 µs, and sled's own batches take 18–21 µs and block all readers.
+//! Decision record 0117 compares this layout with others.
 //!
 //! The applied LSN, which records how much of the WAL the engine contains, is written after the
 //! rows that it covers. After a crash, sled recovers a prefix of its writes, so the recovered LSN
@@ -43,6 +44,7 @@ use parking_lot::RwLock;
 use self::keyspace::KeyspaceTrees;
 use self::watchdog::Watchdog;
 use crate::EngineKind;
+use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext};
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 
@@ -51,6 +53,7 @@ pub struct SledEngine {
     db: Db,
     meta: Tree,
     keyspaces: RwLock<BTreeMap<KeyspaceId, KeyspaceTrees>>,
+    row_cache: Arc<RowCache>,
     applied: AtomicU64,
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
@@ -79,7 +82,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         let created = self.guard.write_and_mark_dirty("creating a keyspace", || {
-            open::open_keyspace(&self.db, &self.meta, keyspace)
+            open::open_keyspace(&self.db, &self.meta, &self.row_cache, keyspace)
         })?;
         keyspaces.insert(keyspace, created);
         Ok(())
@@ -129,22 +132,33 @@ impl Engine for SledEngine {
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(None) };
-        let _call = self.watchdog.track_call();
-        self.guard.run_point_read(|| trees.get(&layout::row_key(location.1, key)))
+        let row_key = layout::row_key(location.1, key);
+        self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
+            let _call = self.watchdog.track_call();
+            self.guard.run_point_read(|| trees.get(&row_key))
+        })
     }
 
     fn is_dirty(&self) -> bool {
         self.guard.is_dirty()
     }
 
-    /// Returns whether a read may block: when the engine has unflushed changes, or when recent
-    /// reads were slow.
+    /// Returns whether a read may block: when it misses the row cache, and either the engine has
+    /// unflushed changes or recent reads were slow.
     ///
     /// sled can read an evicted page from its file only after that page has been made durable.
     /// While there are unflushed changes, a reader may therefore have to flush up to a whole
-    /// segment itself.
-    fn lookup_may_block(&self, _: KeyspacePartition, _: &Key) -> bool {
-        self.guard.is_dirty() || self.guard.are_reads_slow()
+    /// segment itself. A reader also writes to sled's log when it finds a page that is due to be
+    /// split or merged.
+    fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool {
+        if !self.guard.is_dirty() && !self.guard.are_reads_slow() {
+            return false;
+        }
+        // Do not wait for the lock, because creating a keyspace holds it during disk I/O.
+        let Some(keyspaces) = self.keyspaces.try_read() else { return true };
+        keyspaces.get(&location.0).is_some_and(|trees| {
+            !self.row_cache.contains(&trees.cache_key(&layout::row_key(location.1, key)))
+        })
     }
 
     fn scan_range(
@@ -205,6 +219,8 @@ impl Engine for SledEngine {
             min_reserve_bytes: MIN_RESERVE_BYTES,
             checkpoints: self.guard.checkpoint_count(),
             stalls: self.watchdog.stall_count(),
+            cache_hits: self.row_cache.hits.load(Ordering::Relaxed),
+            cache_misses: self.row_cache.misses.load(Ordering::Relaxed),
             ..EngineStats::default()
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use ::sled::{Db, Tree};
@@ -19,6 +19,7 @@ use super::layout::{
 use super::watchdog::{Watchdog, WatchdogConfig};
 use super::{SledEngine, abort_on_stall, durability};
 use crate::engine::EngineError;
+use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic};
 
 #[cfg(not(test))]
@@ -33,9 +34,12 @@ const WATCHDOG_CONFIG: WatchdogConfig = super::tests::WATCHDOG_CONFIG;
 /// after a restart. At a million large values per second, a 40-bit counter lasts twelve days.
 const GENERATION_COUNTER_BITS: u32 = 40;
 
+/// The next value of [`KeyspaceTrees::cache_prefix`].
+static NEXT_CACHE_PREFIX: AtomicU64 = AtomicU64::new(0);
+
 impl SledEngine {
-    /// Opens the engine in `dir`, creating the directory if needed. `cache_bytes` limits sled's
-    /// page cache.
+    /// Opens the engine in `dir`, creating the directory if needed. `cache_bytes` limits the total
+    /// size of sled's page cache and the row cache.
     ///
     /// # Errors
     /// Returns `EngineError::Corrupt` if the files are inconsistent. Returns `EngineError::Failed`
@@ -45,8 +49,11 @@ impl SledEngine {
         let guard = EngineGuard::new(dir)?;
         remove_unfinished_snapshots(dir)
             .with_operation_context("removing an unfinished snapshot")?;
+        // The page cache gets most of the memory, because writes depend on it too.
+        let row_cache_bytes = cache_bytes / 4;
+        let row_cache = Arc::new(RowCache::new(row_cache_bytes));
         let db = catch_panic("opening the database", || {
-            open_with_lock_retry(&sled_config(dir, cache_bytes))
+            open_with_lock_retry(&sled_config(dir, cache_bytes - row_cache_bytes))
         })?;
         // Verifying the trees may panic. Keep `db` outside the closure so that a panic does not
         // drop it. Dropping `db` triggers a flush, which must not happen during unwinding.
@@ -57,7 +64,7 @@ impl SledEngine {
             guard.check_no_data_loss(applied)?;
             check_format(&meta, applied)?;
             probe_trees_for_corruption(&db)?;
-            let keyspaces = RwLock::new(open_all_keyspaces(&db, &meta)?);
+            let keyspaces = RwLock::new(open_all_keyspaces(&db, &meta, &row_cache)?);
             let open_count = verify_durable_flush(&db, &meta)?;
             // The flush in `verify_durable_flush` synced the whole file, so the state that sled
             // recovered is now durable too.
@@ -78,6 +85,7 @@ impl SledEngine {
                 db: db.clone(),
                 meta,
                 keyspaces,
+                row_cache,
                 applied: AtomicU64::new(applied.0),
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
@@ -91,6 +99,7 @@ impl SledEngine {
 pub(super) fn open_keyspace(
     db: &Db,
     meta: &Tree,
+    row_cache: &Arc<RowCache>,
     keyspace: KeyspaceId,
 ) -> Result<KeyspaceTrees, EngineError> {
     // Create the chunk tree before the row tree. A crash between the two then leaves only an
@@ -109,7 +118,8 @@ pub(super) fn open_keyspace(
         None => db.size_on_disk().with_operation_context("reading the database size")?,
     };
     let stored_bytes = Arc::new(AtomicI64::new(i64::try_from(stored).unwrap_or(i64::MAX)));
-    Ok(KeyspaceTrees { rows, chunks, stored_bytes })
+    let cache_prefix = NEXT_CACHE_PREFIX.fetch_add(1, Ordering::Relaxed);
+    Ok(KeyspaceTrees { rows, chunks, stored_bytes, row_cache: Arc::clone(row_cache), cache_prefix })
 }
 
 /// Removes sled snapshot files that a crash left unfinished.
@@ -226,11 +236,13 @@ fn probe_trees_for_corruption(db: &Db) -> Result<(), EngineError> {
 fn open_all_keyspaces(
     db: &Db,
     meta: &Tree,
+    row_cache: &Arc<RowCache>,
 ) -> Result<BTreeMap<KeyspaceId, KeyspaceTrees>, EngineError> {
     let names = db.tree_names();
     let ids = names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, ROWS_PREFIX));
-    let keyspaces: BTreeMap<_, _> =
-        ids.map(|id| Ok((id, open_keyspace(db, meta, id)?))).collect::<Result<_, EngineError>>()?;
+    let keyspaces: BTreeMap<_, _> = ids
+        .map(|id| Ok((id, open_keyspace(db, meta, row_cache, id)?)))
+        .collect::<Result<_, EngineError>>()?;
     let chunked =
         names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, CHUNKS_PREFIX));
     for orphan in chunked.filter(|id| !keyspaces.contains_key(id)) {

@@ -111,6 +111,23 @@ fn clean_shutdown_loses_nothing() {
 }
 
 #[test]
+fn cached_read_does_not_block_while_engine_is_dirty() {
+    let harness = start_with_rows();
+    let engine = harness.sled();
+    let location = (KEYSPACE, PARTITION);
+    let keys = ["001", "absent", "002", "003"].map(Key::from);
+    for key in &keys[..3] {
+        engine.get(location, key).unwrap();
+    }
+    engine.apply(&[put_row_change("002", random_value(1, 10))], Lsn(501)).unwrap();
+    assert!(engine.is_dirty());
+    // The third key was overwritten after it was read, and the fourth was never read.
+    assert_eq!(keys.map(|key| engine.lookup_may_block(location, &key)), [false, false, true, true]);
+    assert_eq!(engine.get(location, &Key::from("001")).unwrap(), Some(random_value(1, 100)));
+    assert_eq!((engine.stats().cache_hits, engine.stats().cache_misses), (1, 3));
+}
+
+#[test]
 fn runtime_corruption_causes_quarantine_at_next_open() {
     let mut harness = start_with_rows();
     let failed = EngineError::Failed { during: "flushing", detail: "disk full".to_owned() };

@@ -170,9 +170,13 @@ impl GroupReplica {
         let mut missing = KeysToFetch::default();
         for (index, keys) in needed.into_iter().enumerate() {
             let keys = keys.into_iter().filter(|key| seen.insert(key.clone()));
-            // Skip corrupt rows here. The error surfaces when the command is applied.
-            let keys = keys
-                .filter(|(keyspace, key)| matches!(rows.try_read_record(*keyspace, key), Ok(None)));
+            let keys = keys.filter(|(keyspace, key)| {
+                // Fetch the next command's rows even if they are in the row cache. Otherwise each
+                // fetch could evict a row that it skipped, and the command would never be applied.
+                let is_evictable = index == 0 && !rows.is_in_overlay_or_memtable(*keyspace, key);
+                // Ignore a read error here. It surfaces when the command is applied.
+                is_evictable || matches!(rows.try_read_record(*keyspace, key), Ok(None))
+            });
             if index == 0 { &mut missing.next } else { &mut missing.later }.extend(keys);
         }
         let next = self.backlog.entries.front();

@@ -23,7 +23,9 @@ use coterie_core::types::{
     Timestamp,
 };
 use coterie_net::budget::ByteBudget;
+use coterie_storage::engine::Engine;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+use coterie_storage::sled::SledEngine;
 use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
@@ -49,8 +51,11 @@ struct TestReplica {
 
 impl TestReplica {
     fn new() -> TestReplica {
-        let engine = MemoryEngine::open(MemoryDisk::new());
-        let store = Arc::new(Store::new(Arc::new(engine)).unwrap());
+        TestReplica::with_engine(Arc::new(MemoryEngine::open(MemoryDisk::new())))
+    }
+
+    fn with_engine(engine: Arc<dyn Engine>) -> TestReplica {
+        let store = Arc::new(Store::new(engine).unwrap());
         store.create_keyspace(KEYSPACE).unwrap();
         let id = GroupId::for_test(3);
         let local_id = ReplicaId(1);
@@ -478,6 +483,29 @@ fn refetch_includes_rows_fetched_earlier() {
     replica.write_changes_to_store();
     assert!(replica.fetches.is_empty());
     assert_eq!(replica.stored_value("b"), Some(Bytes::from_static(b"12")));
+}
+
+/// If a fetch skipped cached rows, two rows that do not fit in the row cache together would evict
+/// each other in every round.
+#[test]
+fn fetch_includes_cached_rows_of_the_next_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = SledEngine::open(&dir.path().join("engine"), 8 << 20).unwrap();
+    let mut replica = TestReplica::with_engine(Arc::new(engine));
+    let append_to_both = [("a", append_action("1")), ("b", append_action("1"))];
+    replica.propose_transaction(&append_to_both);
+    replica.step_until_idle();
+    run_all_fetches(&mut replica);
+    replica.write_changes_to_store();
+    replica.flush_memtable();
+    // This read loads only the first row into the row cache.
+    assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"1")));
+    replica.propose_transaction(&append_to_both);
+    replica.step_until_idle();
+    let [fetch] = replica.fetches.as_slice() else { panic!("expected exactly one fetch") };
+    assert!(matches!(&fetch.request, FetchRequest::Rows(_, keys) if keys.next.len() == 2));
+    assert_eq!(run_all_fetches(&mut replica), 1);
+    assert_eq!(replica.stored_value("b"), Some(Bytes::from_static(b"11")));
 }
 
 #[test]
