@@ -70,10 +70,10 @@ impl RaftDriverDependencies {
     ) {
         let local = Arc::clone(&self.local);
         let gateway = Arc::clone(&self.gateway);
-        // Pass no limit for the queue of blocking reads, because the number of these reads is
+        // Take no slot in the queue of blocking reads, because the number of these reads is
         // already bounded: there is at most one per pending client read, two per Raft group, one
         // per outgoing snapshot and one per follower that needs archived entries.
-        self.blocking_reads.spawn(None, async move {
+        self.blocking_reads.spawn(async move {
             let store = Arc::clone(&local.store);
             let fetched = run_blocking(&*local.env, move || read(&store)).await;
             // If the driver has exited, the result is no longer needed.

@@ -84,7 +84,7 @@ pub(crate) fn start_groups(
         topology: Arc::clone(topology),
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
-        blocking_reads: BlockingReadLimiter::new(tasks, &local.metrics),
+        blocking_reads: BlockingReadLimiter::new(&local.env, tasks, &local.metrics),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
         tasks: Arc::clone(tasks),
     };

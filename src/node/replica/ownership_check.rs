@@ -60,7 +60,7 @@ impl OwnershipCheckedReplica {
             fence: ReapFence::new(replica, reap_after),
             env: Arc::clone(&replica.env),
             tasks: Arc::clone(tasks),
-            blocking_reads: BlockingReadLimiter::new(tasks, &replica.metrics),
+            blocking_reads: BlockingReadLimiter::new(&replica.env, tasks, &replica.metrics),
         }
     }
 
@@ -256,14 +256,16 @@ impl OwnershipCheckedReplica {
         lookup: KeyLookup,
     ) -> Result<ReplicaReadResult, RejectReason> {
         let ownership = Arc::clone(self);
-        let read = move || {
-            ownership.check_can_serve_read(&lookup)?;
-            let found = ownership.replica.read(&lookup).map_err(RejectReason::Rejected)?;
-            // Check again: the partition may have moved away and been dropped during the read.
-            ownership.check_can_serve_read(&lookup)?;
-            Ok(found)
-        };
-        run_blocking(&*self.env, read).await
+        run_blocking(&*self.env, move || ownership.read_blocking(&lookup)).await
+    }
+
+    /// Reads a key if this node serves reads for it. May block on the disk.
+    fn read_blocking(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, RejectReason> {
+        self.check_can_serve_read(lookup)?;
+        let found = self.replica.read(lookup).map_err(RejectReason::Rejected)?;
+        // Check again: the partition may have moved away and been dropped during the read.
+        self.check_can_serve_read(lookup)?;
+        Ok(found)
     }
 
     /// Queues a read for the blocking pool and passes the result to `on_result`. The read is
@@ -277,13 +279,11 @@ impl OwnershipCheckedReplica {
             return on_result(Err(RejectReason::Rejected(ReplicaRejection::Overloaded)));
         };
         let ownership = Arc::clone(self);
-        self.blocking_reads.spawn(Some(slot), async move {
-            let found = match ownership.env.now() < lookup.deadline {
-                true => ownership.read_on_blocking_pool(lookup).await,
-                false => Err(RejectReason::Rejected(ReplicaRejection::Expired)),
-            };
-            on_result(found);
-        });
+        let read = move || match ownership.env.now() < lookup.deadline {
+            true => ownership.read_blocking(&lookup),
+            false => Err(RejectReason::Rejected(ReplicaRejection::Expired)),
+        };
+        self.blocking_reads.queue_point_read(slot, read, on_result);
     }
 
     fn check_can_serve_read(&self, lookup: &KeyLookup) -> Result<(), RejectReason> {
