@@ -9,8 +9,6 @@ use coterie_core::names;
 pub struct StorageOptions {
     /// The size of a WAL segment.
     pub wal_segment_bytes: u64,
-    /// How long a group commit waits for more concurrent writers. A single writer never waits.
-    pub group_commit_interval: Duration,
     /// The maximum total size of the WAL records that are waiting for a group commit. Writes
     /// are rejected while this limit is reached.
     pub max_wal_queue_bytes: usize,
@@ -31,7 +29,6 @@ impl Default for StorageOptions {
     fn default() -> Self {
         StorageOptions {
             wal_segment_bytes: 32 << 20,
-            group_commit_interval: Duration::from_millis(2),
             max_wal_queue_bytes: 64 << 20,
             max_memtable_bytes: 32 << 20,
             max_memtable_age: Duration::from_secs(30),

@@ -327,8 +327,6 @@ settings! {
     "storage" {
         "wal-segment-size" "SIZE" config.storage.wal_segment_bytes as SIZE,
             "Start a new write-ahead log (WAL) segment at this size";
-        "group-commit-interval" "DURATION" config.storage.group_commit_interval as DURATION,
-            "Wait up to this long to batch concurrent writes into one WAL sync";
         "max-wal-queue-size" "SIZE" config.storage.max_wal_queue_bytes as MEMORY_SIZE,
             "Reject writes when this amount of data is waiting for the WAL";
         "max-memtable-size" "SIZE" config.storage.max_memtable_bytes as MEMORY_SIZE,

@@ -26,9 +26,6 @@ const MAX_WAL_SEGMENT_BYTES: u64 = 1 << 30;
 const MAX_VALUE_BYTES: usize = 16 << 20;
 /// The upper bound of `max-key-size`.
 const MAX_KEY_BYTES: usize = 32 << 10;
-/// The upper bound of `group-commit-interval`. It is kept low because the interval adds directly to
-/// write latency.
-const MAX_GROUP_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum size of the memtable and of the engine cache.
 const MIN_BUFFER_BYTES: u64 = 1 << 20;
 
@@ -369,10 +366,6 @@ fn check_storage_settings(config: &Config) -> Result<(), ConfigError> {
         format_size(segment),
         message,
     )?;
-    let interval = storage.group_commit_interval;
-    let message = format!("must be at most {}", format_duration(MAX_GROUP_COMMIT_INTERVAL));
-    let in_range = interval <= MAX_GROUP_COMMIT_INTERVAL;
-    require_valid_setting(in_range, "group-commit-interval", format_duration(interval), message)?;
     let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
     let queue = storage.max_wal_queue_bytes;
     let message = format!(
@@ -515,7 +508,6 @@ mod tests {
             (|c| c.storage.max_wal_queue_bytes = 1 << 20, "max-wal-queue-size is 1MiB"),
             (|c| c.memory = Some(1 << 20), "memory is 1MiB: must be at least 256MiB"),
             (|c| c.storage.max_memtable_bytes = 1, "max-memtable-size is 1B"),
-            (|c| c.storage.group_commit_interval = Duration::from_secs(1), "group-commit-interval"),
             (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),
             (|c| c.transfer_bytes_per_second = 0, "transfer-bytes-per-second is 0"),
             (|c| c.anti_entropy.bytes_per_second = 0, "anti-entropy-bytes-per-second is 0"),

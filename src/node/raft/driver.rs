@@ -426,8 +426,8 @@ impl RaftDriver {
 
     /// Submits the next batch to the WAL, unless a batch is already in flight.
     ///
-    /// Under load, this method holds the batch back briefly, so that more entries can join it and
-    /// share one sync.
+    /// While many groups are writing, this method holds the batch back briefly, so that more of
+    /// them can join it and share one sync.
     fn submit_wal_batch(&mut self) {
         self.batch_deadline = None;
         if self.pending_wal_write.is_some() {
@@ -440,8 +440,8 @@ impl RaftDriver {
             None => {
                 let writers = self.host.waiting_writers.len();
                 if self.host.has_batch_waiters() && writers < TARGET_BATCH_WRITES {
-                    self.batch_deadline =
-                        self.deps.local.committer.batch_deadline(&self.group_commit);
+                    let now = self.deps.local.env.now();
+                    self.batch_deadline = self.group_commit.next_commit_deadline(now);
                 }
                 if self.batch_deadline.is_some() {
                     return;
@@ -456,7 +456,7 @@ impl RaftDriver {
             // of the node.
             return self.host.system.publish(&self.deps.gateway);
         };
-        self.group_commit.record_commit(batch.writers.len(), self.deps.local.env.now());
+        self.group_commit.on_commit_started(batch.writers.len(), self.deps.local.env.now());
         let (sender, receiver) = oneshot::channel();
         let records = batch.finalize();
         match self.deps.local.committer.submit_raft_records(records, ReplyTo::Waiter(sender)) {
@@ -470,6 +470,7 @@ impl RaftDriver {
 
     fn on_wal_batch_written(&mut self, result: Result<(), ReplicaRejection>) {
         self.pending_wal_write = None;
+        self.group_commit.on_commit_finished(self.host.waiting_writers.len());
         match result {
             Ok(()) => {
                 self.host.system.publish(&self.deps.gateway);

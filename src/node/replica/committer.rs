@@ -1,9 +1,9 @@
 //! Group commit. Queued writes are first made durable with one `fdatasync`, then made visible to
 //! reads, and finally acknowledged.
 //!
-//! At a low write rate, each write is committed immediately. At a high rate, a commit waits up to
-//! `group_commit_interval` for more writes, which adds a little latency and avoids most syncs. Raft
-//! records do not wait, because the Raft driver has already batched them.
+//! With few concurrent writers, each write is committed immediately. With many, a commit waits
+//! briefly for more writes, which adds a little latency and avoids most syncs. Raft records do not
+//! wait, because the Raft driver has already batched them.
 //!
 //! A failed WAL write or sync is fatal. After such a failure, the WAL may have lost acknowledged
 //! data (as PostgreSQL found in 2018 for failed `fsync` calls), so the node acknowledges no further
@@ -291,8 +291,9 @@ impl Committer {
             }
             let started = self.env.now();
             reject_expired_rows(&mut batch, started, &*completions);
-            batching.record_commit(batch.iter().filter_map(QueueEntry::as_row).count(), started);
+            batching.on_commit_started(batch.len(), started);
             let result = self.commit_batch(&mut batch).await;
+            batching.on_commit_finished(self.queue.lock().waiting.len());
             for entry in batch.drain(..) {
                 let (reply_to, outcome) = entry.into_outcome(result);
                 completions.on_committed(reply_to, outcome);
@@ -304,23 +305,16 @@ impl Committer {
         }
     }
 
-    /// Waits until the batch is large enough or the group commit interval ends.
+    /// Waits until the batch is large enough or the deadline from `batching` has passed.
     async fn wait_for_batch(&self, batching: &GroupCommitPacer) {
         while !is_batch_ready(&self.queue.lock())
-            && let Some(until) = self.batch_deadline(batching)
+            && let Some(until) = batching.next_commit_deadline(self.env.now())
         {
             tokio::select! { biased;
                 () = self.queued.notified() => {}
                 () = self.env.sleep_until(until) => {}
             }
         }
-    }
-
-    /// Returns the time until which the next commit may wait for more writes, or `None` if it must
-    /// not wait.
-    pub(crate) fn batch_deadline(&self, batching: &GroupCommitPacer) -> Option<Moment> {
-        let until = batching.next_commit_deadline(self.options.group_commit_interval);
-        until.filter(|until| self.env.now() < *until)
     }
 
     /// Closes the queue if it is empty, and returns whether the queue is now closed. A closed queue

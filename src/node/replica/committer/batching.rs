@@ -1,53 +1,51 @@
-//! Decides how long a group commit waits for more writes. At a high write rate, a short wait avoids
-//! most WAL syncs. A single writer never waits.
+//! Decides whether a group commit waits for more writes (decision 0004).
+//!
+//! A short wait saves WAL syncs, but only if enough writers exist to fill the batch. The write rate
+//! does not reveal that: a few clients can write quickly, yet they send nothing while they wait for
+//! their acknowledgments. A commit therefore waits only if a full batch of writes was pending at
+//! the end of the previous commit, either in that commit or queued behind it.
 
 use std::time::Duration;
 
 use coterie_core::types::Moment;
 
-/// A WAL commit waits for more writes only if, at the current write rate, at least this many are
-/// expected to arrive within the group commit interval.
-const MIN_EXPECTED_WRITES: u64 = 4;
-
 /// A WAL commit stops waiting for more writes once this many are queued. A larger batch would save
 /// few syncs, and waiting adds latency to every write.
 pub(crate) const TARGET_BATCH_WRITES: usize = 12;
 
-/// Minimum length of the time windows over which the rate of incoming writes is measured.
-const RATE_WINDOW: Duration = Duration::from_millis(20);
+/// How long after the start of a commit the next one stops waiting. A disk whose syncs take longer
+/// than this needs no wait, because the next batch fills during the sync.
+const MAX_COMMIT_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Tracks the write rate and the start of the last commit.
+/// Tracks the start of the last commit, and how many writes were concurrent with it.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCommitPacer {
     last_commit: Moment,
-    window_start: Moment,
-    /// The number of writes recorded since `window_start`.
-    arrived: u64,
-    /// The write rate that was measured over the last complete window.
-    per_second: u64,
+    /// The writes in the last commit, plus those that were queued when it finished. None of them
+    /// had been acknowledged, so this is a lower bound on the concurrency of the writers.
+    concurrent_writes: usize,
 }
 
 impl GroupCommitPacer {
     /// Records the start of a commit with `writes` writes.
-    pub(crate) fn record_commit(&mut self, writes: usize, now: Moment) {
+    pub(crate) fn on_commit_started(&mut self, writes: usize, now: Moment) {
         self.last_commit = now;
-        self.arrived += writes as u64;
-        let window = now.since(self.window_start);
-        if window >= RATE_WINDOW {
-            let window_us = u64::try_from(window.as_micros()).unwrap_or(u64::MAX).max(1);
-            self.per_second = self.arrived.saturating_mul(1_000_000) / window_us;
-            self.window_start = now;
-            self.arrived = 0;
-        }
+        self.concurrent_writes = writes;
     }
 
-    /// Returns the time until which the next commit may wait for more writes, which is `interval`
-    /// after the start of the last commit. Returns `None` if the write rate is too low for waiting
-    /// to be worthwhile.
-    pub(crate) fn next_commit_deadline(&self, interval: Duration) -> Option<Moment> {
-        let interval_us = u64::try_from(interval.as_micros()).unwrap_or(u64::MAX);
-        let expected = self.per_second.saturating_mul(interval_us) / 1_000_000;
-        (expected >= MIN_EXPECTED_WRITES).then(|| self.last_commit + interval)
+    /// Records that `queued` writes were waiting when the commit finished.
+    ///
+    /// Call this before acknowledging the commit's writes. Otherwise a writer that has already sent
+    /// its next write would be counted twice.
+    pub(crate) fn on_commit_finished(&mut self, queued: usize) {
+        self.concurrent_writes += queued;
+    }
+
+    /// Returns the time until which the next commit may wait for more writes, or `None` if it must
+    /// start now.
+    pub(crate) fn next_commit_deadline(&self, now: Moment) -> Option<Moment> {
+        let deadline = self.last_commit + MAX_COMMIT_INTERVAL;
+        (self.concurrent_writes >= TARGET_BATCH_WRITES && now < deadline).then_some(deadline)
     }
 }
 
@@ -55,22 +53,42 @@ impl GroupCommitPacer {
 mod tests {
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_millis(2);
+    /// Records a commit that starts at `now`, and returns the deadline of the next one.
+    fn commit(
+        pacer: &mut GroupCommitPacer,
+        writes: usize,
+        queued: usize,
+        now: Moment,
+    ) -> Option<Moment> {
+        pacer.on_commit_started(writes, now);
+        pacer.on_commit_finished(queued);
+        pacer.next_commit_deadline(now)
+    }
 
     #[test]
-    fn commit_waits_only_at_high_write_rate() {
-        let mut timer = GroupCommitPacer::default();
-        timer.record_commit(20, Moment(20_000));
-        assert_eq!(timer.next_commit_deadline(INTERVAL), None);
-        timer.record_commit(200, Moment(40_000));
-        assert_eq!(timer.next_commit_deadline(INTERVAL), Some(Moment(42_000)));
+    fn writers_that_cannot_fill_a_batch_never_wait_at_any_rate() {
+        let mut pacer = GroupCommitPacer::default();
+        let writers = TARGET_BATCH_WRITES - 1;
+        for round in 0..1000 {
+            let writes = 1 + round % writers;
+            let now = Moment(100 * round as u64);
+            assert_eq!(commit(&mut pacer, writes, writers - writes, now), None, "{round}");
+        }
+    }
+
+    #[test]
+    fn commits_wait_until_a_wait_fails_to_fill_the_batch() {
+        let mut pacer = GroupCommitPacer::default();
+        assert_eq!(commit(&mut pacer, 5, 7, Moment(1_000)), Some(Moment(3_000)));
+        assert_eq!(commit(&mut pacer, 12, 0, Moment(2_000)), Some(Moment(4_000)));
+        assert_eq!(commit(&mut pacer, 8, 0, Moment(4_000)), None);
     }
 
     #[test]
     fn commit_does_not_wait_after_an_idle_period() {
-        let mut timer = GroupCommitPacer::default();
-        timer.record_commit(1_000, Moment(20_000));
-        timer.record_commit(1, Moment(2_020_000));
-        assert_eq!(timer.next_commit_deadline(INTERVAL), None);
+        let mut pacer = GroupCommitPacer::default();
+        commit(&mut pacer, 1_000, 0, Moment(20_000));
+        assert_eq!(pacer.next_commit_deadline(Moment(21_999)), Some(Moment(22_000)));
+        assert_eq!(pacer.next_commit_deadline(Moment(22_000)), None);
     }
 }

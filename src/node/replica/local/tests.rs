@@ -1,5 +1,6 @@
 //! Tests of a node's storage for Raft groups and keyspaces, from the commit queue through restarts.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,10 +16,11 @@ use coterie_storage::files::testing::MemoryFiles;
 use coterie_storage::group_log::StoredLog;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use coterie_storage::wal::{GroupChange, GroupRecord};
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::context::env::SystemEnv;
+use crate::context::env::{BlockingJob, Sleep, SystemEnv};
 use crate::context::tasks::NodeTasks;
 use crate::replica::KeyLookup;
 use crate::replica::committer::CommittedWrite;
@@ -54,22 +56,19 @@ impl LocalStorageFixture {
     }
 
     fn open(files: MemoryFiles, disk: Arc<MemoryDisk>) -> LocalStorageFixture {
-        let interval = Config::default().storage.group_commit_interval;
-        LocalStorageFixture::with_commit_interval(files, disk, interval)
+        LocalStorageFixture::with_env(files, disk, Arc::new(SystemEnv::new()))
     }
 
-    /// Opens the storage with the given group commit interval.
-    fn with_commit_interval(
+    fn with_env(
         files: MemoryFiles,
         disk: Arc<MemoryDisk>,
-        interval: Duration,
+        env: Arc<dyn Env>,
     ) -> LocalStorageFixture {
         let mut config = Config::default();
         config.storage.wal_segment_bytes = 4096;
         config.storage.max_wal_queue_bytes = 1000;
-        config.storage.group_commit_interval = interval;
         let resources = NodeResources {
-            env: Arc::new(SystemEnv::new()),
+            env,
             files: Arc::new(files.clone()),
             engine: Arc::new(MemoryEngine::open(Arc::clone(&disk))),
             engine_lost: None,
@@ -385,35 +384,107 @@ async fn raft_records_bypass_queue_limit_until_wal_fails() {
     assert_eq!(rejected, Err(ReplicaRejection::LogFailed));
 }
 
-/// Regression test: at a high write rate, Raft records must be committed immediately. They used to
-/// wait out the group commit interval for further writes that never arrived.
+/// An environment whose timers never fire, and whose monotonic clock advances only by 100 µs for
+/// each blocking job. A commit that waits for more writes therefore waits until they arrive.
+#[derive(Default)]
+struct EnvWithoutTimers {
+    system: SystemEnv,
+    now_us: AtomicU64,
+}
+
+impl Env for EnvWithoutTimers {
+    fn now(&self) -> Moment {
+        Moment(self.now_us.load(Ordering::Relaxed))
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.system.wall_ms()
+    }
+
+    fn random(&self) -> u64 {
+        self.system.random()
+    }
+
+    fn sleep_until(&self, _moment: Moment) -> Sleep {
+        Sleep::Right(Box::pin(std::future::pending::<()>()))
+    }
+
+    fn run_blocking(&self, job: BlockingJob) -> BoxFuture<'static, ()> {
+        self.now_us.fetch_add(100, Ordering::Relaxed);
+        Box::pin(async move { job() })
+    }
+}
+
+type CommitOutcome = oneshot::Receiver<Result<(), ReplicaRejection>>;
+
+impl LocalStorageFixture {
+    fn start_without_timers() -> LocalStorageFixture {
+        let env = Arc::new(EnvWithoutTimers::default());
+        let fixture = LocalStorageFixture::with_env(MemoryFiles::default(), MemoryDisk::new(), env);
+        fixture.start_committer();
+        fixture
+    }
+
+    /// Queues one row for each of `writers` concurrent writers.
+    fn submit_rows(&self, writers: u64) -> Vec<CommitOutcome> {
+        let mut outcomes = Vec::new();
+        let submissions = (0..writers).map(|number| {
+            let (sender, outcome) = oneshot::channel();
+            outcomes.push(outcome);
+            RowSubmission {
+                row: numbered_row(number),
+                update: None,
+                partition: PARTITION,
+                deadline: Moment(u64::MAX),
+                reply_to: ReplyTo::Waiter(sender),
+            }
+        });
+        self.replica.committer.submit(submissions).unwrap();
+        outcomes
+    }
+}
+
+async fn wait_until_committed(outcomes: Vec<CommitOutcome>) {
+    for outcome in outcomes {
+        let result = tokio::time::timeout(Duration::from_secs(10), outcome).await;
+        result.expect("the commit must not wait for more writes").unwrap().unwrap();
+    }
+}
+
+/// Regression test: commits used to wait whenever the write rate was high, although writers that
+/// await their acknowledgments cannot supply more writes.
 #[tokio::test]
-async fn raft_records_skip_group_commit_delay() {
-    let hour = Duration::from_secs(3600);
-    let fixture =
-        LocalStorageFixture::with_commit_interval(MemoryFiles::default(), MemoryDisk::new(), hour);
-    fixture.start_committer();
-    // Write long enough for the committer to measure a high write rate.
-    while fixture.replica.env.now() < Moment(100_000) {
-        let (submissions, outcomes): (Vec<_>, Vec<_>) = (0..20)
-            .map(|number| {
-                let (sender, outcome) = oneshot::channel();
-                let row = numbered_row(number);
-                let reply_to = ReplyTo::Waiter(sender);
-                let update = None;
-                let partition = PARTITION;
-                let deadline = Moment(u64::MAX);
-                (RowSubmission { row, update, partition, deadline, reply_to }, outcome)
-            })
-            .unzip();
-        fixture.replica.committer.submit(submissions).unwrap();
-        for outcome in outcomes {
-            outcome.await.unwrap().unwrap();
+async fn few_fast_writers_skip_group_commit_delay() {
+    let fixture = LocalStorageFixture::start_without_timers();
+    for writers in [1, 8] {
+        for _ in 0..250 {
+            wait_until_committed(fixture.submit_rows(writers)).await;
         }
     }
+}
+
+#[tokio::test]
+async fn many_writers_share_a_commit() {
+    let fixture = LocalStorageFixture::start_without_timers();
+    wait_until_committed(fixture.submit_rows(20)).await;
+    let commits = fixture.replica.committer.metrics.wal_commits.get();
+    let mut outcomes = fixture.submit_rows(1);
+    tokio::task::yield_now().await;
+    assert_eq!(fixture.replica.committer.queued_record_count(), 1);
+    outcomes.extend(fixture.submit_rows(11));
+    wait_until_committed(outcomes).await;
+    assert_eq!(fixture.replica.committer.metrics.wal_commits.get(), commits + 1);
+}
+
+/// Regression test: even with many writers, Raft records must be committed immediately. They used
+/// to wait for further writes that never arrived.
+#[tokio::test]
+async fn raft_records_skip_group_commit_delay() {
+    let fixture = LocalStorageFixture::start_without_timers();
+    wait_until_committed(fixture.submit_rows(20)).await;
     let committed = fixture.commit(vec![initial_raft_group_record()]);
     let result = tokio::time::timeout(Duration::from_secs(10), committed).await;
-    result.expect("Raft records must not wait for the group commit interval").unwrap();
+    result.expect("Raft records must not wait for more writes").unwrap();
 }
 
 #[tokio::test]
