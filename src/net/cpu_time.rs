@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use crate::self_wake::absorb_self_wakes;
+
 /// Returns the CPU time that the current thread has used. This makes a system call.
 #[allow(unsafe_code, reason = "std cannot read the CPU time of a thread")]
 pub fn thread_cpu_time() -> Duration {
@@ -44,6 +46,7 @@ pub fn check_polls<F: Future>(task: F) -> impl Future<Output = F::Output> {
 }
 
 /// An executor that wraps hyper's tasks, such as HTTP/2 request handlers, in [`check_polls`].
+/// It also keeps a task that streams a body from waking another worker thread for every chunk.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckedExecutor;
 
@@ -53,6 +56,6 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, task: F) {
-        tokio::spawn(check_polls(task));
+        tokio::spawn(check_polls(absorb_self_wakes(task)));
     }
 }

@@ -38,5 +38,6 @@ pub mod in_memory;
 pub mod outbox;
 pub mod peer;
 pub mod proto;
+mod self_wake;
 pub mod tls;
 pub mod transport;

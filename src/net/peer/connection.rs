@@ -17,6 +17,10 @@ use crate::proto::Frame;
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::transport::PeerStats;
 
+/// After this many consecutive frames with a single message, the sender stops yielding before it
+/// builds a frame. It still yields once in this many frames, to notice when the load rises.
+const MAX_UNPRODUCTIVE_YIELDS: u64 = 8;
+
 /// A stream to a peer, either established or still in its handshake.
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -49,11 +53,18 @@ pub(crate) struct FrameSender {
     connection: Arc<Connection>,
     batch: Vec<Message>,
     encoder: FrameEncoder,
+    /// The number of frames since the last one that had more than one message.
+    single_message_frames: u64,
 }
 
 impl FrameSender {
     pub(crate) fn new(connection: Arc<Connection>) -> FrameSender {
-        FrameSender { connection, batch: Vec::new(), encoder: FrameEncoder::default() }
+        FrameSender {
+            connection,
+            batch: Vec::new(),
+            encoder: FrameEncoder::default(),
+            single_message_frames: 0,
+        }
     }
 
     /// Waits for the next frame. Returns `None` once the connection is closed and the outbox is
@@ -63,18 +74,17 @@ impl FrameSender {
         outbox.drain_one_frame(&mut self.batch);
         if self.batch.is_empty() {
             poll_fn(|context| outbox.poll_ready(context)).await;
-            // Yield so that other tasks woken by the same event can queue their messages too,
-            // because a frame with many messages costs little more than a frame with one.
-            //
-            // Use `yield_now`, which resumes this task after the thread has run its other ready
-            // tasks. Yielding by calling this task's waker directly would wake another worker
-            // thread, which was measured to triple the cost of sending a single message.
-            tokio::task::yield_now().await;
+            if self.should_yield() {
+                // `yield_now` resumes this task after the thread has run its other ready tasks.
+                tokio::task::yield_now().await;
+            }
             outbox.drain_one_frame(&mut self.batch);
         }
         if self.batch.is_empty() {
             return None;
         }
+        self.single_message_frames =
+            if self.batch.len() == 1 { self.single_message_frames + 1 } else { 0 };
         {
             let mut counters = counters.lock();
             counters.frames_sent += 1;
@@ -91,10 +101,80 @@ impl FrameSender {
         }
         Some((frame, self))
     }
+
+    /// Returns whether other tasks should get the chance to add their messages to the next frame.
+    ///
+    /// A frame with many messages costs little more than a frame with one, so a yield pays off
+    /// under load. On an otherwise idle node it collects nothing, and makes Tokio poll for I/O and
+    /// wake another worker thread before the message is sent.
+    fn should_yield(&self) -> bool {
+        self.single_message_frames < MAX_UNPRODUCTIVE_YIELDS
+            || self.single_message_frames.is_multiple_of(MAX_UNPRODUCTIVE_YIELDS)
+    }
 }
 
 impl Drop for FrameSender {
     fn drop(&mut self) {
         self.connection.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use coterie_core::load::admission::TrafficClass;
+    use coterie_core::message::RequestId;
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn new_sender() -> FrameSender {
+        FrameSender::new(Arc::new(Connection {
+            peer: NodeId(2),
+            certificate: Arc::default(),
+            counters: Arc::default(),
+            is_cross_region: AtomicBool::new(false),
+            outbox: Outbox::new(1),
+            closed: CancellationToken::new(),
+            settings_warning: OnceLock::new(),
+        }))
+    }
+
+    /// Sends one frame for each element of `frames`, which is the number of messages that are
+    /// queued while the sender is idle. Returns the indexes of the frames for which it yielded.
+    async fn frames_with_yield(frames: &[usize]) -> Vec<usize> {
+        let mut sender = new_sender();
+        let connection = Arc::clone(&sender.connection);
+        let mut yielded = Vec::new();
+        for (index, &messages) in frames.iter().enumerate() {
+            let mut next = pin!(sender.next_frame());
+            assert!(next.as_mut().now_or_never().is_none());
+            for _ in 0..messages {
+                let message = Message::Ping(RequestId(1));
+                connection.outbox.push(connection.peer, TrafficClass::Client, message).unwrap();
+            }
+            let output = match next.as_mut().now_or_never() {
+                Some(output) => output,
+                None => {
+                    yielded.push(index);
+                    next.await
+                }
+            };
+            sender = output.unwrap().1;
+        }
+        yielded
+    }
+
+    #[tokio::test]
+    async fn sender_rarely_yields_while_frames_have_one_message() {
+        assert_eq!(frames_with_yield(&[1; 30]).await, [0, 1, 2, 3, 4, 5, 6, 7, 8, 16, 24]);
+    }
+
+    #[tokio::test]
+    async fn sender_yields_again_after_frame_with_several_messages() {
+        let mut frames = [1; 14];
+        frames[11] = 2;
+        assert_eq!(frames_with_yield(&frames).await, [0, 1, 2, 3, 4, 5, 6, 7, 8, 12, 13]);
     }
 }

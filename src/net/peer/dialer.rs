@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint, Error};
 use tonic::{Code, Status, Streaming};
 
+use crate::cpu_time::CheckedExecutor;
 use crate::peer::handshake;
 use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
@@ -48,6 +49,7 @@ pub(crate) async fn connect(address: SocketAddr, connector: Connector) -> Result
 fn configured_peer_endpoint(address: SocketAddr, peers: usize) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}"))
         .expect("invariant: a socket address is a valid URI authority")
+        .executor(CheckedExecutor)
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(keep_alive_interval(peers))
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
