@@ -347,6 +347,8 @@ pub enum PlantedBug {
     AbandonedRequestRetried,
     /// Bug: a leader executes a queued call although its caller has cancelled it.
     CancelledCallExecuted,
+    /// Bug: a node that was hung starts writes before it reads their cancellations.
+    HangIgnored,
     /// Bug: calls ignore the locks of prepared transactions.
     CallsIgnoreLocks,
     /// Bug: a write does not wake the calls that wait for its key.

@@ -126,11 +126,14 @@ pub(crate) struct Dispatcher {
 
 impl Dispatcher {
     /// Retries deferred requests when the topology changes, and rejects them when they expire.
+    ///
+    /// The timer also drives the hang detector, which saves an idle node a second periodic wakeup.
     pub(crate) async fn run(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
         let mut topologies = attached.topology.subscribe();
         let env = &attached.ownership.replica.env;
         loop {
+            attached.ownership.replica.hangs.tick(env.now());
             tokio::select! { biased;
                 Ok(()) = topologies.changed() => attached.retry_deferred_requests(),
                 () = env.sleep_until(env.now() + EXPIRY_INTERVAL) => {

@@ -34,6 +34,7 @@ use tokio::sync::oneshot;
 use crate::config::live::LiveSettings;
 use crate::context::clock::Clock;
 use crate::context::env::Env;
+use crate::context::hangs::HangDetector;
 use crate::context::health::NodeHealth;
 use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
@@ -63,6 +64,8 @@ pub struct LocalNode {
     /// The node's ID, cluster membership and other state persisted in `identity.json`.
     pub identity: Arc<IdentityStore>,
     pub(crate) health: Arc<NodeHealth>,
+    /// Detects that this node has hung.
+    pub hangs: Arc<HangDetector>,
     /// The hybrid logical clock that assigns write timestamps. It also tracks the clocks of peers
     /// to detect skew.
     pub clock: Arc<Clock>,

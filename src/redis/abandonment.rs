@@ -5,14 +5,22 @@
 //! closed only its sending side and still waits for the replies (a *half-close*). This module
 //! distinguishes the two by timing: a half-close immediately follows the last command, whereas a
 //! client that times out is idle for a while before it closes the connection.
+//!
+//! After a [hang](coterie_node::context::hangs), the node finds the command and the close together,
+//! so it looks for the close before it executes anything. If the hang was long, it assumes that the
+//! client has timed out.
 
-use std::sync::OnceLock;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::ready;
 use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_core::plant;
-use coterie_node::context::env::Env;
+use coterie_core::types::Moment;
+use coterie_node::context::env::{Env, Sleep};
+use coterie_node::service::Node;
 use tokio::sync::Notify;
 
 /// A client that is idle for at least this long before it closes its input is assumed to have timed
@@ -25,33 +33,52 @@ const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The cancellation state that the requests of one connection share.
 #[derive(Default)]
 pub(crate) struct Abandonment {
-    /// How long a request may take in total. Set when the client's input ends.
-    max_request_time: OnceLock<Duration>,
+    has_input_ended: AtomicBool,
     input_ended: Notify,
     has_cancelled: AtomicBool,
 }
 
 impl Abandonment {
     /// Records the end of the client's input. `silence` is how long the client was idle before it.
-    pub(crate) fn on_end_of_input(&self, silence: Duration) {
+    pub(crate) fn on_end_of_input(&self, node: &Node, silence: Duration) {
         plant!(AbandonedRequestRetried, return);
-        let has_given_up = silence >= MIN_CLIENT_TIMEOUT;
-        let max_time = if has_given_up { MIN_CLIENT_TIMEOUT } else { FIRST_ATTEMPT_TIMEOUT };
-        self.max_request_time.get_or_init(|| max_time);
+        // Every later batch finds the end of the input again.
+        if self.has_input_ended.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        if silence >= MIN_CLIENT_TIMEOUT || node.local.hangs.is_recovering(node.local.env.now()) {
+            self.has_cancelled.store(true, Ordering::Relaxed);
+        }
         self.input_ended.notify_waiters();
     }
 
-    /// Cancels all later requests if the client has given up.
+    /// Polls `work`, but pauses it after each hang of the node. The caller must read from the
+    /// connection in the meantime, to detect that the client has closed it.
     ///
-    /// Call this after a long wait outside of [`Self::run`]. Otherwise the next request would be
-    /// executed even though the client may already have resent it.
-    pub(crate) fn cancel_if_given_up(&self) {
-        if self.max_request_time.get() == Some(&MIN_CLIENT_TIMEOUT) {
-            self.has_cancelled.store(true, Ordering::Relaxed);
-        }
+    /// `paused_until` is the end of the connection's previous pause.
+    pub(crate) fn pause_after_hang<F: Future>(
+        &self,
+        node: &Node,
+        paused_until: &mut Moment,
+        mut work: Pin<&mut F>,
+    ) -> impl Future<Output = F::Output> {
+        let mut pause: Option<Pin<Box<Sleep>>> = None;
+        poll_fn(move |context| {
+            if node.local.hangs.start_pause(node.local.env.now(), paused_until) {
+                pause = Some(Box::pin(node.local.env.sleep_until(*paused_until)));
+            }
+            // Cancelled work resumes immediately, so that it withdraws its requests from the leader.
+            if let Some(timer) = &mut pause
+                && !self.has_cancelled()
+            {
+                ready!(timer.as_mut().poll(context));
+            }
+            pause = None;
+            work.as_mut().poll(context)
+        })
     }
 
-    /// Returns whether a request has been cancelled. No further request is started after that.
+    /// Returns whether the client's requests are cancelled. No further command is started then.
     pub(crate) fn has_cancelled(&self) -> bool {
         self.has_cancelled.load(Ordering::Relaxed)
     }
@@ -78,17 +105,16 @@ impl Abandonment {
     /// Waits until a request that starts now must be cancelled, and returns the cancellation error.
     async fn wait_until_abandoned(&self, env: &dyn Env) -> RequestError {
         let started = env.now();
-        let max_time = loop {
-            // Register before checking, so that no notification is missed.
-            let input_ended = self.input_ended.notified();
-            match self.max_request_time.get() {
-                Some(max_time) => break *max_time,
-                None => input_ended.await,
-            }
-        };
-        // Few requests need the timer, so it is boxed to keep the future of every request small.
-        Box::pin(env.sleep_until(started + max_time)).await;
-        self.has_cancelled.store(true, Ordering::Relaxed);
+        // Register before checking, so that no notification is missed.
+        let input_ended = self.input_ended.notified();
+        if !self.has_input_ended.load(Ordering::Relaxed) {
+            input_ended.await;
+        }
+        if !self.has_cancelled() {
+            // Few requests need the timer, so it is boxed to keep the future of every request small.
+            Box::pin(env.sleep_until(started + FIRST_ATTEMPT_TIMEOUT)).await;
+            self.has_cancelled.store(true, Ordering::Relaxed);
+        }
         let reason = "the request was cancelled, because the client has closed the connection";
         RequestError::Unfinished { reason: reason.to_owned() }
     }

@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use coterie_core::kv::RequestError;
+use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
 use coterie_net::connections::{ConnectionState, RequestGuard};
-use coterie_node::context::env::Env;
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::Argument;
@@ -75,6 +75,9 @@ const LINGER_TIME: Duration = Duration::from_secs(1);
 const ARGUMENT_FRAMING_BYTES: usize = 6;
 
 const TLS_REQUIRED_ERROR: &str = "ERR this node requires TLS; use rediss:// or redis-cli --tls";
+
+const CANCELLED_ERROR: &str =
+    "ERR the remaining commands were not executed, because the client has closed the connection";
 
 /// The reason for closing a connection. `Some` holds a last reply to send to the client.
 type CloseReason = Option<RespValue>;
@@ -127,6 +130,7 @@ impl RedisServer {
             is_rejected,
             finish,
             is_shutting_down: false,
+            paused_until: Moment::default(),
         };
         let Err(reason) = client.run().await;
         if let Some(error) = reason {
@@ -147,6 +151,8 @@ struct ClientLoop<'a, S> {
     /// Notified when the node shuts down or closes this connection.
     finish: Arc<Notify>,
     is_shutting_down: bool,
+    /// The end of the connection's last [pause](Abandonment::pause_after_hang).
+    paused_until: Moment,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
@@ -242,10 +248,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             // several open requests, its task lets other tasks run before it continues.
             let pipelined = (commands.len() > 1).then(|| RequestGuard::new(&self.connection));
             let read_ahead = self.session.memory_share().new_reservation();
-            let progress = tokio::select! { biased;
-                progress = self.session.execute(&mut commands) => progress,
-                never = self.socket.watch_for_abandonment(self.node, read_ahead, self.abandonment)
-                    => match never {},
+            let progress = {
+                let abandonment = self.abandonment;
+                let work = pin!(self.session.execute(&mut commands));
+                let work = abandonment.pause_after_hang(self.node, &mut self.paused_until, work);
+                tokio::select! { biased;
+                    progress = work => progress,
+                    never = self.socket.watch_for_abandonment(self.node, read_ahead, abandonment)
+                        => match never {},
+                }
             };
             self.session.update_user();
             drop(pipelined);
@@ -258,8 +269,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 self.session.tracker.record_write(&reply);
                 self.send_replies(self.session.buffer_reply(reply), has_more_commands).await?;
             }
+            // This comes first, because a pop with an unknown outcome has no reply. The client would
+            // read the error below as that reply.
             if self.session.must_close() {
                 return Err(None);
+            }
+            if self.abandonment.has_cancelled() {
+                return Err(has_more_commands.then(|| RespValue::error(CANCELLED_ERROR)));
             }
         }
         if self.connection.is_closing() { Err(None) } else { Ok(()) }
@@ -271,12 +287,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         &mut self,
         command: &BlockedCommand,
     ) -> Result<RespValue, CloseReason> {
-        let env = &*self.node.local.env;
+        let node = self.node;
+        let abandonment = self.abandonment;
         while !self.is_shutting_down {
-            let mut call = pin!(self.session.wait(command));
+            let call = pin!(self.session.wait(command));
+            let mut call = pin!(abandonment.pause_after_hang(node, &mut self.paused_until, call));
             let result = loop {
                 tokio::select! { biased;
-                    _silence = self.socket.wait_for_disconnect(env, None) => return Err(None),
+                    _silence = self.socket.wait_for_disconnect(node, None) => return Err(None),
                     () = self.finish.notified() => match self.connection.is_closing() {
                         true => return Err(None),
                         false => self.is_shutting_down = true,
@@ -393,26 +411,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         reservation: ByteReservation,
         abandonment: &Abandonment,
     ) -> Infallible {
-        let silence = self.wait_for_disconnect(&*node.local.env, Some(reservation)).await;
-        abandonment.on_end_of_input(silence);
+        let silence = self.wait_for_disconnect(node, Some(reservation)).await;
+        abandonment.on_end_of_input(node, silence);
         std::future::pending().await
     }
 
     /// Buffers input until the client disconnects, and returns how long the client was idle before
     /// it disconnected.
     ///
-    /// Reading beyond [`MAX_PIPELINE_READ_BYTES`] starts only after [`STALL_TIME`]. If the buffer
-    /// reaches [`MAX_READ_AHEAD_BYTES`] or `reservation` cannot grow, the future never completes.
-    /// This method is cancel safe.
+    /// Reading beyond [`MAX_PIPELINE_READ_BYTES`] starts only after [`STALL_TIME`], unless the node
+    /// is recovering from a long hang. If the buffer reaches [`MAX_READ_AHEAD_BYTES`] or
+    /// `reservation` cannot grow, the future never completes. This method is cancel safe.
     async fn wait_for_disconnect(
         &mut self,
-        env: &dyn Env,
+        node: &Node,
         mut reservation: Option<ByteReservation>,
     ) -> Duration {
+        let env = &*node.local.env;
         let stalled_at = env.now() + STALL_TIME;
         loop {
             if self.buffer.len() >= MAX_PIPELINE_READ_BYTES {
-                if env.now() < stalled_at {
+                let now = env.now();
+                if now < stalled_at && !node.local.hangs.is_recovering(now) {
                     env.sleep_until(stalled_at).await;
                 }
                 let has_capacity = self.buffer.len() < MAX_READ_AHEAD_BYTES

@@ -128,11 +128,7 @@ impl Databases {
     ) -> Result<Database<'a>, RespValue> {
         match Database::open(client, name).await? {
             Some(database) => Ok(database),
-            None => {
-                let database = Box::pin(self.create(client, name)).await;
-                client.abandonment.cancel_if_given_up();
-                database
-            }
+            None => Box::pin(self.create(client, name)).await,
         }
     }
 

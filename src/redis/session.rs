@@ -211,9 +211,9 @@ impl<'a> Session<'a> {
         has_subscriptions(self.subscriber.counts())
     }
 
-    /// Returns whether the connection must be closed once the pending replies are sent.
+    /// Returns whether a command requires the connection to be closed after the pending replies.
     pub(crate) fn must_close(&self) -> bool {
-        self.must_close || self.abandonment.has_cancelled()
+        self.must_close
     }
 
     /// Returns a buffer with the reply to a command that was handled outside of
@@ -277,7 +277,8 @@ impl<'a> Session<'a> {
         let mut pipeline = Pipeline::default();
         let mut blocked = None;
         while blocked.is_none()
-            && !self.must_close()
+            && !self.must_close
+            && !self.abandonment.has_cancelled()
             && let Some(arguments) = commands.next()
         {
             let event = self.start_admin_event(&arguments);

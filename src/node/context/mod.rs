@@ -5,6 +5,7 @@ pub(crate) mod blocking_reads;
 pub(crate) mod clock;
 pub mod env;
 pub mod fair_semaphore;
+pub mod hangs;
 pub(crate) mod health;
 pub(crate) mod hot_keys;
 pub mod identity;

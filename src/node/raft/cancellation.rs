@@ -22,6 +22,11 @@ use crate::raft::pending::GroupResult;
 /// The timeout of a cancellation message. Any positive value works, because there is no response.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns whether `operation` is a call or a proposal. Other operations are never cancelled.
+pub(super) fn is_cancellable(operation: &GroupRequest) -> bool {
+    matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(..))
+}
+
 /// A guard that cancels a forwarded request on drop, unless the response has arrived.
 pub(super) struct CancelOnDrop<'a> {
     transport: &'a dyn Transport,
@@ -35,11 +40,9 @@ impl<'a> CancelOnDrop<'a> {
         CancelOnDrop { transport, node, group, request: None }
     }
 
-    /// Arms the guard for `request` if `operation` is a call or a proposal. Other operations are
-    /// never cancelled.
+    /// Arms the guard for `request` if `operation` can be cancelled.
     pub(super) fn arm(&mut self, request: RequestId, operation: &GroupRequest) {
-        let may_write = matches!(operation, GroupRequest::Call(_) | GroupRequest::Propose(..));
-        self.request = may_write.then_some(request);
+        self.request = is_cancellable(operation).then_some(request);
     }
 
     /// Disarms the guard and returns `result`. If the outcome is unknown, the request is cancelled

@@ -33,11 +33,12 @@ use coterie_core::types::{GroupId, Key, Moment, NodeId};
 use futures_util::future::BoxFuture;
 
 use crate::context::env::Env;
+use crate::context::hangs::HangDetector;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
 use crate::peers::calls::{PeerCall, PeerCalls};
 use crate::peers::silence::PING_INTERVAL;
-use crate::raft::cancellation::{CancelOnDrop, RelayedRequests};
+use crate::raft::cancellation::{CancelOnDrop, RelayedRequests, is_cancellable};
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::pending::{GroupResult, Requester};
@@ -75,6 +76,7 @@ pub(crate) type RequestBuilder<'a> = &'a (dyn Fn() -> GroupRequest + Sync);
 pub(crate) struct GroupClient {
     pub(crate) local_id: NodeId,
     pub(crate) env: Arc<dyn Env>,
+    pub(super) hangs: Arc<HangDetector>,
     pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) calls: Arc<PeerCalls>,
     pub(crate) topology: Arc<TopologyCell>,
@@ -177,6 +179,13 @@ impl GroupClient {
                 self.gateway.try_push_event(DriverEvent::Request(group, group_request, requester))
             }
             Some(node) if !self.is_responsive(node) => Err(ForwardRejection::NotLeader { leader }),
+            // After a long hang, the write's cancellation may follow it in the socket buffer. A
+            // sender that is still waiting retries.
+            Some(_)
+                if is_cancellable(&group_request) && self.hangs.is_recovering(self.env.now()) =>
+            {
+                Err(ForwardRejection::NotLeader { leader })
+            }
             Some(_) if self.calls.len() >= MAX_QUEUED_REQUESTS => Err(ForwardRejection::Overloaded),
             Some(node) => {
                 let client = Arc::clone(self);

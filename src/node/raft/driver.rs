@@ -48,6 +48,7 @@ use crate::raft::replica_reports::ReplicaReporter;
 use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::TICK_US;
 use crate::raft::verification::on_verify_event;
+use crate::raft::write_pause::WritePause;
 use crate::replica::committer::ReplyTo;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 use crate::telemetry::Condition;
@@ -79,6 +80,7 @@ pub(crate) struct RaftDriver {
     peers: PeerMonitor,
     reporter: ReplicaReporter,
     housekeeping: HousekeepingPacer,
+    write_pause: WritePause,
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
@@ -104,6 +106,7 @@ impl RaftDriver {
             peers: PeerMonitor::new(&deps),
             reporter: ReplicaReporter::new(&deps),
             housekeeping: HousekeepingPacer::default(),
+            write_pause: WritePause::default(),
             pending_wal_write: None,
             retry_at: None,
             group_commit: GroupCommitPacer::default(),
@@ -139,6 +142,7 @@ impl RaftDriver {
             self.tick();
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
+            self.pause_writes_after_hang(&mut events);
             self.on_events(&mut events);
             // This comes after the events, so that a peer whose heartbeat has been waiting in the
             // inbox does not count as silent.
@@ -171,7 +175,8 @@ impl RaftDriver {
         let next =
             next.fold(self.next_housekeeping.min(self.peers.next_tick(&self.host)), u64::min);
         let tick_at = Moment(next.saturating_mul(TICK_US));
-        let wake_at = [self.retry_at, self.batch_deadline].into_iter().flatten();
+        let wake_at =
+            [self.retry_at, self.batch_deadline, self.write_pause.end()].into_iter().flatten();
         let wake_at = wake_at.fold(tick_at, Moment::min);
         tokio::select! { biased;
             () = stop.wait_for_stop() => {}
@@ -233,6 +238,18 @@ impl RaftDriver {
 
     fn current_tick(&self) -> u64 {
         self.deps.local.env.now().0 / TICK_US
+    }
+
+    /// Holds back the writes among `events` after a hang. See [`crate::raft::write_pause`].
+    fn pause_writes_after_hang(&mut self, events: &mut Vec<DriverEvent>) {
+        let local = &self.deps.local;
+        let has_ended = self.write_pause.filter_events(&local.hangs, local.env.now(), events);
+        if has_ended {
+            // Schedule a step for the groups whose calls have been due during the pause.
+            for id in self.host.group_ids_matching(|group| group.calls.is_some()) {
+                self.host.group_mut(id);
+            }
+        }
     }
 
     /// Handles and removes all `events`.
@@ -382,6 +399,9 @@ impl RaftDriver {
         for (group, _, rows) in effects.applied.drain(..) {
             self.snapshots.record_changed_rows(group, &rows);
             self.copies.record_changed_rows(group, &rows);
+        }
+        if self.write_pause.end().is_some() {
+            effects.calls_due.clear();
         }
         for group in effects.calls_due.drain(..) {
             CallRunner { deps: &self.deps, host: &mut self.host }.advance_calls(group);

@@ -75,3 +75,4 @@ mod turn_job;
 mod turn_memory;
 pub(crate) mod verification;
 pub(crate) mod watches;
+mod write_pause;

@@ -66,6 +66,7 @@ pub(crate) fn start_groups(
     let client = Arc::new(GroupClient {
         local_id,
         env: Arc::clone(&local.env),
+        hangs: Arc::clone(&local.hangs),
         gateway: Arc::clone(&gateway),
         calls: Arc::clone(calls),
         topology: Arc::clone(topology),

@@ -27,6 +27,7 @@ use crate::config::Config;
 use crate::config::live::LiveSettings;
 use crate::context::clock::Clock;
 use crate::context::env::Env;
+use crate::context::hangs::HangDetector;
 use crate::context::health::NodeHealth;
 use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
@@ -132,6 +133,7 @@ impl LocalNode {
             tracer: Tracer::open(config, identity.node_id(), &env, metrics)?,
             identity,
             health: Arc::clone(health),
+            hangs: Arc::new(HangDetector::new()),
             clock,
             store: Arc::clone(store),
             admission,

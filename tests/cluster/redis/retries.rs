@@ -101,6 +101,33 @@ fn half_closed_connection_gets_all_replies() {
 }
 
 #[test]
+fn commands_that_were_abandoned_while_the_node_hung_are_not_executed() {
+    // Three attempts add up to a long hang, which takes at least two seconds.
+    const ATTEMPT_TIME: Duration = Duration::from_millis(750);
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    let mut waiting = connect(node, "0");
+    assert_eq!(waiting.pipeline("SET n 0"), "OK");
+    let mut attempts = vec![connect(node, "0")];
+    node.pause();
+    // These connections stay in the accept queue.
+    attempts.extend((0..2).map(|_| RespConnection::open(node.spec.client_address)));
+    waiting.send(&encode_command("INCR other"));
+    for client in &mut attempts {
+        client.send(&encode_command("INCR n"));
+        expect_silence(client.0.get_ref(), ATTEMPT_TIME);
+        // Close only the sending side, so that the test can wait for the node's decision.
+        client.0.get_ref().shutdown(Shutdown::Write).expect("an open socket");
+    }
+    node.resume();
+    let replies: Vec<String> =
+        attempts.iter_mut().map(|client| client.read_reply().summary()).collect();
+    assert_eq!(replies, ["ERR"; 3]);
+    assert_eq!(waiting.read_reply().summary(), "1");
+    assert_eq!(waiting.pipeline("GET n"), "0");
+}
+
+#[test]
 fn abandoned_commands_are_not_retried_after_an_outage() {
     let cluster = Cluster::start_with(3, &["--partitions=8"]);
     assert_eq!(connect(&cluster.nodes[0], "0").pipeline("RPUSH jobs a b c d"), "4");

@@ -141,6 +141,115 @@ fn abandoned_command_is_removed_from_the_queue_of_a_remote_leader() {
     assert_detects_planted_bug(PlantedBug::CancelledCallExecuted, scenario);
 }
 
+/// A hang that is long enough to be detected, but shorter than an election timeout.
+const HANG_TIME: Duration = Duration::from_millis(600);
+
+/// A hang after which every close counts as a client that gave up. Simulated gossip still wakes a
+/// paused machine in the first five seconds, so only the time after that is certain to count.
+const LONG_HANG_TIME: Duration = Duration::from_secs(10);
+
+/// Pauses a machine for `duration`. None of its tasks has resumed when this returns, so it finds
+/// the caller's next input as if that input had arrived during the hang.
+async fn hang_machine(cluster: &Cluster, machine: usize, duration: Duration) {
+    cluster.set_paused(machine, true);
+    cluster.scheduler.sleep(duration).await;
+    cluster.set_paused(machine, false);
+}
+
+/// The client's node finds the command and the close together, as it does after a half-close.
+#[test]
+fn command_that_was_abandoned_while_its_node_hung_is_not_executed() {
+    assert_detects_planted_bug(PlantedBug::HangIgnored, async || {
+        let (cluster, leader) = start_cluster_and_find_leader().await;
+        let coordinator = (leader + 1) % 3;
+        let mut client = connect_and_append(&cluster, coordinator).await;
+        hang_machine(&cluster, coordinator, LONG_HANG_TIME).await;
+        send_command(&mut client, APPEND).await;
+        drop(client);
+        abandoned_append_has_no_effect(&cluster, leader).await
+    });
+}
+
+/// Appends to the key, closes the sending side, and asserts that the reply is `expected`.
+async fn expect_reply_after_half_close(mut client: DuplexStream, expected: &str) {
+    send_command(&mut client, APPEND).await;
+    client.shutdown().await.expect("the connection is open");
+    let mut reply = String::new();
+    client.read_to_string(&mut reply).await.expect("the reply is text");
+    assert_eq!(reply, expected);
+}
+
+/// A busy machine causes short hangs, so they must not cause errors.
+#[test]
+fn half_closed_connection_is_served_after_a_short_hang() {
+    run_in_virtual_time(async {
+        let (cluster, leader) = start_cluster_and_find_leader().await;
+        let client = connect_and_append(&cluster, leader).await;
+        hang_machine(&cluster, leader, HANG_TIME).await;
+        expect_reply_after_half_close(client, ":2\r\n").await;
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn waiting_clients_and_later_half_closes_are_served_after_a_long_hang() {
+    run_in_virtual_time(async {
+        let (cluster, leader) = start_cluster_and_find_leader().await;
+        let coordinator = (leader + 1) % 3;
+        let mut client = connect_and_append(&cluster, coordinator).await;
+        hang_machine(&cluster, coordinator, LONG_HANG_TIME).await;
+        expect_reply(&mut client, APPEND, ":2\r\n").await;
+        // An idle period must not count as another hang.
+        cluster.scheduler.sleep(LONG_HANG_TIME).await;
+        expect_reply_after_half_close(client, ":3\r\n").await;
+        cluster.shut_down();
+    });
+}
+
+/// Sends a write to a hung leader, which reads the cancellation 50 ms after the write. Returns
+/// whether the write has no effect.
+async fn hung_leader_drops_cancelled_write(is_call: bool) -> bool {
+    const SEND_TIME: Duration = Duration::from_millis(50);
+    let (cluster, leader) = start_cluster_and_find_leader().await;
+    let coordinator = (leader + 1) % 3;
+    let client = connect_and_append(&cluster, coordinator).await;
+    let node = cluster.session(coordinator).expect("node is running").node;
+    cluster.set_paused(leader, true);
+    // Both kinds of client give up after 200 ms.
+    let give_up = async {
+        if is_call {
+            return send_and_give_up(&cluster, client, APPEND).await;
+        }
+        tokio::select! { biased;
+            result = node.transact(vec![append(&Key::from(KEY))], options()) => {
+                panic!("the hung leader has responded: {result:?}");
+            }
+            () = cluster.scheduler.sleep(Duration::from_millis(200)) => {}
+        }
+    };
+    let hang = async {
+        cluster.scheduler.sleep(SEND_TIME).await;
+        cluster.network.set_link_delay(coordinator, leader, Duration::from_millis(450));
+        cluster.scheduler.sleep(HANG_TIME - SEND_TIME).await;
+        cluster.network.set_link_delay(coordinator, leader, Duration::ZERO);
+        cluster.set_paused(leader, false);
+    };
+    tokio::join!(give_up, hang);
+    abandoned_append_has_no_effect(&cluster, leader).await
+}
+
+#[test]
+fn hung_leader_reads_the_cancellation_before_it_executes_a_call() {
+    let scenario = async || hung_leader_drops_cancelled_write(true).await;
+    assert_detects_planted_bug(PlantedBug::HangIgnored, scenario);
+}
+
+#[test]
+fn hung_leader_reads_the_cancellation_before_it_appends_a_proposal() {
+    let scenario = async || hung_leader_drops_cancelled_write(false).await;
+    assert_detects_planted_bug(PlantedBug::HangIgnored, scenario);
+}
+
 /// Returns the options that log the writes in [`KEYSPACE`] to the file `log`.
 fn audit_options(log: &Path) -> AuditOptions {
     let flag = |name: &str, value: &str| SettingValue {

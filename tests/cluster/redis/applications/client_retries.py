@@ -4,8 +4,8 @@
 
 COTERIE is the binary. The script runs counters, pipelines and queues against two clusters of three
 nodes at once. One cluster has drains and a rolling restart, which must be invisible to clients. The
-other has outages, in which a command may be repeated or lose its reply only if it was already
-proposed when its client gave up.
+other has outages of the majority and of the clients' own node. In those, a command may be repeated
+or lose its reply only if it was already proposed when its client gave up.
 
 An overloaded machine can stall a client until it times out, or in the middle of sending a pipeline.
 Duplicates are documented for both cases, so the script counts such stalls and allows for them.
@@ -43,6 +43,8 @@ MAX_SEND_SECONDS = 0.4
 CANCEL_SECONDS = 1
 # The options of a client that gives up several times during one outage.
 SHORT_TIMEOUT = {"socket_timeout": 1, "retry": Retry(NoBackoff(), -1)}
+# Without a handshake, the client also sends its command to a node that does not respond.
+SHORT_TIMEOUT |= {"protocol": 2, "driver_info": None}
 
 names = (f"client-{number}" for number in itertools.count())
 
@@ -299,6 +301,11 @@ def run_outages(nodes):
         leader.become_leader()
         title = f"outage of {seconds} s with {leader.name} as the leader"
         yield run_scenario(title, [first], lambda _: hang(others, seconds), leader is first)
+    # Another node leads, so every command that the hung node forwards takes effect.
+    others[0].become_leader()
+    seconds = DEFAULT_TIMEOUT_SECONDS + 0.5
+    title = f"hang of the clients' node for {seconds} s"
+    yield run_scenario(title, [first], lambda node: hang([node], seconds), has_short_timeouts=True)
 
 
 def run_cluster(run_scenarios, first_port):
