@@ -1,6 +1,6 @@
 //! Sends commands to the leader of one shard, and waits on behalf of blocking commands.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use coterie_redis_engine::command::{Command, Effect};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
+use futures_util::FutureExt;
 
 use crate::command_info::call_mode;
 use crate::compiler::script_limits;
@@ -181,13 +182,20 @@ async fn call(
         let reply = reply.map(|reply| decoded.get_or_init(|| reply));
         database.recorder().describe_call(units, reply)
     };
-    let must_finish = call.mode == CallMode::Write && has_undeclared_audited_keys(database, units);
     let execute = || client.node.procedures().call(&call, &parts);
-    let result = if must_finish {
-        // Do not cancel the call once it has started. Only the reply lists the keys that a script
-        // or `SORT` accessed, so a client could otherwise evade the audit log by disconnecting.
+    let result = if let Some(cancellation) = &call.cancellation {
+        // Do not start the call if the client has already given up.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
-        Box::pin(execute()).await
+        let mut execution = Box::pin(execute());
+        let finished = execution.as_mut().map(Ok);
+        let finished = client.unless_abandoned(move || finished).await;
+        match finished {
+            Ok(result) => result,
+            Err(_abandoned) => {
+                let _already_set = cancellation.set(());
+                execution.await
+            }
+        }
     } else {
         client.unless_abandoned(execute).await
     };
@@ -228,6 +236,7 @@ fn build_call(
         operations: 0,
         max_wait,
         options: database.options.clone(),
+        cancellation: None,
     };
     let mut argument_count = 0;
     let mut script_time = Duration::ZERO;
@@ -244,16 +253,20 @@ fn build_call(
     // A Redis client cannot choose a timeout, so a batch that is known to be slow gets more time.
     let extra_time = script_time + TIMEOUT_PER_ARGUMENT * argument_count;
     call.options.timeout = Some(database.timeout() + extra_time);
+    // Only the reply lists the keys that a script or `SORT` has accessed. If the call were dropped,
+    // a client could evade the audit log by disconnecting.
+    if is_audited && call.mode == CallMode::Write && has_undeclared_keys(units) {
+        call.cancellation = Some(Arc::default());
+    }
     call
 }
 
-/// Returns whether the keyspace is audited and a command can access keys that it does not declare.
-fn has_undeclared_audited_keys(database: &Database<'_>, units: &[Unit]) -> bool {
+/// Returns whether a command can access keys that it does not declare.
+fn has_undeclared_keys(units: &[Unit]) -> bool {
     let accesses_undeclared_keys = |arguments: &CommandArguments| {
         table::find(&arguments[0]).is_some_and(Command::accesses_undeclared_keys)
     };
-    database.client.node.audit().is_keyspace_audited(database.options.keyspace_name())
-        && units.iter().flat_map(Unit::commands).any(accesses_undeclared_keys)
+    units.iter().flat_map(Unit::commands).any(accesses_undeclared_keys)
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

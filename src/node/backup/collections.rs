@@ -340,6 +340,7 @@ async fn send_step(
             has_session: true,
             max_wait: Duration::ZERO,
             timeout: STEP_TIMEOUT,
+            cancellation: None,
         };
         match worker.procedures.call(&call).await {
             Err(error) if error.outcome() != Outcome::Unknown && env.now() < deadline => {

@@ -520,10 +520,12 @@ impl RetriedRequest for LeaderSearch<'_> {
         let route = client.choose_route(group, self.leader_hint, self.attempts, |node| {
             !self.non_replicas.contains(node)
         });
+        // The message may be outdated by the next attempt, for example if its call is cancelled.
+        let unsent = self.unsent.take();
         if let Some(route) = route {
             self.attempts += 1;
             self.leader_hint = Some(route.relay_to.unwrap_or(route.node));
-            let request = self.unsent.take().unwrap_or_else(self.request);
+            let request = unsent.unwrap_or_else(self.request);
             let abandon = match self.idempotent {
                 true => AbandonPolicy::Immediately,
                 false => AbandonPolicy::AfterGracePeriod,

@@ -271,6 +271,12 @@ impl GroupReplica {
         is_behind: bool,
         now: u64,
     ) -> Option<(Requester, GroupResult)> {
+        // Earlier attempts of the cancelled call would otherwise be executed first.
+        if let Some(calls) = self.calls.as_mut().filter(|_| call.is_cancellation()) {
+            calls.scheduler.cancel(|pending| {
+                pending.call.session == call.session && !pending.call.is_cancellation()
+            });
+        }
         let rejection = if self.id == GroupId::SYSTEM {
             ForwardRejection::NotReplica
         } else if !self.raft.is_leader() || self.installing {

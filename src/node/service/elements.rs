@@ -142,6 +142,7 @@ async fn execute(
         has_session: writes,
         max_wait: Duration::ZERO,
         timeout: admitted.timeout,
+        cancellation: None,
     };
     match ElementReply::decode(&call_leader(&admitted, &call).await?) {
         Some(ElementReply::NotACollection) => {

@@ -14,6 +14,7 @@ use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{CallMode, MAX_CALL_WAIT};
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
+use tokio::sync::SetOnce;
 
 use crate::service::audit::CallPart;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
@@ -40,6 +41,9 @@ pub struct ProcedureCall {
     pub max_wait: Duration,
     /// The keyspace, the caller and the timeout.
     pub options: RequestOptions,
+    /// Cancels a call that may write when it is set. Unlike dropping the call, this still returns
+    /// and records the reply if the call has taken effect. That reply must not be empty.
+    pub cancellation: Option<Arc<SetOnce<()>>>,
 }
 
 /// The mode of a keyspace, and its division into shards.
@@ -139,6 +143,7 @@ fn execute(
             has_session: call.mode != CallMode::ReadOnly,
             max_wait: call.max_wait.min(MAX_CALL_WAIT),
             timeout: admitted.timeout,
+            cancellation: call.cancellation.clone(),
         };
         call_leader(&admitted, &shard_call).await
     }

@@ -5,6 +5,7 @@
 //! call delays no other.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,9 +23,10 @@ use coterie_core::shard::procedure::call::{Call, CallResponse};
 use coterie_core::types::{ClientId, GroupId, Key, Moment};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
 use crate::context::clock::Clock;
-use crate::raft::client::GroupClient;
+use crate::raft::client::{GroupClient, RequestBuilder};
 use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
@@ -59,6 +61,15 @@ pub(crate) struct ShardCall {
     pub(crate) max_wait: Duration,
     /// How long the call may take, in addition to `max_wait`.
     pub(crate) timeout: Duration,
+    /// Cancels the call when it is set. Unlike dropping the call, this still returns the reply if
+    /// the call has taken effect. The call must have a session, and its reply must not be empty.
+    pub(crate) cancellation: Option<Arc<SetOnce<()>>>,
+}
+
+impl ShardCall {
+    fn is_cancelled(&self) -> bool {
+        self.cancellation.as_ref().is_some_and(|cancellation| cancellation.initialized())
+    }
 }
 
 /// A session of this node in one shard.
@@ -196,6 +207,10 @@ impl CallInFlight<'_> {
         retries: &RetryState<'_>,
     ) -> AttemptResult<Bytes> {
         match response {
+            CallResponse::Replied { reply, .. } if reply.is_empty() && self.call.is_cancelled() => {
+                let reason = "the request was cancelled, and had no effect".to_owned();
+                Err(RequestError::Rejected { reason })
+            }
             CallResponse::Replied { reply, is_logged } => {
                 if is_logged && let Some(lease) = &mut self.lease {
                     lease.session.refreshed = self.started;
@@ -246,6 +261,31 @@ impl CallInFlight<'_> {
     }
 }
 
+/// Sends a call to the leader. Once `cancellation` is set, `request` must build the cancellation of
+/// the call, which is then sent too.
+///
+/// The attempt in flight keeps waiting, because the session does not cache a large reply.
+fn send_cancellable<'a>(
+    retries: &'a mut RetryState<'_>,
+    request: RequestBuilder<'a>,
+    cancellation: &'a SetOnce<()>,
+) -> BoxFuture<'a, Result<GroupResponse, RequestError>> {
+    let RetryState { client, group, deadline, .. } = *retries;
+    Box::pin(async move {
+        let mut send = pin!(retries.send(request, true));
+        let cancel = async {
+            cancellation.wait().await;
+            // The attempt in flight or its retry reports the outcome.
+            let _outcome = client.send(group, request, deadline, true).await;
+        };
+        tokio::select! { biased;
+            result = &mut send => return result,
+            () = cancel => {}
+        }
+        send.await
+    })
+}
+
 impl RetriedRequest for CallInFlight<'_> {
     type Output = Bytes;
 
@@ -261,7 +301,7 @@ impl RetriedRequest for CallInFlight<'_> {
         let is_retry = AtomicBool::new(retries.is_in_doubt());
         let request = || {
             let now = client.env.now();
-            GroupRequest::Call(Box::new(Call {
+            let attempt = Call {
                 procedure: call.procedure,
                 input: call.input.clone(),
                 permissions: call.permissions.clone(),
@@ -270,12 +310,15 @@ impl RetriedRequest for CallInFlight<'_> {
                 is_retry: is_retry.swap(true, Ordering::Relaxed),
                 max_wait: wait_until.since(now),
                 time_left: deadline.since(now),
-            }))
+            };
+            let attempt = if call.is_cancelled() { attempt.into_cancellation() } else { attempt };
+            GroupRequest::Call(Box::new(attempt))
         };
-        let result = match call.has_session {
-            true => retries.send(&request, true).await,
+        let result = match call.cancellation.as_deref() {
             // The call changes nothing, so a lost response does not put later attempts in doubt.
-            false => client.send(call.group, &request, deadline, true).await,
+            _ if !call.has_session => client.send(call.group, &request, deadline, true).await,
+            Some(cancellation) => send_cancellable(retries, &request, cancellation).await,
+            None => retries.send(&request, true).await,
         };
         match result {
             Ok(GroupResponse::Called(response)) => self.on_response(response, retries),

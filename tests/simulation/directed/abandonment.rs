@@ -4,8 +4,8 @@
 //! gave up. Each scenario keeps a command out of the log until its client has left, and then ends
 //! the fault long before the command's timeout.
 //!
-//! The exception is an audited command that can access undeclared keys. It is never cancelled,
-//! because only its reply lists those keys.
+//! An audited command that was in the log must still have its undeclared keys logged, although only
+//! its reply lists them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -40,6 +40,9 @@ const PUSH_KEY_NAME: &[&str] = &["RPUSH", "names", KEY];
 
 /// Copies the values of the keys that are listed in `names`, without declaring those keys.
 const SORT_AND_STORE: &[&str] = &["SORT", "names", "ALPHA", "GET", "*", "STORE", "copy"];
+
+/// Like [`APPEND`], but in a script.
+const APPEND_IN_SCRIPT: &[&str] = &["EVAL", "return redis.call('append', KEYS[1], 'x')", "1", KEY];
 
 /// Starts three nodes with one shard. Returns the cluster and the machine that leads the shard.
 async fn start_cluster_and_find_leader() -> (Arc<Cluster>, usize) {
@@ -114,19 +117,28 @@ fn abandoned_command_is_not_retried() {
 /// the queue. The fault is shorter than an election timeout, so the leader keeps that queue.
 async fn queued_command_is_cancelled(is_forwarded: bool) -> bool {
     let (cluster, leader) = start_cluster_and_find_leader().await;
+    abandon_queued_command(&cluster, leader, is_forwarded, APPEND).await
+}
+
+async fn abandon_queued_command(
+    cluster: &Cluster,
+    leader: usize,
+    is_forwarded: bool,
+    command: &[&str],
+) -> bool {
     let coordinator = if is_forwarded { (leader + 1) % 3 } else { leader };
-    let client = connect_and_append(&cluster, coordinator).await;
+    let client = connect_and_append(cluster, coordinator).await;
     let node = cluster.session(leader).expect("node is running").node;
     cluster.network.set_raft_blocked(leader, true);
     let uncommitted = node.transact(vec![append(&Key::from("other"))], options());
     let give_up = async {
         cluster.scheduler.sleep(Duration::from_millis(50)).await;
-        send_and_give_up(&cluster, client, APPEND).await;
+        send_and_give_up(cluster, client, command).await;
         cluster.network.set_raft_blocked(leader, false);
     };
     let (written, ()) = tokio::join!(uncommitted, give_up);
     written.expect("the entry commits once the leader receives acknowledgements again");
-    abandoned_append_has_no_effect(&cluster, leader).await
+    abandoned_append_has_no_effect(cluster, leader).await
 }
 
 #[test]
@@ -275,6 +287,41 @@ async fn start_audited_cluster(log: &Path) -> Arc<Cluster> {
     // Wait until leadership has settled.
     cluster.scheduler.sleep(Duration::from_secs(10)).await;
     cluster
+}
+
+/// Runs `scenario` with an audited cluster and its leader, and asserts that it returns `true`.
+fn assert_in_audited_cluster(scenario: impl AsyncFn(&Cluster, usize) -> bool) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let has_passed = run_in_virtual_time(async {
+        let cluster = start_audited_cluster(&directory.path().join("audit.log")).await;
+        let leader = find_leader(&cluster, group_of(&cluster, &Key::from(KEY)), &[0, 1, 2]).await;
+        scenario(&cluster, leader.expect("the shard has a leader")).await
+    });
+    assert!(has_passed, "the abandoned script has taken effect");
+}
+
+#[test]
+fn abandoned_audited_script_is_removed_from_the_queue_of_the_leader() {
+    for is_forwarded in [false, true] {
+        assert_in_audited_cluster(async |cluster, leader| {
+            abandon_queued_command(cluster, leader, is_forwarded, APPEND_IN_SCRIPT).await
+        });
+    }
+}
+
+#[test]
+fn abandoned_audited_script_is_not_retried() {
+    assert_in_audited_cluster(async |cluster, leader| {
+        let coordinator = (leader + 1) % 3;
+        let client = connect_and_append(cluster, coordinator).await;
+        let side = BTreeSet::from([coordinator]);
+        cluster.network.set_partitioned(&side, true);
+        // Wait until the node's connections have closed, so that no attempt leaves it.
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        send_and_give_up(cluster, client, APPEND_IN_SCRIPT).await;
+        cluster.network.set_partitioned(&side, false);
+        abandoned_append_has_no_effect(cluster, leader).await
+    });
 }
 
 /// Disconnects while `command` is proposed but not committed, and asserts that the audit log has

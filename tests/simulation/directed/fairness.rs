@@ -94,6 +94,7 @@ async fn send_each_kind_of_write(
         operations: 1,
         max_wait: Duration::ZERO,
         options: strong_options().into(),
+        cancellation: None,
     };
     check("a procedure", node.procedures().call(&call, &|_| Vec::new()).await)?;
 

@@ -123,6 +123,7 @@ impl Fixture {
             operations: commands.len() as u64,
             max_wait,
             options: request_options().into(),
+            cancellation: None,
         };
         let reply = node.procedures().call(&call, &|_| Vec::new()).await?;
         Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))

@@ -8,7 +8,8 @@ use crate::cluster::access::KeyPermissions;
 use crate::load::shares::UserId;
 use crate::shard::SessionError;
 use crate::shard::command::SessionTag;
-use crate::shard::procedure::ProcedureId;
+use crate::shard::procedure::transaction::ShardTransaction;
+use crate::shard::procedure::{Procedure, ProcedureId, ProcedureOutput};
 use crate::types::Key;
 
 /// The maximum time for which a leader parks a call. A caller that wants to wait longer calls again,
@@ -44,6 +45,33 @@ pub struct Call {
     pub max_wait: Duration,
     /// The time after which the caller gives up. The leader does not start the call later.
     pub time_left: Duration,
+}
+
+impl Call {
+    /// Converts an attempt of a call to its [cancellation](CancelCall).
+    #[must_use]
+    pub fn into_cancellation(self) -> Call {
+        Call { procedure: ProcedureId::CANCEL, input: Bytes::new(), is_retry: true, ..self }
+    }
+
+    /// Returns whether this is the [cancellation](CancelCall) of a call.
+    pub fn is_cancellation(&self) -> bool {
+        self.procedure == ProcedureId::CANCEL && self.session.is_some()
+    }
+}
+
+/// The procedure that cancels a call whose caller still needs to learn the outcome.
+///
+/// It is sent as a retry of that call, with the same session tag, and does nothing. If the call has
+/// taken effect, the session returns its reply. Otherwise the session caches this procedure's empty
+/// reply, so that the call can no longer take effect.
+#[derive(Debug)]
+pub struct CancelCall;
+
+impl Procedure for CancelCall {
+    fn execute(&self, _input: &Bytes, _transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        ProcedureOutput::default()
+    }
 }
 
 /// A leader's response to a [`Call`]. Only [`CallResponse::Replied`] and

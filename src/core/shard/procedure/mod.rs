@@ -91,6 +91,8 @@ impl ProcedureId {
     pub const ELEMENTS: ProcedureId = ProcedureId(2);
     /// The built-in procedure that [restores collections](crate::shard::collection::staging).
     pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
+    /// The built-in procedure that [cancels a call](call::CancelCall).
+    pub const CANCEL: ProcedureId = ProcedureId(4);
 }
 
 /// The procedures that a node can execute. Cloning is cheap.

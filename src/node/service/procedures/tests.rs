@@ -149,6 +149,7 @@ impl Fixture {
             operations: 1,
             max_wait: MAX_CALL_WAIT,
             options: options(keyspace),
+            cancellation: None,
         };
         self.node.procedures().call(&call, &|_| Vec::new()).await
     }
