@@ -62,6 +62,9 @@ const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// attempt fails the request with an unknown outcome, which a brief stall should not cause.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// The lowest bandwidth at which a non-idempotent attempt is not abandoned because of its own size.
+const MIN_LINK_BYTES_PER_SECOND: u64 = 32 << 10;
+
 /// A call fails once this many leaders have disconnected while executing it. The call itself may
 /// have crashed those leaders, in which case further retries would crash their successors too.
 const MAX_LOST_LEADERS: usize = 2;
@@ -103,8 +106,8 @@ enum AbandonPolicy {
     Never,
     /// The attempt is abandoned as soon as the node is silent.
     Immediately,
-    /// The attempt is abandoned once the node has been silent for [`SILENCE_GRACE_PERIOD`].
-    AfterGracePeriod,
+    /// The attempt is abandoned once the node has been silent for this long.
+    AfterGracePeriod(Duration),
 }
 
 impl GroupClient {
@@ -322,7 +325,7 @@ impl GroupClient {
         abandon: AbandonPolicy,
     ) -> BoxFuture<'a, GroupResult> {
         let grace_period = match abandon {
-            AbandonPolicy::AfterGracePeriod => SILENCE_GRACE_PERIOD,
+            AbandonPolicy::AfterGracePeriod(grace_period) => grace_period,
             _ => Duration::ZERO,
         };
         Box::pin(async move {
@@ -385,6 +388,16 @@ impl GroupClient {
             rotation.find(|node| usable(node) && (relay_to.is_none() || *node != self.local_id))?;
         Some(GroupRoute { node, relay_to })
     }
+}
+
+/// Returns how long a non-idempotent request waits for a silent node. Pings wait behind the request,
+/// so this includes the time that a slow link needs to transmit it.
+fn grace_period_of(request: &GroupRequest) -> Duration {
+    let bytes = match request {
+        GroupRequest::Propose(command, _) => command.len() as u64,
+        _ => 0,
+    };
+    SILENCE_GRACE_PERIOD + Duration::from_millis(bytes * 1000 / MIN_LINK_BYTES_PER_SECOND)
 }
 
 /// Returns whether [`MAX_LOST_LEADERS`] applies to `request`.
@@ -528,7 +541,7 @@ impl RetriedRequest for LeaderSearch<'_> {
             let request = unsent.unwrap_or_else(self.request);
             let abandon = match self.idempotent {
                 true => AbandonPolicy::Immediately,
-                false => AbandonPolicy::AfterGracePeriod,
+                false => AbandonPolicy::AfterGracePeriod(grace_period_of(&request)),
             };
             match client.send_attempt(route, group, request, deadline, abandon).await {
                 Ok(response) => {

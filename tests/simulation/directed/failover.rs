@@ -231,6 +231,27 @@ fn large_writes_complete_over_slow_links() {
     });
 }
 
+/// Regression test: the first large write on a slow link made the leader silent, and was abandoned
+/// because a relay was available. Without a session, its outcome was unknown.
+#[test]
+fn large_write_without_a_session_completes_over_a_slow_link() {
+    const VALUE_BYTES: usize = 64 << 10;
+    const TRANSMIT_SECONDS: u64 = 2;
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let key = Key::from("key");
+        let group = group_of(cluster, &key);
+        let leader = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+        let coordinator = (leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        let bytes_per_second = VALUE_BYTES as u64 / TRANSMIT_SECONDS;
+        cluster.network.set_link_bandwidth(coordinator, leader, bytes_per_second);
+        let written = node.put(key, Bytes::from(vec![b'x'; VALUE_BYTES]), options()).await;
+        assert!(written.is_ok(), "{written:?}");
+        cluster.shut_down();
+    });
+}
+
 /// The leader applies a write, but its responses do not arrive. Only a write with a session may be
 /// resent through another replica.
 #[test]
