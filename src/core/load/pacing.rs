@@ -8,9 +8,8 @@
 //! Algorithms for Congestion Avoidance", 1989). The factor settles where about one sample in a
 //! hundred is late, so only about 1% of client requests see such a delay.
 //!
-//! The node cannot identify the cause of the lag. If something other than background work causes
-//! permanent lag, the factor drops to its lower bound of 1/16. That bound ensures that background
-//! work is never starved.
+//! The factor has a lower bound of 1/16. If many samples are late even so, throttling does not help,
+//! because clients or other processes cause the lag. [`LagMonitor`] then raises the bound to 1/4.
 
 use std::time::Duration;
 
@@ -19,6 +18,16 @@ const FULL_FACTOR: u32 = 1 << 16;
 
 /// The lower bound of the throttle factor (1/16), so that background work is never starved.
 const MIN_FACTOR: u32 = FULL_FACTOR / 16;
+
+/// The lower bound of the throttle factor (1/4) while throttling does not remove the lag.
+const MIN_FACTOR_UNDER_PERSISTENT_LAG: u32 = FULL_FACTOR / 4;
+
+/// The number of recent samples over which the share of late samples is averaged.
+const LATE_SHARE_SAMPLES: u32 = 512;
+
+/// The share of late samples (1/10) above which the lag counts as persistent. The lag that
+/// background work causes settles at about a tenth of this share.
+const PERSISTENT_LAG_SHARE: u32 = FULL_FACTOR / 10;
 
 /// The amount added to the throttle factor for each timer that fires on time. Going from the
 /// minimum to the full rate takes about four seconds, given [`LAG_SAMPLE_INTERVAL`] and the timer
@@ -49,7 +58,7 @@ impl ThrottleFactor {
     pub(crate) const UNTHROTTLED: ThrottleFactor = ThrottleFactor(FULL_FACTOR);
 
     /// Adjusts the factor for one scheduler lag sample. Returns whether the sample was late.
-    pub fn on_lag_sample(&mut self, lag: Duration) -> bool {
+    fn on_lag_sample(&mut self, lag: Duration) -> bool {
         let is_late = lag > LAG_THRESHOLD;
         let fraction = if is_late { self.0 / 2 } else { self.0 + INCREASE_STEP };
         self.0 = fraction.clamp(MIN_FACTOR, FULL_FACTOR);
@@ -101,6 +110,34 @@ impl ThrottleFactor {
     }
 }
 
+/// Derives the throttle factor from samples of scheduler lag.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LagMonitor {
+    factor: ThrottleFactor,
+    /// The moving average of the share of late samples, scaled like a throttle factor.
+    late_share: u32,
+}
+
+impl LagMonitor {
+    /// Records one sample of scheduler lag. Returns whether the sample was late.
+    pub fn on_lag_sample(&mut self, lag: Duration) -> bool {
+        let is_late = self.factor.on_lag_sample(lag);
+        self.late_share -= self.late_share / LATE_SHARE_SAMPLES;
+        if is_late {
+            self.late_share += FULL_FACTOR / LATE_SHARE_SAMPLES;
+        }
+        is_late
+    }
+
+    /// Returns the fraction of its configured rate that background work may use now.
+    pub fn factor(&self) -> ThrottleFactor {
+        if self.late_share > PERSISTENT_LAG_SHARE {
+            return self.factor.max(ThrottleFactor(MIN_FACTOR_UNDER_PERSISTENT_LAG));
+        }
+        self.factor
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -141,6 +178,21 @@ mod tests {
             std::iter::repeat_with(hundred).take(50).flatten().chain([ON_TIME; 99]),
         );
         assert!((20..=40).contains(&rising.percent()), "{rising:?}");
+    }
+
+    #[test]
+    fn persistent_lag_does_not_starve_background_work() {
+        let mut monitor = LagMonitor::default();
+        let mut percent_after = |samples: u32, late_every: u32| {
+            for sample in 1..=samples {
+                let is_late = sample.is_multiple_of(late_every);
+                monitor.on_lag_sample(if is_late { TOO_LATE } else { ON_TIME });
+            }
+            monitor.factor().percent()
+        };
+        assert_eq!(percent_after(10, 1), 7, "a burst of lag throttles fully");
+        assert_eq!(percent_after(1_000, 3), 25);
+        assert_eq!(percent_after(3_000, 30), 7);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::load::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
+use coterie_core::load::pacing::{LAG_SAMPLE_INTERVAL, LagMonitor, ThrottleFactor};
 use coterie_core::load::throttle::Throttle;
 use coterie_core::types::Moment;
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ const BURST: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct PacerState {
-    factor: ThrottleFactor,
+    lag: LagMonitor,
     /// The time at which the sampling of scheduler lag stops, unless the throttle factor is read
     /// again before then.
     active_until: Moment,
@@ -58,18 +58,18 @@ impl BackgroundPacer {
         // If scheduler lag has not been sampled recently, the stored throttle factor is out of
         // date. Reset the factor and restart the sampling.
         if state.active_until < now {
-            state.factor = ThrottleFactor::default();
+            state.lag = LagMonitor::default();
             self.wakeup.notify_one();
         }
         state.active_until = now + IDLE_TIMEOUT;
-        state.factor
+        state.lag.factor()
     }
 
     /// Returns the throttle factor, or `None` if scheduler lag is not being sampled. Unlike
     /// [`BackgroundPacer::throttle_factor`], it does not start or prolong the sampling.
     pub(crate) fn peek_throttle_factor(&self) -> Option<ThrottleFactor> {
         let state = self.state.lock();
-        (state.active_until >= self.env.now()).then_some(state.factor)
+        (state.active_until >= self.env.now()).then_some(state.lag.factor())
     }
 
     /// Samples scheduler lag while background work is active.
@@ -92,10 +92,10 @@ impl BackgroundPacer {
     fn record_lag(&self, deadline: Moment) {
         let lag = self.env.now().since(deadline);
         let mut state = self.state.lock();
-        if state.factor.on_lag_sample(lag) {
+        if state.lag.on_lag_sample(lag) {
             self.metrics.scheduler_lag_events.inc();
         }
-        let percent = state.factor.percent();
+        let percent = state.lag.factor().percent();
         self.metrics.background_throttle_ratio.set(f64::from(percent) / 100.0);
     }
 }
