@@ -22,12 +22,19 @@ pub struct MemoryDisk {
     durable: Mutex<EngineContents>,
     /// The contents of the engine that was opened last.
     open: Mutex<Weak<RwLock<EngineContents>>>,
+    applied_bytes: AtomicU64,
 }
 
 impl MemoryDisk {
     /// Creates an empty disk.
     pub fn new() -> Arc<Self> {
         Arc::default()
+    }
+
+    /// Returns the total size of the values that engines on this disk have applied. A simulation
+    /// derives the duration of a flush from it.
+    pub fn applied_bytes(&self) -> u64 {
+        self.applied_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns whether the row is durable.
@@ -121,6 +128,8 @@ impl Engine for MemoryEngine {
         self.dirty.store(true, Ordering::Relaxed);
         for change in batch {
             image.apply_change(change)?;
+            let bytes = change.value.as_ref().map_or(0, Bytes::len);
+            self.disk.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         image.applied = image.applied.max(last_lsn);
         Ok(())

@@ -607,6 +607,12 @@ impl Cluster {
         &self.hosts[machine].engine_disk
     }
 
+    /// Limits the rate at which a machine's storage engine applies rows.
+    pub(crate) fn set_engine_speed(&self, machine: usize, bytes_per_second: u64) {
+        let host = &self.hosts[machine];
+        host.machine.set_engine_speed(Arc::clone(&host.engine_disk), bytes_per_second);
+    }
+
     /// Pauses or resumes a whole machine.
     pub(crate) fn set_paused(&self, machine: usize, paused: bool) {
         self.hosts[machine].machine.set_paused(paused);

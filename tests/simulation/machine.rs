@@ -13,6 +13,7 @@ use std::time::Duration;
 use coterie_core::types::Moment;
 use coterie_node::context::env::{BlockingJob, Env, Sleep};
 use coterie_node::context::observer::GroupObserver;
+use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -78,6 +79,29 @@ impl WallClockBounds {
     }
 }
 
+/// A storage engine that takes time to apply rows.
+struct SlowEngine {
+    disk: Arc<MemoryDisk>,
+    bytes_per_second: u64,
+    /// The applied bytes for which earlier disk jobs have already taken time.
+    charged_bytes: u64,
+}
+
+impl SlowEngine {
+    /// Returns the time that the running disk job has spent in the engine.
+    fn time_in_job(&self) -> Duration {
+        let bytes = self.disk.applied_bytes() - self.charged_bytes;
+        Duration::from_micros(bytes * 1_000_000 / self.bytes_per_second)
+    }
+
+    /// Returns the time that the disk job that has just run has spent in the engine.
+    fn finish_job(&mut self) -> Duration {
+        let time = self.time_in_job();
+        self.charged_bytes = self.disk.applied_bytes();
+        time
+    }
+}
+
 /// The machine that hosts one node.
 pub(crate) struct Machine {
     scheduler: Arc<Scheduler>,
@@ -90,6 +114,7 @@ pub(crate) struct Machine {
     skew_range_ms: Mutex<(i64, i64)>,
     clock_adjustments: AtomicU64,
     max_job_ms: AtomicU64,
+    slow_engine: Mutex<Option<SlowEngine>>,
     disk_stalled: Mutex<bool>,
     disk_recovered: Notify,
     paused: Mutex<bool>,
@@ -106,6 +131,7 @@ impl Machine {
             skew_range_ms: Mutex::default(),
             clock_adjustments: AtomicU64::new(0),
             max_job_ms: AtomicU64::new(MAX_HEALTHY_JOB_MS),
+            slow_engine: Mutex::default(),
             disk_stalled: Mutex::new(false),
             disk_recovered: Notify::new(),
             paused: Mutex::new(false),
@@ -166,6 +192,12 @@ impl Machine {
     /// Sets the maximum duration of disk jobs. `None` restores a healthy disk.
     pub(crate) fn set_max_disk_job_ms(&self, max_job_ms: Option<u64>) {
         self.max_job_ms.store(max_job_ms.unwrap_or(MAX_HEALTHY_JOB_MS), SeqCst);
+    }
+
+    /// Limits the rate at which the engine on `disk` applies rows. The WAL is not affected.
+    pub(crate) fn set_engine_speed(&self, disk: Arc<MemoryDisk>, bytes_per_second: u64) {
+        let charged_bytes = disk.applied_bytes();
+        *self.slow_engine.lock() = Some(SlowEngine { disk, bytes_per_second, charged_bytes });
     }
 
     /// Stalls the disk or lets it recover. No disk job completes during a stall, but timers and the
@@ -248,7 +280,9 @@ impl Env for SimEnv {
     }
 
     fn now(&self) -> Moment {
-        self.machine.scheduler.now()
+        // A disk job runs at one instant of virtual time, but must see the time that it takes.
+        let engine_time = self.machine.slow_engine.lock().as_ref().map(SlowEngine::time_in_job);
+        self.machine.scheduler.now() + engine_time.unwrap_or_default()
     }
 
     fn wall_ms(&self) -> u64 {
@@ -277,6 +311,11 @@ impl Env for SimEnv {
             machine.wait_for_disk().await;
             machine.wait_until_running(incarnation).await;
             job();
+            let engine_time = machine.slow_engine.lock().as_mut().map(SlowEngine::finish_job);
+            if let Some(time) = engine_time.filter(|time| !time.is_zero()) {
+                machine.scheduler.sleep(time).await;
+                machine.wait_until_running(incarnation).await;
+            }
         })
     }
 }

@@ -16,9 +16,24 @@ use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 
-/// The number of rows that one blocking task flushes to the storage engine. A memtable is flushed
-/// in slices of this size. Each slice takes only a few milliseconds, so other work is not starved.
+/// The number of rows in the first slice of a flush. A memtable is flushed in slices, each of which
+/// is one blocking task. Later slices grow until they take about [`FLUSH_SLICE_TIME`].
 pub(super) const FLUSH_SLICE_ROWS: usize = 32;
+
+/// The maximum number of rows in a slice.
+const MAX_FLUSH_SLICE_ROWS: usize = 1024;
+
+/// The target duration of a slice. It is long compared with the cost of starting a blocking task on
+/// a busy node, and short enough that the pauses between slices leave CPU time for other work.
+const FLUSH_SLICE_TIME: Duration = Duration::from_millis(10);
+
+/// Slices grow only while the free disk space is this many times the engine's minimum reserve,
+/// because the space is checked only between slices.
+const MIN_RESERVES_FOR_LARGE_SLICES: u64 = 8;
+
+/// How long a clean shutdown flushes memtables. The next start replays the remaining rows from the
+/// WAL.
+const MAX_SHUTDOWN_FLUSH_TIME: Duration = Duration::from_secs(5);
 
 /// The number of rows per slice when free space is below half of the engine's minimum reserve.
 /// Deleting a large value makes the engine rewrite the adjacent rows, so a regular slice might not
@@ -47,6 +62,14 @@ enum FlushError {
     Identity(#[from] IdentityError),
 }
 
+/// How fast a flush runs, and when it ends even though it is unfinished.
+enum FlushMode {
+    /// The flush is throttled, and ends when the signal fires.
+    Background(StopSignal),
+    /// The flush runs at full speed, and ends at the deadline.
+    Shutdown { deadline: Moment },
+}
+
 impl LocalNode {
     /// Flushes the memtable whenever it is large or old enough, until shutdown.
     pub(crate) async fn run_flusher(self: Arc<Self>, mut stop: StopSignal) {
@@ -55,7 +78,7 @@ impl LocalNode {
             self.trim_log_archive().await;
             self.free_dropped_keyspaces().await;
             if self.needs_flush().await && self.refresh_disk_space_state() {
-                self.flush_and_checkpoint(Some(stop.clone())).await;
+                self.flush_and_checkpoint(FlushMode::Background(stop.clone())).await;
             }
             self.checkpoint_if_dirty_too_long(&mut dirty_since).await;
             let next_check = self.env.now() + CHECK_INTERVAL;
@@ -94,7 +117,8 @@ impl LocalNode {
         }
     }
 
-    /// Flushes all memtables and closes the WAL. This is the last step of a clean shutdown.
+    /// Flushes the memtables for up to [`MAX_SHUTDOWN_FLUSH_TIME`], and closes the WAL. This is the
+    /// last step of a clean shutdown.
     pub(crate) async fn flush_and_close_wal(&self) {
         if self.health.is_failed() {
             return;
@@ -102,8 +126,9 @@ impl LocalNode {
         if self.store.unflushed_bytes() > 0 {
             // Each call flushes one memtable. Call it twice, because an immutable memtable may be
             // waiting for its flush in addition to the active one.
-            self.flush_and_checkpoint(None).await;
-            self.flush_and_checkpoint(None).await;
+            let deadline = self.env.now() + MAX_SHUTDOWN_FLUSH_TIME;
+            self.flush_and_checkpoint(FlushMode::Shutdown { deadline }).await;
+            self.flush_and_checkpoint(FlushMode::Shutdown { deadline }).await;
         }
         let wal = Arc::clone(&self.committer.wal);
         if let Err(error) = run_blocking(&*self.env, move || wal.lock().close()).await {
@@ -238,11 +263,8 @@ impl LocalNode {
         }
     }
 
-    async fn flush_and_checkpoint(&self, throttle_until: Option<StopSignal>) {
-        self.handle_background_result(
-            FLUSH_FAILED,
-            self.try_flush_and_checkpoint(throttle_until).await,
-        );
+    async fn flush_and_checkpoint(&self, mode: FlushMode) {
+        self.handle_background_result(FLUSH_FAILED, self.try_flush_and_checkpoint(mode).await);
     }
 
     /// Handles the result of a background operation. Transient errors are tolerated, and any other
@@ -268,29 +290,42 @@ impl LocalNode {
         }
     }
 
-    /// Flushes one memtable and checkpoints the engine. If `throttle_until` is given, the flush is
-    /// throttled until that stop signal fires. Otherwise, the flush runs at full speed.
-    async fn try_flush_and_checkpoint(
-        &self,
-        mut throttle_until: Option<StopSignal>,
-    ) -> Result<(), FlushError> {
+    /// Flushes one memtable and checkpoints the engine, unless `mode` ends the flush early.
+    async fn try_flush_and_checkpoint(&self, mut mode: FlushMode) -> Result<(), FlushError> {
         self.store.freeze_memtable();
+        let mut slice_rows = FLUSH_SLICE_ROWS;
         loop {
-            let store = Arc::clone(&self.store);
             let started = self.env.now();
+            let must_end = match &mode {
+                FlushMode::Background(stop) => stop.is_stop_requested(),
+                FlushMode::Shutdown { deadline } => started >= *deadline,
+            };
+            if must_end {
+                return Ok(());
+            }
+            let store = Arc::clone(&self.store);
+            let env = Arc::clone(&self.env);
             let free = self.files.free_bytes().unwrap_or(u64::MAX);
-            let flushed = run_blocking(&*self.env, move || flush_slice(&store, free)).await?;
+            // Time the slice inside the task. If the wait for a thread counted too, slices would
+            // shrink exactly when the node is busy.
+            let slice = move || {
+                let slice_started = env.now();
+                let progress = flush_slice(&store, slice_rows, free);
+                progress.map(|progress| (progress, env.now().since(slice_started)))
+            };
+            let (flushed, slice_time) = run_blocking(&*self.env, slice).await?;
             self.metrics.engine_rows_flushed.inc_by(flushed.rows as u64);
             if flushed.done {
                 break;
             }
+            slice_rows = next_slice_rows(slice_rows, slice_time);
             self.trim_log_archive().await;
             // Stop before the engine fills the disk. The partly flushed memtable is kept, and its
             // flush resumes later.
             if !self.refresh_disk_space_state() {
                 return Ok(());
             }
-            if let Some(stop) = &mut throttle_until {
+            if let FlushMode::Background(stop) = &mut mode {
                 stop.run_until_stopped(self.pause_after_work(self.env.now().since(started))).await;
             }
         }
@@ -349,17 +384,51 @@ impl LocalNode {
     }
 }
 
-/// Flushes one slice of the frozen memtable. `free` is the free disk space, in bytes.
+/// Returns the size of the slice that follows one of `rows` rows, which took `elapsed`.
+fn next_slice_rows(rows: usize, elapsed: Duration) -> usize {
+    let rows = if elapsed > FLUSH_SLICE_TIME {
+        rows / 2
+    } else if elapsed < FLUSH_SLICE_TIME / 2 {
+        rows * 2
+    } else {
+        rows
+    };
+    rows.clamp(FLUSH_SLICE_ROWS, MAX_FLUSH_SLICE_ROWS)
+}
+
+/// Flushes up to `rows` rows of the frozen memtable. `free` is the free disk space, in bytes.
 ///
 /// Rows that the engine has buffered are not yet reflected in the free space. Below the engine's
 /// minimum reserve, each slice is therefore checkpointed immediately, so that the flush can stop
 /// before the disk fills up.
-fn flush_slice(store: &Store, free: u64) -> Result<FlushProgress, StoreError> {
+fn flush_slice(store: &Store, rows: usize, free: u64) -> Result<FlushProgress, StoreError> {
     let min_reserve = store.engine_stats().min_reserve_bytes;
-    let max_rows = if free < min_reserve / 2 { LOW_SPACE_SLICE_ROWS } else { FLUSH_SLICE_ROWS };
+    let max_rows = if free < min_reserve / 2 {
+        LOW_SPACE_SLICE_ROWS
+    } else if free / MIN_RESERVES_FOR_LARGE_SLICES < min_reserve {
+        FLUSH_SLICE_ROWS
+    } else {
+        rows
+    };
     let progress = store.flush_batch(max_rows)?;
     if free < min_reserve && !progress.done {
         store.checkpoint()?;
     }
     Ok(progress)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slice_size_follows_the_speed_of_the_engine() {
+        let mut rows = FLUSH_SLICE_ROWS;
+        for (micros_per_row, expected) in [(1, 1024), (50, 128), (5_000, 32), (10, 512)] {
+            for _ in 0..10 {
+                rows = next_slice_rows(rows, Duration::from_micros(micros_per_row * rows as u64));
+            }
+            assert_eq!(rows, expected, "{micros_per_row} microseconds per row");
+        }
+    }
 }

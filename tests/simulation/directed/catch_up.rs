@@ -369,6 +369,7 @@ fn catching_up_waits_for_a_slow_storage_engine() {
             let sent = fixture.snapshots_sent();
             fixture.cluster.machine(LAGGING).set_max_disk_job_ms(Some(60));
             fixture.cluster.start_node(LAGGING);
+            fixture.cluster.set_engine_speed(LAGGING, 1 << 20);
             let mut unflushed = 0;
             for _ in 0..10 * CATCH_UP_TIMEOUT.as_secs() {
                 if fixture.applied(LAGGING) < fixture.applied(LEADER) {
