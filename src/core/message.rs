@@ -18,6 +18,7 @@ mod replica;
 use bytes::Bytes;
 
 use crate::cluster::rollback::RunReport;
+use crate::load::write_control::WritePressure;
 use crate::raft::liveness::NodeHeartbeat;
 use crate::time::clock_skew::ClockReading;
 use crate::types::trace::TraceParent;
@@ -115,6 +116,8 @@ pub enum Message {
     Ping(RequestId),
     /// The reply to a ping.
     Pong(RequestId),
+    /// How far the sender's storage engine is behind. The receiver paces its writes accordingly.
+    WritePressure(WritePressure),
     /// Carries the distributed tracing context for the request with this ID, and is sent just
     /// before that request. The receiver records its span as a child of the given span.
     Trace(RequestId, TraceParent),

@@ -48,6 +48,7 @@ use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::replica::rollback::RollbackDetector;
+use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
 use crate::topology::members::MembershipTracker;
@@ -98,6 +99,7 @@ pub struct ClusterComponents {
     pub(crate) broadcasts: BroadcastQueue,
     pub(crate) groups: GroupHandles,
     pub(crate) procedures: Arc<ProcedureClient>,
+    pub(crate) write_pacer: Arc<WritePacer>,
 }
 
 /// The node's topology and clock when a batch of peer messages arrived. Reading them once serves
@@ -329,6 +331,9 @@ impl ClusterComponents {
                 );
             }
             Message::Ping(request) => self.send_reply(from, Message::Pong(request)),
+            Message::WritePressure(pressure) => {
+                self.write_pacer.on_report(from, pressure, arrival.now)
+            }
             Message::SystemState(request) => self.on_system_state_request(from, &request),
             Message::Broadcast(broadcast) => {
                 if !self.broadcasts.try_push(from, *broadcast) {

@@ -12,6 +12,7 @@ pub(crate) mod ownership_check;
 pub(crate) mod rollback;
 pub(crate) mod sizes;
 pub(crate) mod value_budget;
+pub(crate) mod write_pacer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

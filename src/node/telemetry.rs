@@ -186,6 +186,11 @@ metrics! {
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
     writes_rejected: Counter, "Replica writes rejected by this node";
+    write_pressure_ratio: FloatGauge,
+        "How far the storage engine is behind; writes that need this node slow down above 0 and \
+         stop at 1";
+    writes_delayed: Counter, "Client writes that waited because storage engines were behind";
+    writes_shed: Counter, "Client writes rejected after waiting too long for storage engines";
     write_version_fetches: Counter,
         "Writes that first fetched the key's newest version, because a replica was unavailable or \
          the partition was moving";

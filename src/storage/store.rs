@@ -44,7 +44,7 @@ mod trees;
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
@@ -105,6 +105,8 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     tables: RwLock<Memtables>,
     flush_state: Mutex<FlushState>,
+    /// The size of the frozen memtable's rows that have been flushed.
+    flushed_bytes: AtomicUsize,
     corrupt_rows: AtomicU64,
     trees: MerkleTreeCache,
     /// The reap floor of each partition, up to which its tombstones and expired values may be
@@ -127,6 +129,7 @@ impl Store {
             engine,
             tables: RwLock::new(tables),
             flush_state: Mutex::new(FlushState::idle(watermark)),
+            flushed_bytes: AtomicUsize::new(0),
             corrupt_rows: AtomicU64::new(0),
             trees: MerkleTreeCache::default(),
             floors: RwLock::default(),
@@ -376,6 +379,15 @@ impl Store {
         let tables = self.tables.read();
         let frozen = tables.frozen.as_ref().map_or(0, |frozen| frozen.totals().bytes);
         tables.active.totals().bytes + frozen
+    }
+
+    /// Returns the size of the rows that the engine still has to write. Unlike
+    /// [`Store::unflushed_bytes`], it shrinks with every batch of a flush.
+    pub fn flush_backlog_bytes(&self) -> usize {
+        let tables = self.tables.read();
+        let frozen = tables.frozen.as_ref().map_or(0, |frozen| frozen.totals().bytes);
+        let flushed = self.flushed_bytes.load(Ordering::Relaxed);
+        tables.active.totals().bytes + frozen.saturating_sub(flushed)
     }
 
     /// Returns the time at which the oldest row in the memtables was inserted.

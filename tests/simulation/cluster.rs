@@ -164,6 +164,8 @@ pub(crate) struct Cluster {
     pub(crate) production_settings: AtomicBool,
     /// The anti-entropy interval of nodes that start from now on, if anti-entropy is enabled.
     pub(crate) anti_entropy_interval: Mutex<Duration>,
+    /// The memtable size of nodes that start from now on, unless they use production settings.
+    pub(crate) max_memtable_bytes: Mutex<usize>,
     /// The audit settings of nodes that start from now on.
     pub(crate) audit: Mutex<AuditOptions>,
     pub(crate) gossip: Arc<SimGossip>,
@@ -278,7 +280,7 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
 fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
     let spec = &cluster.spec;
     // Small limits, so that even a short run flushes memtables.
-    config.storage.max_memtable_bytes = 8 * 1024;
+    config.storage.max_memtable_bytes = *cluster.max_memtable_bytes.lock();
     config.storage.max_memtable_age = Duration::from_secs(5);
     config.anti_entropy.interval = match spec.repair_mode {
         RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy | RepairMode::DroppedHints => {
@@ -359,6 +361,7 @@ impl Cluster {
             multi_driver: AtomicBool::default(),
             production_settings: AtomicBool::default(),
             anti_entropy_interval: Mutex::new(ANTI_ENTROPY_INTERVAL),
+            max_memtable_bytes: Mutex::new(8 * 1024),
             audit: Mutex::default(),
             gossip,
             hosts,

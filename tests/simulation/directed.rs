@@ -38,6 +38,7 @@ mod transactions;
 mod upgrade;
 mod verification;
 mod voters;
+mod write_pacing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

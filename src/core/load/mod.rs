@@ -2,7 +2,8 @@
 //!
 //! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], [`shares`] divides tables
 //!   and budgets among users, and [`hot_keys`] finds the most requested keys.
-//! * Storage: [`disk_space`] decides which writes a nearly full disk accepts.
+//! * Storage: [`write_control`] slows writers to the speed of the storage engines, and
+//!   [`disk_space`] decides which writes a nearly full disk accepts.
 //! * Background work: [`admission`] decides whether it may start, [`throttle`] limits its rate, and
 //!   [`pacing`] lowers that rate while the node is busy.
 //! * Slow components: [`latency`] and [`distance`] rank the replicas that can serve a request, and
@@ -19,3 +20,4 @@ pub mod pacing;
 pub mod rate_limit;
 pub mod shares;
 pub mod throttle;
+pub mod write_control;

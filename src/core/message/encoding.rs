@@ -78,6 +78,7 @@ codec_enum! { Message {
     36 => (Message::RunReport(report)) report;
     37 => (Message::Ping(request)) request;
     38 => (Message::Pong(request)) request;
+    39 => (Message::WritePressure(pressure)) pressure;
 } }
 
 codec_structs! {

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use coterie_core::cluster::reaping::UnverifiedSender;
 use coterie_core::cluster::rollback::{RunPosition, RunReport};
 use coterie_core::codec::{DecodeError, MIN_LARGE_VALUE_BYTES, encode_to_vec};
-use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::admission::{TrafficClass, Utilization};
+use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
@@ -447,6 +448,12 @@ fn run_report_round_trips() {
         let message = Message::RunReport(RunReport { sender: position(1, 2), receiver });
         assert_eq!(encode_then_decode(vec![message.clone()]), [message]);
     }
+}
+
+#[test]
+fn write_pressure_round_trips() {
+    let message = Message::WritePressure(WritePressure::new(Utilization { used: 75, max: 100 }));
+    assert_eq!(encode_then_decode(vec![message.clone()]), [message]);
 }
 
 #[test]

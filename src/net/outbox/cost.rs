@@ -86,6 +86,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::RunReport(_)
         | Message::Ping(_)
         | Message::Pong(_)
+        | Message::WritePressure(_)
         | Message::Trace(..)
         | Message::WriteReply(_)
         | Message::Scan(_)

@@ -66,6 +66,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let clock = Arc::clone(&node.local.clock);
     tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
     tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
+    tasks.spawn_until_stop(Arc::clone(&attached.write_pacer).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).fetch_newer_system_states());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).execute_broadcasts());

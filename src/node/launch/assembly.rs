@@ -39,6 +39,7 @@ use crate::quorum::{Coordinator, ReplicaLatencies};
 use crate::raft::startup::{GroupHandles, start_groups};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::rollback::RollbackDetector;
+use crate::replica::write_pacer::WritePacer;
 use crate::service::{Node, PeerShutdownFuture};
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
@@ -198,6 +199,7 @@ fn build_cluster_components(
         subscriptions: Arc::clone(&node.broadcasts().registry),
         broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
         verifier: Arc::new(verifier),
+        write_pacer: Arc::new(WritePacer::new(local, &transport, &topology)),
         anti_entropy,
         transport,
         topology,

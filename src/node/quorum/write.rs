@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::write_control::NeededReplicas;
 use coterie_core::message::{
     FanOutWrite, Message, ReplicaRejection, RequestId, VersionRank, Write, WriteAck,
 };
@@ -21,7 +22,8 @@ use coterie_core::quorum::write::{
 };
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
-    Epoch, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp, Version,
+    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp,
+    Version,
 };
 use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
@@ -247,6 +249,25 @@ impl Coordinator {
         let timeout = self.request_timeout(options.timeout);
         let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
         self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false).await.map(drop)
+    }
+
+    /// Returns the quorums that a write to `key` must reach, each with its reachable members. The
+    /// result is empty if the write is invalid.
+    pub(crate) fn replicas_needed_for_write(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+        options: &RequestOptions,
+    ) -> Vec<NeededReplicas> {
+        let topology = self.ownership.topology.load();
+        let key_request = self.new_key_request(keyspace, key, options, Duration::ZERO);
+        let Ok(plan) = self.plan_write(&topology, &key_request) else { return Vec::new() };
+        let needed = plan.setup.quorums.iter().map(|quorum| {
+            let members = quorum.members.positions().map(|index| &plan.setup.primaries[index]);
+            let nodes = members.filter(|member| member.reachable).map(|member| member.node);
+            NeededReplicas { nodes: nodes.collect(), count: quorum.required as usize }
+        });
+        needed.collect()
     }
 
     /// Selects the replicas and quorum sizes for a write under `topology`.

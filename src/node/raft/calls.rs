@@ -334,7 +334,7 @@ impl CallRunner<'_> {
     /// Queues a batch of garbage in a group that this node leads, unless storage is overloaded.
     fn reclaim_garbage(&mut self, id: GroupId) {
         let now = self.host.now;
-        if !self.host.is_engine_behind(id)
+        if self.host.has_capacity_for_catching_up(id, 0)
             && let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls)
             && !calls.is_reclaiming
         {

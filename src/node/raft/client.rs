@@ -24,6 +24,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::kv::error::ReplicaOutage;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
+use coterie_core::load::write_control::NeededReplicas;
 use coterie_core::message::{
     Forward, ForwardReply, GroupRequest, GroupResponse, Message, RelayMode,
 };
@@ -251,6 +252,18 @@ impl GroupClient {
             (topology.stalled.contains(node), *node != self.local_id, distance, *node)
         });
         nodes
+    }
+
+    /// Returns the replicas that must accept a write to `group`: its leader, and a majority.
+    pub(crate) fn replicas_needed_for_write(&self, group: GroupId) -> [NeededReplicas; 2] {
+        let replicas = self.candidate_nodes(group);
+        let count = replicas.len() / 2 + 1;
+        let responsive = replicas.into_iter().filter(|node| self.is_responsive(*node));
+        let leader = self.gateway.known_leader_of(group).filter(|node| self.is_responsive(*node));
+        [
+            NeededReplicas { nodes: leader.into_iter().collect(), count: 1 },
+            NeededReplicas { nodes: responsive.collect(), count },
+        ]
     }
 
     /// Sends a single attempt along `route`. Fails with [`ForwardRejection::Unknown`] if no

@@ -143,6 +143,8 @@ impl RaftDriver {
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
             self.pause_writes_after_hang(&mut events);
+            self.host.projected_memtable_bytes =
+                self.deps.local.committer.projected_memtable_utilization().used;
             self.on_events(&mut events);
             // This comes after the events, so that a peer whose heartbeat has been waiting in the
             // inbox does not count as silent.

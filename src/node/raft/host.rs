@@ -91,6 +91,8 @@ pub(crate) struct GroupHost {
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
     pub(super) flush_backlog: Utilization,
+    /// The size that the memtables reach if writes arrive as fast as they are flushed.
+    pub(super) projected_memtable_bytes: usize,
     /// The groups that need to be stepped. May contain duplicates and groups that were removed.
     dirty: Vec<GroupId>,
     /// The throttled groups, each with the tick at which it stopped applying entries. A group is
@@ -149,6 +151,7 @@ impl GroupHost {
             value_budget: ValueBudget::default(),
             rewrite_budget,
             flush_backlog: Utilization { used: 0, max: usize::MAX },
+            projected_memtable_bytes: 0,
             throttled: BTreeMap::new(),
             dirty: Vec::new(),
             next_batch: WalBatch::default(),
@@ -364,24 +367,27 @@ impl GroupHost {
 
     /// Returns whether the flush backlog is over its limit, so that group `id` must reject
     /// proposals. Always `false` for the system group.
-    pub(super) fn is_engine_behind(&self, id: GroupId) -> bool {
+    fn is_engine_behind(&self, id: GroupId) -> bool {
         id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
     }
 
-    /// Returns whether group `id` may accept a snapshot chunk, or entries that it has missed.
+    /// Returns whether group `id` may accept a snapshot chunk or entries that it has missed, or
+    /// reclaim garbage.
     ///
-    /// These arrive faster than the engine can flush them, and would fill the backlog until the node
-    /// rejects client writes. The last quarter of the limit is therefore left to other writes, apart
-    /// from a trickle that lets a replica on a busy node make progress. `unapplied` is the size of
-    /// the entries that will add to the backlog soon.
+    /// No coordinator paces this work, so it would fill the backlog until client writes are stopped.
+    /// The last quarter of the limit is therefore left to other writes, apart from a trickle that
+    /// lets a replica on a busy node make progress. `unapplied` is the size of the entries that will
+    /// add to the backlog soon.
     pub(super) fn has_capacity_for_catching_up(&self, id: GroupId, unapplied: usize) -> bool {
         let batches = self.in_flight.iter().chain([&self.next_batch]);
         let unwritten: usize = batches.map(|batch| batch.applied_bytes + batch.chunk_bytes).sum();
-        let Utilization { used, max } = self.flush_backlog;
+        let projected = self.projected_memtable_bytes;
+        let max = self.flush_backlog.max;
         let is_trickle_due = self.now >= self.last_catch_up_tick + CATCH_UP_TRICKLE_TICKS;
+        // Each byte that joins the backlog adds up to two bytes to the projection.
         id == GroupId::SYSTEM
-            || (used + unwritten + unapplied) / 3 <= max / 4
-            || (is_trickle_due && used / 7 <= max / 8)
+            || (projected + 2 * (unwritten + unapplied)) / 3 <= max / 4
+            || (is_trickle_due && projected / 13 <= max / 16)
     }
 
     /// Records that group `id` has used the capacity for catching up.

@@ -103,7 +103,8 @@ impl AdmissionControl {
     fn current_load(&self) -> NodeLoad {
         let requests =
             Utilization { used: self.requests_in_flight(), max: self.max_requests.get() };
-        let (wal_queue, memtables) = self.committer.write_load_utilization();
+        let wal_queue = self.committer.queue_utilization();
+        let memtables = self.committer.write_pressure().utilization();
         NodeLoad { wal_queue, memtables, requests }
     }
 

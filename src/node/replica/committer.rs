@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::load::admission::Utilization;
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::write_control::{WritePressure, projected_memtable_bytes};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;
@@ -45,7 +46,7 @@ use crate::replica::committer::ranking::RecentVersions;
 use crate::telemetry::Metrics;
 
 /// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
-/// writes are rejected as overloaded.
+/// writes are rejected as overloaded. Write pacing keeps the replicas that a write needs below it.
 const MAX_BACKLOG_MEMTABLES: usize = 4;
 
 /// The minimum value of the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.
@@ -53,9 +54,6 @@ const MAX_BACKLOG_MEMTABLES: usize = 4;
 /// Raft groups stop accepting writes when the unflushed memtable data reaches that limit. A single
 /// batch of Raft writes can be as large as this constant, so the limit must not be lower.
 const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
-
-/// The number of memtables in normal operation: one active and one being flushed.
-const NORMAL_MEMTABLES: usize = 2;
 
 /// The two lists that alternate between the queue and the commit in progress shrink back to this
 /// many entries after a large commit. Each list then takes about 256 KiB.
@@ -106,6 +104,8 @@ pub(crate) struct Committer {
     pub(crate) memtable_full: Notify,
     /// Wakes the task that preallocates WAL segments.
     pub(crate) segment_needed: Notify,
+    /// Wakes the write pacer when this node or a peer comes under write pressure.
+    pub(super) under_pressure: Notify,
 }
 
 impl Committer {
@@ -137,6 +137,7 @@ impl Committer {
             queued: Notify::new(),
             memtable_full: Notify::new(),
             segment_needed: Notify::new(),
+            under_pressure: Notify::new(),
         }
     }
 
@@ -233,18 +234,21 @@ impl Committer {
         }
     }
 
-    /// Returns two measures of write load, each as used and maximum bytes. The first is for the
-    /// commit queue. The second is for unflushed memtable data beyond the two memtables that exist
-    /// in normal operation.
-    pub(crate) fn write_load_utilization(&self) -> (Utilization, Utilization) {
-        let used = self.queue.lock().bytes;
-        let max = self.options.max_wal_queue_bytes;
-        let normal = self.options.max_memtable_bytes.saturating_mul(NORMAL_MEMTABLES);
-        let Utilization { used: backlog_bytes, max: max_backlog } =
-            self.unflushed_bytes_utilization();
-        let tables =
-            Utilization { used: backlog_bytes.saturating_sub(normal), max: max_backlog - normal };
-        (Utilization { used, max }, tables)
+    /// Returns the size of the commit queue and its limit, in bytes.
+    pub(crate) fn queue_utilization(&self) -> Utilization {
+        Utilization { used: self.queue.lock().bytes, max: self.options.max_wal_queue_bytes }
+    }
+
+    /// Returns the size that the memtables reach if writes arrive as fast as they are flushed, and
+    /// the limit at which Raft groups stop accepting writes.
+    pub(crate) fn projected_memtable_utilization(&self) -> Utilization {
+        let Utilization { used, max } = self.unflushed_bytes_utilization_for_raft();
+        Utilization { used: projected_memtable_bytes(used, self.store.flush_backlog_bytes()), max }
+    }
+
+    /// Returns how far the storage engine is behind.
+    pub(crate) fn write_pressure(&self) -> WritePressure {
+        WritePressure::new(self.projected_memtable_utilization())
     }
 
     /// Returns the number of memtable bytes not yet flushed to the storage engine, and the limit
@@ -423,6 +427,9 @@ impl Committer {
         let superseded = self.publish_batch(last_lsn, batch);
         if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
             self.memtable_full.notify_one();
+        }
+        if self.write_pressure() > WritePressure::NONE {
+            self.under_pressure.notify_one();
         }
         // For most rows, checking the memtable is sufficient. The remaining rows need a storage
         // engine lookup, which may block.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::pacing::ThrottleFactor;
+use coterie_core::load::write_control::WritePressure;
 use coterie_core::types::Moment;
 use coterie_storage::group_log::{self, CommitError};
 use coterie_storage::identity::IdentityError;
@@ -336,8 +337,12 @@ impl LocalNode {
     /// tasks.
     ///
     /// The pause grows with the node's load. It shrinks as the active memtable fills up, and is
-    /// zero once the memtable is half full, so that flushing keeps up with writes.
+    /// zero once the memtable is half full, so that flushing keeps up with writes. There is no pause
+    /// while writers are slowed down for the engine.
     pub(super) async fn pause_after_work(&self, elapsed: Duration) {
+        if self.committer.write_pressure() > WritePressure::NONE {
+            return;
+        }
         let needed = ThrottleFactor::from_ratio(
             self.store.active_memtable_bytes(),
             self.committer.options.max_memtable_bytes / 2,

@@ -8,7 +8,9 @@
 //! 3. The caller must be authenticated, and the keyspace must exist.
 //! 4. The caller must have permissions on the keys.
 //! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
-//! 6. The request must fit within the keyspace's rate limits. This comes last, so that a request
+//! 6. A write waits while the storage engines of its replicas are behind, for up to half of its
+//!    timeout.
+//! 7. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
 //! If the audit log's queue is full, an audited request is rejected before these rules apply, and
@@ -27,6 +29,7 @@
 
 mod description;
 mod keyspaces;
+mod pacing;
 pub mod rejections;
 
 use std::sync::Arc;
@@ -46,6 +49,7 @@ pub(super) use self::description::{DataRequest, Scope};
 pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
+use self::pacing::pace_write;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
@@ -172,6 +176,10 @@ impl RequestService {
         })?;
         let cost = scope.cost();
         let memory = self.reserve_memory(user, keyspace.mode(), scope, cost, may_wait)?;
+        if attached.write_pacer.is_active() && scope.access(Some(&keyspace)).writes {
+            Box::pin(pace_write(attached, &keyspace, request, user, timeout / 2)).await?;
+            timeout = deadline.since(self.local.env.now());
+        }
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
         Ok(Admitted {
             attached,

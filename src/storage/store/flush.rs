@@ -12,10 +12,12 @@
 //! WAL.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{
     Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
+    cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
 
@@ -120,7 +122,9 @@ impl Store {
             );
             // Freeing the memtable takes milliseconds, so do it after releasing the lock.
             drop(flushed);
+            self.flushed_bytes.store(0, Ordering::Relaxed);
         } else {
+            self.flushed_bytes.store(cursor.passed_bytes, Ordering::Relaxed);
             flush_state.cursor = Some(cursor);
         }
         Ok(FlushProgress { rows: rows.len(), done })
@@ -183,6 +187,8 @@ struct FlushCursor {
     index: usize,
     /// The last key flushed from the current partition.
     after: Option<Key>,
+    /// The total size of the rows before this position.
+    passed_bytes: usize,
 }
 
 /// Prepares the engine for a flush and returns a cursor at the first row.
@@ -204,7 +210,7 @@ fn start_flush(
     let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
     let to_clear = frozen.cleared_partitions().into_iter().collect();
-    Ok(FlushCursor { to_clear, locations, index: 0, after: None })
+    Ok(FlushCursor { to_clear, locations, index: 0, after: None, passed_bytes: 0 })
 }
 
 impl FlushCursor {
@@ -240,6 +246,7 @@ impl FlushCursor {
                     return rows;
                 }
                 bytes += record.value.as_ref().map_or(0, |value| value.len());
+                self.passed_bytes += cost_bytes(&key, &record);
                 self.after = Some(key.clone());
                 rows.push((location, key, record));
             }

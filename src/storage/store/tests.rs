@@ -170,7 +170,9 @@ fn applied_lsn_advances_only_after_last_flush_batch() {
         assert_eq!((batch, engine.applied_lsn()), (batch, Lsn(0)));
     }
     assert_eq!(store.checkpoint().unwrap(), Lsn(0));
+    assert!((1..store.unflushed_bytes()).contains(&store.flush_backlog_bytes()));
     assert_eq!(store.flush_batch(4).unwrap(), FlushProgress { rows: 2, done: true });
+    assert_eq!(store.flush_backlog_bytes(), store.unflushed_bytes());
     assert_eq!(store.checkpoint().unwrap(), Lsn(10));
     assert_eq!(store.flush_batch(4).unwrap(), FlushProgress { rows: 0, done: true });
 }

@@ -1,0 +1,185 @@
+//! Drives the [`WriteController`]: exchanges write pressure with the peers, and holds client writes
+//! back until their replicas have capacity.
+//!
+//! While no node is under pressure, the pacer sets no timers and sends no messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use coterie_core::kv::RequestError;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::write_control::{PacedWrite, WriteController, WritePressure};
+use coterie_core::message::Message;
+use coterie_core::types::{Moment, NodeId};
+use coterie_net::transport::Transport;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::replica::LocalNode;
+use crate::replica::committer::Committer;
+use crate::topology::TopologyCell;
+
+/// How often waiting writes are released.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How often a node reports its pressure to its peers, until it has reported that there is none.
+const REPORT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The pressure above which a node logs a warning. Lower pressure is common after a burst of writes.
+const WARNING_PRESSURE_RATIO: f64 = 0.25;
+
+/// The minimum interval between two warnings of the same kind.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Paces the client writes that this node coordinates.
+pub(crate) struct WritePacer {
+    local_id: NodeId,
+    committer: Arc<Committer>,
+    transport: Arc<dyn Transport>,
+    topology: Arc<TopologyCell>,
+    /// Holds the waiting writes. Each of them has passed admission, which bounds their number.
+    controller: Mutex<WriteController<oneshot::Sender<()>>>,
+    /// Whether the controller was busy at the last release. Writes read this without a lock.
+    is_active: AtomicBool,
+    next_rejection_warning: Mutex<Moment>,
+}
+
+impl WritePacer {
+    pub(crate) fn new(
+        local: &LocalNode,
+        transport: &Arc<dyn Transport>,
+        topology: &Arc<TopologyCell>,
+    ) -> WritePacer {
+        WritePacer {
+            local_id: local.identity.node_id(),
+            committer: Arc::clone(&local.committer),
+            transport: Arc::clone(transport),
+            topology: Arc::clone(topology),
+            controller: Mutex::default(),
+            is_active: AtomicBool::new(false),
+            next_rejection_warning: Mutex::default(),
+        }
+    }
+
+    /// Returns whether writes must call [`WritePacer::wait_for_replicas`].
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Handles a peer's report of its pressure.
+    pub(crate) fn on_report(&self, from: NodeId, pressure: WritePressure, now: Moment) {
+        self.controller.lock().on_report(from, pressure, now);
+        self.committer.under_pressure.notify_one();
+    }
+
+    /// Waits until `write` may be sent to its replicas.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Overloaded`] after `max_wait`.
+    pub(crate) async fn wait_for_replicas(
+        &self,
+        mut write: PacedWrite,
+        max_wait: Duration,
+    ) -> Result<(), RequestError> {
+        self.exclude_failing_replicas(&mut write);
+        let env = &self.committer.env;
+        let now = env.now();
+        let (waiter, released) = oneshot::channel();
+        if self.controller.lock().submit(write, waiter, now) {
+            return Ok(());
+        }
+        self.committer.metrics.writes_delayed.inc();
+        // A long queue releases each write just before its wait ends, so the timer has often fired
+        // too when the task resumes. The write is then still sent, unless it is so late that it
+        // could time out afterward, with an unknown outcome.
+        let is_released = tokio::select! { biased;
+            _ = released => env.now() <= now + max_wait * 3 / 2,
+            () = env.sleep_until(now + max_wait) => false,
+        };
+        if is_released { Ok(()) } else { Err(self.reject_write(max_wait)) }
+    }
+
+    /// Removes the replicas whose disk is stalled or full. They cannot complete a quorum, and their
+    /// pressure does not follow the rate of writes.
+    fn exclude_failing_replicas(&self, write: &mut PacedWrite) {
+        let topology = self.topology.load();
+        for needed in &mut write.needs {
+            needed.nodes.retain(|node| {
+                !topology.stalled.contains(&*node) && !topology.full.contains(&*node)
+            });
+        }
+    }
+
+    /// Counts and logs a write that has waited too long, and returns its error.
+    fn reject_write(&self, waited: Duration) -> RequestError {
+        self.committer.metrics.writes_shed.inc();
+        let now = self.committer.env.now();
+        let mut next_warning = self.next_rejection_warning.lock();
+        if now >= *next_warning {
+            *next_warning = now + WARNING_INTERVAL;
+            tracing::warn!(
+                "rejecting writes that have waited for half of their timeout, because the storage \
+                 engines of their replicas are behind; lower the number of concurrent writes, or \
+                 add nodes"
+            );
+        }
+        let limit = "the wait for the replicas' storage engines, in milliseconds";
+        RequestError::Overloaded { limit, max: waited.as_millis() as usize }
+    }
+
+    /// Reports this node's pressure and releases waiting writes, until the task is canceled.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let env = &self.committer.env;
+        let mut reported = WritePressure::NONE;
+        let mut next_report = Moment::default();
+        let mut next_warning = Moment::default();
+        loop {
+            let now = env.now();
+            let pressure = self.committer.write_pressure();
+            self.committer.metrics.write_pressure_ratio.set(pressure.ratio());
+            if pressure.max(reported) > WritePressure::NONE && now >= next_report {
+                self.report_to_peers(pressure);
+                reported = pressure;
+                next_report = now + REPORT_INTERVAL;
+            }
+            if pressure.ratio() > WARNING_PRESSURE_RATIO && now >= next_warning {
+                next_warning = now + WARNING_INTERVAL;
+                tracing::warn!(
+                    pressure = pressure.ratio(),
+                    "the storage engine cannot keep up; writes that need this node are slowed down"
+                );
+            }
+            if self.release_writes(pressure, now) || reported > WritePressure::NONE {
+                env.sleep_until(now + RELEASE_INTERVAL).await;
+            } else {
+                self.committer.under_pressure.notified().await;
+            }
+        }
+    }
+
+    fn report_to_peers(&self, pressure: WritePressure) {
+        let topology = self.topology.load();
+        for peer in topology.up.iter().filter(|peer| **peer != self.local_id) {
+            // A lost report is replaced by the next one, or the previous one expires.
+            let report = Message::WritePressure(pressure);
+            let _lost = self.transport.send(*peer, TrafficClass::Client, report);
+        }
+    }
+
+    /// Releases the writes that are due, given this node's `pressure`. Returns whether the controller
+    /// is still busy.
+    fn release_writes(&self, pressure: WritePressure, now: Moment) -> bool {
+        let mut controller = self.controller.lock();
+        controller.on_report(self.local_id, pressure, now);
+        let released = controller.release(now, oneshot::Sender::is_closed);
+        let is_active = !controller.is_idle();
+        drop(controller);
+        self.is_active.store(is_active, Ordering::Relaxed);
+        for waiter in released {
+            // The caller may have stopped waiting in the meantime.
+            let _gone = waiter.send(());
+        }
+        is_active
+    }
+}
