@@ -39,6 +39,7 @@ use coterie_node::frontend::callers::memory_share;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
 use coterie_node::service::requests::rejections::{RejectedRequest, note_keyspace, track_handler};
+use coterie_node::service::requests::with_arrival_time;
 use coterie_node::telemetry::OperationKind;
 use coterie_proto::MAX_PIPELINED_CALLS;
 use coterie_proto::OUTCOME_TRAILER;
@@ -448,14 +449,18 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     let AcceptedCall { node, caller, call, request_bytes, received_at, .. } = accepted;
     drop((accepted.message_memory, accepted.waiting_share));
     let number = call.number;
+    let timeout = match call.timeout_ms {
+        0 => node.requests().request_timeout(),
+        ms => deadline::capped_timeout(Duration::from_millis(ms), node.limits()),
+    };
     let mut is_read_only = false;
     let mut method = "";
     let (outcome, progress) = {
         let handler = pin!(async {
             let (call, respond) =
-                parse_call(&node, call, caller.clone(), received_at, &mut method)?;
+                parse_call(&node, call, caller.clone(), received_at, timeout, &mut method)?;
             is_read_only = call.is_read_only();
-            call.execute(&node, respond).await
+            with_arrival_time(received_at, timeout, call.execute(&node, respond)).await
         });
         track_handler(handler).await
     };
@@ -479,12 +484,9 @@ fn parse_call(
     call: v1::PipelinedCall,
     caller: Option<Arc<Caller>>,
     received_at: Moment,
+    timeout: Duration,
     method: &mut &'static str,
 ) -> Result<(ParsedCall, RespondFn), Status> {
-    let timeout = match call.timeout_ms {
-        0 => node.requests().request_timeout(),
-        ms => deadline::capped_timeout(Duration::from_millis(ms), node.limits()),
-    };
     // Time spent in the queue counts against the call's timeout.
     let waited = node.local.env.now().since(received_at);
     if waited >= timeout {

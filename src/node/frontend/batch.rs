@@ -24,6 +24,7 @@ use crate::frontend::callers::memory_share;
 use crate::frontend::executor::Executor;
 use crate::service::Node;
 use crate::service::requests::rejections::RejectedRequest;
+use crate::service::requests::with_arrival_time;
 use crate::telemetry::OperationKind;
 
 /// Maximum number of items of one batch that run concurrently.
@@ -141,7 +142,11 @@ pub async fn execute_batch<E: BatchEncoder>(
     }
     let budget = ResponseBudget::new(node.limits(), &memory);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
-    let start = |index: usize| execute_item::<E>(node, &items[index], options, &budget);
+    let arrived_at = node.local.env.now();
+    let start = |index: usize| {
+        let item = execute_item::<E>(node, &items[index], options, &budget);
+        with_arrival_time(arrived_at, timeout, item)
+    };
     let outputs = run_until_deadline(&items, timeout, start).await;
     let results = items.iter().zip(outputs).map(|(item, output)| {
         output.unwrap_or_else(|timeout_error| E::encode_error(&item.key, &timeout_error))

@@ -50,6 +50,7 @@ pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use self::pacing::pace_write;
+pub use self::pacing::with_arrival_time;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
@@ -177,7 +178,7 @@ impl RequestService {
         let cost = scope.cost();
         let memory = self.reserve_memory(user, keyspace.mode(), scope, cost, may_wait)?;
         if attached.write_pacer.is_active() && scope.access(Some(&keyspace)).writes {
-            Box::pin(pace_write(attached, &keyspace, request, user, timeout / 2)).await?;
+            Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
             timeout = deadline.since(self.local.env.now());
         }
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;

@@ -4,9 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::{Operation, Outcome, Reply};
 use coterie_core::types::Key;
+use coterie_node::frontend::batch::{
+    BatchEncoder, BatchItem, BatchItemError, SizeLimitScope, execute_batch,
+};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, ClusterSpec};
@@ -150,6 +155,56 @@ fn slow_engine_does_not_delay_writes_that_other_replicas_acknowledge() {
             }
         }
         assert_eq!(metric(&cluster, 2, "coterie_write_pressure_ratio "), 1.0);
+        cluster.shut_down();
+    });
+}
+
+/// Reduces the result of a batch item to the outcome of its error.
+struct OutcomeEncoder;
+
+impl BatchEncoder for OutcomeEncoder {
+    type Encoded = Result<(), Outcome>;
+
+    const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
+
+    fn encode_reply(_: &Key, _: &Operation, _: Reply) -> Self::Encoded {
+        Ok(())
+    }
+
+    fn encode_error(_: &Key, error: &BatchItemError) -> Self::Encoded {
+        Err(error.outcome())
+    }
+
+    fn encoded_len(_: &Self::Encoded) -> usize {
+        0
+    }
+}
+
+async fn write_batch(cluster: &Cluster, machine: usize, round: usize) -> Vec<Result<(), Outcome>> {
+    let node = cluster.session(machine).expect("node is running").node;
+    let item = |index: usize| BatchItem {
+        key: Key::from(format!("{round}-{machine}-{index}")),
+        operation: Operation::Put { value: Bytes::from_static(&VALUE), ttl: None },
+        rejection: None,
+    };
+    let items = (0..1_000).map(item).collect();
+    let options = coterie_core::kv::RequestOptions::from(RequestOptions::default());
+    execute_batch::<OutcomeEncoder>(&node, items, &options).await.expect("the batch is admitted")
+}
+
+/// The engines need about three times the timeout for the batches of one round.
+#[test]
+fn batch_that_outlasts_its_timeout_has_no_unknown_outcome() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(1).await;
+        for round in 0..3 {
+            let batches = (0..MACHINES).map(|machine| write_batch(&cluster, machine, round));
+            let outcomes = join_all(batches).await.concat();
+            assert!(outcomes.contains(&Ok(())), "round {round}");
+            let errors: Vec<Outcome> = outcomes.into_iter().filter_map(Result::err).collect();
+            assert!(round == 0 || !errors.is_empty(), "round {round}");
+            assert!(!errors.contains(&Outcome::Unknown), "round {round}");
+        }
         cluster.shut_down();
     });
 }
