@@ -50,8 +50,8 @@ impl Utilization {
 pub struct NodeLoad {
     /// The bytes queued for the WAL.
     pub wal_queue: Utilization,
-    /// The backlog of memtable flushes, as the node's
-    /// [write pressure](crate::load::write_control::WritePressure).
+    /// The backlog of memtable flushes: the number of bytes by which the memtables exceed their
+    /// normal total size.
     pub memtables: Utilization,
     /// The in-flight client requests that this node coordinates.
     pub requests: Utilization,

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::codec::codec_newtypes;
-use crate::load::admission::Utilization;
+use crate::load::admission::{TrafficClass, Utilization};
 use crate::load::shares::UserId;
 use crate::types::{KeyspaceId, Moment, NodeId, ReplicaList};
 
@@ -64,9 +64,14 @@ impl WritePressure {
         WritePressure(excess.saturating_mul(WritePressure::FULL.0) / range)
     }
 
-    /// Returns the pressure as the utilization of a bounded resource.
-    pub fn utilization(self) -> Utilization {
-        Utilization { used: self.0 as usize, max: WritePressure::FULL.0 as usize }
+    /// Returns whether work of this class may start.
+    ///
+    /// Hints and repairs are not paced, so they stop at half of the full pressure. They would
+    /// otherwise raise it until client writes stop. Transfers are paced like clients, and must
+    /// continue, because adding nodes is the remedy for sustained overload.
+    pub fn admits(self, class: TrafficClass) -> bool {
+        matches!(class, TrafficClass::Client | TrafficClass::Transfer)
+            || self.0 < WritePressure::FULL.0 / 2
     }
 
     /// Returns the pressure as a number from 0 to 1.

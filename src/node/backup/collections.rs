@@ -25,7 +25,6 @@ use coterie_backup::manifest::{BackupChunk, BackupPart};
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::Outcome;
-use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::collection::backup_format_3::convert_header;
@@ -296,8 +295,10 @@ impl CollectionRestore<'_> {
         shard: PartitionId,
         step: StagingStep,
     ) -> Result<StagingOutcome, BackupJobError> {
-        self.worker.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-        send_step(self.worker, GroupId::new(self.keyspace.id, shard), step).await
+        let group = GroupId::new(self.keyspace.id, shard);
+        let bytes = step.encode().len();
+        self.worker.wait_for_shard_capacity(group, bytes).await;
+        send_step(self.worker, group, step).await
     }
 }
 

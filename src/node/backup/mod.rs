@@ -38,6 +38,7 @@ use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
 use crate::raft::startup::GroupHandles;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
@@ -56,6 +57,7 @@ pub(crate) struct BackupWorker {
     pub(crate) lists: Arc<ListService>,
     pub(crate) groups: GroupHandles,
     pub(crate) procedures: Arc<ProcedureClient>,
+    pub(crate) write_pacer: Arc<WritePacer>,
     /// Limits the rate, in bytes per second, at which backups read rows.
     pub(crate) rate: PacedRateLimiter,
     pub(crate) config: Config,

@@ -661,8 +661,19 @@ impl BackupWorker {
         row: Row,
         options: &RequestOptions,
     ) -> Result<usize, BackupJobError> {
+        let bytes = row.cost_bytes();
+        let needs = self.coordinator.replicas_needed_for_write(row.keyspace, &row.key, options);
+        self.write_pacer.pace_background_write(row.keyspace, bytes as u64, needs).await;
         self.with_retries(|| self.coordinator.restore_row(row.clone(), options)).await?;
-        Ok(row.cost_bytes())
+        Ok(bytes)
+    }
+
+    /// Waits until this node's load and the storage engines of the replicas allow a restore to write
+    /// `bytes` to a shard.
+    pub(super) async fn wait_for_shard_capacity(&self, group: GroupId, bytes: usize) {
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        let needs = Vec::from(self.groups.client.replicas_needed_for_write(group));
+        self.write_pacer.pace_background_write(group.keyspace, bytes as u64, needs).await;
     }
 
     /// Restores rows into a strong keyspace using transactions. Shards are restored
@@ -782,7 +793,7 @@ impl BackupWorker {
             };
             let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
             let batch: Vec<_> = batch.collect();
-            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            self.wait_for_shard_capacity(GroupId::new(strong.keyspace.id, partition), bytes).await;
             for attempt in 1.. {
                 let request = fenced_transaction(strong.keyspace, &batch, fence, session);
                 let result = self.with_retries(|| strong.serve(request.clone())).await;

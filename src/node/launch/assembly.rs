@@ -146,7 +146,9 @@ fn build_cluster_components(
     let handoff = HintedHandoff::new(&transport, &members, &ownership);
     let bytes_per_second = &local.live.transfer_bytes_per_second;
     let copy_rate = || PacedRateLimiter::new(&local.admission.pacing, bytes_per_second);
-    let copier = |reason| PartitionCopier::new(&ownership, &calls, copy_rate(), reason);
+    let write_pacer = Arc::new(WritePacer::new(local, &transport, &topology));
+    let copier =
+        |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
     let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff);
     let events = node.reports().event_log();
     let verifier = ReplicaVerifier::new(local, &groups.client, node.config.name.clone(), events);
@@ -163,6 +165,7 @@ fn build_cluster_components(
         coordinator: build_coordinator(node, &calls, &ownership, &handoff),
         lists: Arc::new(ListService::new(&ownership, &calls)),
         groups: groups.clone(),
+        write_pacer: Arc::clone(&write_pacer),
         rate: copy_rate(),
         config: Config::clone(&node.config),
         permits: Semaphore::new(MAX_CONCURRENT_PARTS),
@@ -199,7 +202,7 @@ fn build_cluster_components(
         subscriptions: Arc::clone(&node.broadcasts().registry),
         broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
         verifier: Arc::new(verifier),
-        write_pacer: Arc::new(WritePacer::new(local, &transport, &topology)),
+        write_pacer,
         anti_entropy,
         transport,
         topology,

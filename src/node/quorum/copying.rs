@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::write_control::NeededReplicas;
 use coterie_core::message::{
     Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
 };
@@ -37,6 +38,7 @@ use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
 use crate::replica::committer::{ReplyTo, RowSubmission};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::write_pacer::WritePacer;
 
 /// The maximum size of one page of rows requested from a source node.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -88,6 +90,7 @@ pub(super) enum SourceCopyResult {
 pub(crate) struct PartitionCopier {
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
+    write_pacer: Arc<WritePacer>,
     rate: PacedRateLimiter,
     reason: CopyReason,
     /// The result of each finished copy, by partition and source node.
@@ -100,6 +103,7 @@ impl PartitionCopier {
     pub(crate) fn new(
         ownership: &Arc<OwnershipCheckedReplica>,
         calls: &Arc<PeerCalls>,
+        write_pacer: &Arc<WritePacer>,
         rate: PacedRateLimiter,
         reason: CopyReason,
     ) -> PartitionCopier {
@@ -108,6 +112,7 @@ impl PartitionCopier {
         PartitionCopier {
             ownership,
             calls,
+            write_pacer: Arc::clone(write_pacer),
             rate,
             reason,
             copied: Mutex::default(),
@@ -334,7 +339,8 @@ impl PartitionCopier {
         }
     }
 
-    /// Stores a page durably, and updates the metrics and the rate limit.
+    /// Stores a page durably, and updates the metrics and the rate limit. Then waits until the
+    /// storage engine has capacity for the next page.
     async fn store_page(
         &self,
         partition_key: KeyspacePartition,
@@ -355,7 +361,11 @@ impl PartitionCopier {
             }
         }
         self.rate.charge(bytes);
-        self.store_rows(partition_key, page.rows).await
+        self.store_rows(partition_key, page.rows).await?;
+        let nodes = std::iter::once(self.ownership.local_id).collect();
+        let needs = vec![NeededReplicas { nodes, count: 1 }];
+        self.write_pacer.pace_background_write(partition_key.0, bytes, needs).await;
+        Ok(())
     }
 
     /// Stores rows and waits until they are durable.

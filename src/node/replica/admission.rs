@@ -43,7 +43,7 @@ impl AdmissionControl {
         // Fast path: most calls are for client writes, which this check always admits. The number
         // of client requests is limited separately, by `admit_request`.
         let admitted =
-            class == TrafficClass::Client || is_admitted_at_load(class, &self.current_load());
+            class == TrafficClass::Client || self.is_admitted(class, &self.current_load());
         if !admitted {
             self.deferred_work_counter(class).inc();
         }
@@ -80,11 +80,8 @@ impl AdmissionControl {
             .filter(|(_, count)| *count > 0)
             .map(|(class, count)| format!("{count} {}", class.name()))
             .collect();
-        let state = if is_admitted_at_load(TrafficClass::AntiEntropy, &load) {
-            "idle"
-        } else {
-            "throttled"
-        };
+        let state =
+            if self.is_admitted(TrafficClass::AntiEntropy, &load) { "idle" } else { "throttled" };
         let throttle = self.pacing.peek_throttle_factor().map_or_else(
             || "no background copying".to_owned(),
             |throttle| {
@@ -100,11 +97,14 @@ impl AdmissionControl {
         Activity::new("admission", state, detail)
     }
 
+    fn is_admitted(&self, class: TrafficClass, load: &NodeLoad) -> bool {
+        is_admitted_at_load(class, load) && self.committer.write_pressure().admits(class)
+    }
+
     fn current_load(&self) -> NodeLoad {
         let requests =
             Utilization { used: self.requests_in_flight(), max: self.max_requests.get() };
-        let wal_queue = self.committer.queue_utilization();
-        let memtables = self.committer.write_pressure().utilization();
+        let (wal_queue, memtables) = self.committer.write_load_utilization();
         NodeLoad { wal_queue, memtables, requests }
     }
 

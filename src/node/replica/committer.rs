@@ -55,6 +55,9 @@ const MAX_BACKLOG_MEMTABLES: usize = 4;
 /// batch of Raft writes can be as large as this constant, so the limit must not be lower.
 const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
 
+/// The number of memtables in normal operation: one active and one being flushed.
+const NORMAL_MEMTABLES: usize = 2;
+
 /// The two lists that alternate between the queue and the commit in progress shrink back to this
 /// many entries after a large commit. Each list then takes about 256 KiB.
 const MAX_RETAINED_QUEUE_ENTRIES: usize = 1024;
@@ -234,9 +237,18 @@ impl Committer {
         }
     }
 
-    /// Returns the size of the commit queue and its limit, in bytes.
-    pub(crate) fn queue_utilization(&self) -> Utilization {
-        Utilization { used: self.queue.lock().bytes, max: self.options.max_wal_queue_bytes }
+    /// Returns two measures of write load, each as used and maximum bytes. The first is for the
+    /// commit queue. The second is for unflushed memtable data beyond the two memtables that exist
+    /// in normal operation.
+    pub(crate) fn write_load_utilization(&self) -> (Utilization, Utilization) {
+        let used = self.queue.lock().bytes;
+        let max = self.options.max_wal_queue_bytes;
+        let normal = self.options.max_memtable_bytes.saturating_mul(NORMAL_MEMTABLES);
+        let Utilization { used: backlog_bytes, max: max_backlog } =
+            self.unflushed_bytes_utilization();
+        let tables =
+            Utilization { used: backlog_bytes.saturating_sub(normal), max: max_backlog - normal };
+        (Utilization { used, max }, tables)
     }
 
     /// Returns the size that the memtables reach if writes arrive as fast as they are flushed, and

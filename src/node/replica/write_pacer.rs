@@ -1,5 +1,5 @@
-//! Drives the [`WriteController`]: exchanges write pressure with the peers, and holds client writes
-//! back until their replicas have capacity.
+//! Drives the [`WriteController`]: exchanges write pressure with the peers, and holds writes back
+//! until their replicas have capacity.
 //!
 //! While no node is under pressure, the pacer sets no timers and sends no messages.
 
@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::load::write_control::{PacedWrite, WriteController, WritePressure};
+use coterie_core::load::shares::UserId;
+use coterie_core::load::write_control::{
+    NeededReplicas, PacedWrite, WriteController, WritePressure,
+};
 use coterie_core::message::Message;
-use coterie_core::types::{Moment, NodeId};
+use coterie_core::types::{KeyspaceId, Moment, NodeId};
 use coterie_net::transport::Transport;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -32,13 +35,18 @@ const WARNING_PRESSURE_RATIO: f64 = 0.25;
 /// The minimum interval between two warnings of the same kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Paces the client writes that this node coordinates.
+/// The user for transfers and restores. They have their own queues, so that they get the same rate
+/// as one user, and no client waits behind them.
+const BACKGROUND_USER: UserId = UserId(u64::MAX);
+
+/// Paces the writes that this node coordinates.
 pub(crate) struct WritePacer {
     local_id: NodeId,
     committer: Arc<Committer>,
     transport: Arc<dyn Transport>,
     topology: Arc<TopologyCell>,
-    /// Holds the waiting writes. Each of them has passed admission, which bounds their number.
+    /// Holds the waiting writes. Admission and the concurrency of background work bound their
+    /// number.
     controller: Mutex<WriteController<oneshot::Sender<()>>>,
     /// Whether the controller was busy at the last release. Writes read this without a lock.
     is_active: AtomicBool,
@@ -79,16 +87,12 @@ impl WritePacer {
     /// Returns [`RequestError::Overloaded`] after `max_wait`.
     pub(crate) async fn wait_for_replicas(
         &self,
-        mut write: PacedWrite,
+        write: PacedWrite,
         max_wait: Duration,
     ) -> Result<(), RequestError> {
-        self.exclude_failing_replicas(&mut write);
         let env = &self.committer.env;
         let now = env.now();
-        let (waiter, released) = oneshot::channel();
-        if self.controller.lock().submit(write, waiter, now) {
-            return Ok(());
-        }
+        let Some(released) = self.submit(write, now) else { return Ok(()) };
         self.committer.metrics.writes_delayed.inc();
         // A long queue releases each write just before its wait ends, so the timer has often fired
         // too when the task resumes. The write is then still sent, unless it is so late that it
@@ -98,6 +102,32 @@ impl WritePacer {
             () = env.sleep_until(now + max_wait) => false,
         };
         if is_released { Ok(()) } else { Err(self.reject_write(max_wait)) }
+    }
+
+    /// Waits, without a time limit, until a transfer or a restore may write `bytes` of rows.
+    pub(crate) async fn pace_background_write(
+        &self,
+        keyspace: KeyspaceId,
+        bytes: u64,
+        needs: Vec<NeededReplicas>,
+    ) {
+        if !self.is_active() {
+            return;
+        }
+        let write = PacedWrite { keyspace, user: BACKGROUND_USER, bytes, needs };
+        if let Some(released) = self.submit(write, self.committer.env.now()) {
+            // The controller drops a waiter only after its receiver is gone.
+            let _released = released.await;
+        }
+    }
+
+    /// Returns `None` if `write` may be sent now. Otherwise queues it, and returns a receiver that
+    /// completes when it is released.
+    fn submit(&self, mut write: PacedWrite, now: Moment) -> Option<oneshot::Receiver<()>> {
+        self.exclude_failing_replicas(&mut write);
+        let (waiter, released) = oneshot::channel();
+        let is_released = self.controller.lock().submit(write, waiter, now);
+        (!is_released).then_some(released)
     }
 
     /// Removes the replicas whose disk is stalled or full. They cannot complete a quorum, and their

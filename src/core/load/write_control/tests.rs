@@ -34,6 +34,15 @@ fn pressure_rises_from_half_of_the_limit_to_just_below_it() {
 }
 
 #[test]
+fn only_paced_work_is_admitted_from_half_of_the_full_pressure() {
+    let admitted = |pressure: WritePressure| -> Vec<TrafficClass> {
+        TrafficClass::ALL.into_iter().filter(|class| pressure.admits(*class)).collect()
+    };
+    assert_eq!(admitted(WritePressure(499)), TrafficClass::ALL);
+    assert_eq!(admitted(HALF), [TrafficClass::Client, TrafficClass::Transfer]);
+}
+
+#[test]
 fn writes_are_spaced_by_the_slowest_replica_that_they_need() {
     let mut controller = controller_with([WritePressure::NONE, HALF, WritePressure::FULL]);
     assert!(controller.submit(write_to(2, 0, SECOND_OF_BYTES), 1, START));
