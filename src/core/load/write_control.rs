@@ -34,9 +34,22 @@ const REPORT_TTL: Duration = Duration::from_secs(2);
 ///
 /// `backlog_bytes` is the size of the rows that the engine still has to write. A memtable is freed
 /// only at the end of its flush, so a constant backlog takes up to twice its size in memory. Unlike
-/// the current size, `memtable_bytes`, the projection stays level during a flush and at its end.
-pub fn projected_memtable_bytes(memtable_bytes: usize, backlog_bytes: usize) -> usize {
-    memtable_bytes.max(backlog_bytes.saturating_mul(2))
+/// the current size, `memtables.used`, the projection stays level during a flush and at its end.
+///
+/// Paced writes keep the memtable that is being flushed, `frozen_bytes`, below half of the limit. A
+/// larger one, such as that from a WAL replay, would stop writes for much of its flush. The
+/// projection then leaves a quarter of the free capacity to writers, so that they continue slowly.
+pub fn projected_memtable_bytes(
+    memtables: Utilization,
+    frozen_bytes: usize,
+    backlog_bytes: usize,
+) -> usize {
+    let mut projected = backlog_bytes.saturating_mul(2);
+    if frozen_bytes > memtables.max / 2 {
+        let full = memtables.max / 16 * 15;
+        projected = projected.min(full - full.saturating_sub(memtables.used) / 4);
+    }
+    projected.max(memtables.used)
 }
 
 /// How far a node's storage engine is behind, in thousandths.

@@ -254,8 +254,11 @@ impl Committer {
     /// Returns the size that the memtables reach if writes arrive as fast as they are flushed, and
     /// the limit at which Raft groups stop accepting writes.
     pub(crate) fn projected_memtable_utilization(&self) -> Utilization {
-        let Utilization { used, max } = self.unflushed_bytes_utilization_for_raft();
-        Utilization { used: projected_memtable_bytes(used, self.store.flush_backlog_bytes()), max }
+        let memtables = self.unflushed_bytes_utilization_for_raft();
+        let frozen_bytes = self.store.frozen_memtable_bytes();
+        let backlog_bytes = self.store.flush_backlog_bytes();
+        let used = projected_memtable_bytes(memtables, frozen_bytes, backlog_bytes);
+        Utilization { used, max: memtables.max }
     }
 
     /// Returns how far the storage engine is behind.

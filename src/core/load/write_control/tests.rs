@@ -107,7 +107,8 @@ impl ModelNode {
 
     fn pressure(&self) -> WritePressure {
         let size = self.active + self.frozen;
-        let used = projected_memtable_bytes(size, size - self.flushed);
+        let memtables = Utilization { used: size, max: MAX_MEMTABLES_BYTES };
+        let used = projected_memtable_bytes(memtables, self.frozen, size - self.flushed);
         WritePressure::new(Utilization { used, max: MAX_MEMTABLES_BYTES })
     }
 
@@ -167,4 +168,12 @@ fn writers_settle_at_the_speed_of_the_quorum_despite_checkpoints() {
         assert!(mean >= speeds[1] * 3 / 4, "{speeds:?}: the mean is {mean}");
         assert!(slowest >= mean / 2, "{speeds:?}: {slowest} against a mean of {mean}");
     }
+}
+
+#[test]
+fn large_replay_stops_writes_only_when_the_memtables_are_full() {
+    let mut node = ModelNode { frozen: 80 << 20, ..Default::default() };
+    assert_eq!(node.pressure(), WritePressure(821));
+    node.active = 40 << 20;
+    assert_eq!(node.pressure(), WritePressure::FULL);
 }
