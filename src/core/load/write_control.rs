@@ -245,6 +245,11 @@ impl<T> WriteController<T> {
         self.reports.0.is_empty() && self.queues.is_empty()
     }
 
+    /// Returns the last reported pressure of each node that is under pressure.
+    pub fn pressures(&self) -> impl Iterator<Item = (NodeId, WritePressure)> {
+        self.reports.0.iter().map(|(node, (pressure, _))| (*node, *pressure))
+    }
+
     /// Returns `true` if `write` may be sent immediately. Otherwise queues it, and a later call to
     /// [`Self::release`] returns `waiter`.
     pub fn submit(&mut self, write: PacedWrite, waiter: T, now: Moment) -> bool {

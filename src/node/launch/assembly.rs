@@ -39,7 +39,6 @@ use crate::quorum::{Coordinator, ReplicaLatencies};
 use crate::raft::startup::{GroupHandles, start_groups};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::rollback::RollbackDetector;
-use crate::replica::write_pacer::WritePacer;
 use crate::service::{Node, PeerShutdownFuture};
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
@@ -146,7 +145,7 @@ fn build_cluster_components(
     let handoff = HintedHandoff::new(&transport, &members, &ownership);
     let bytes_per_second = &local.live.transfer_bytes_per_second;
     let copy_rate = || PacedRateLimiter::new(&local.admission.pacing, bytes_per_second);
-    let write_pacer = Arc::new(WritePacer::new(local, &transport, &topology));
+    let write_pacer = Arc::clone(&groups.write_pacer);
     let copier =
         |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
     let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff);

@@ -39,7 +39,7 @@ use crate::raft::host::GroupHost;
 use crate::raft::housekeeping::has_garbage_to_reclaim;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
-use crate::raft::rewrites::ProposalTicket;
+use crate::raft::rewrites::{ProposalTicket, rewrite_limit};
 use crate::raft::timers::duration_to_ticks;
 use crate::raft::turn_job::{FinishedTurn, TurnJob};
 use crate::raft::turn_memory::TurnGrant;
@@ -276,6 +276,7 @@ impl CallRunner<'_> {
         let state = self.host.system.latest(&self.deps.gateway);
         let partitioning =
             state.and_then(|state| state.keyspace(id.keyspace)?.shard_partitioning());
+        let is_storage_behind = rewrite_limit(self.deps, self.host, id) == 0;
         let Some(group) = self.host.group_mut(id) else { return };
         let Some(calls) = &mut group.calls else { return };
         let Some(partitioning) = partitioning.filter(|_| calls.is_current(&group.raft)) else {
@@ -284,7 +285,7 @@ impl CallRunner<'_> {
             return self.deps.send_responses(failed);
         };
         calls.scheduler.tick(now);
-        let job = group.start_turn(self.deps, partitioning, now);
+        let job = group.start_turn(self.deps, partitioning, is_storage_behind, now);
         let mut responses = group.leader_calls().take_responses();
         if group.calls_holding_proposals().is_none() {
             group.append_held_proposals(&mut responses);
@@ -355,6 +356,7 @@ impl GroupReplica {
         &mut self,
         deps: &RaftDriverDependencies,
         partitioning: Partitioning,
+        is_storage_behind: bool,
         now: u64,
     ) -> Option<TurnJob> {
         let GroupStateMachine::Strong(machine) = &self.machine else { return None };
@@ -404,6 +406,7 @@ impl GroupReplica {
                 time,
                 limits: deps.turns.limits,
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
+                is_storage_behind,
                 seed: u128::from(deps.local.env.random()) << 64
                     | u128::from(deps.local.env.random()),
             },

@@ -15,6 +15,7 @@ use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
+use crate::replica::write_pacer::WritePacer;
 use crate::topology::TopologyCell;
 
 /// The node components that one driver uses, and the driver's identity.
@@ -30,6 +31,7 @@ pub(super) struct RaftDriverDependencies {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) blocking_reads: Arc<BlockingReadLimiter>,
     pub(super) turns: Arc<TurnRunner>,
+    pub(super) write_pacer: Arc<WritePacer>,
     pub(super) tasks: Arc<NodeTasks>,
 }
 

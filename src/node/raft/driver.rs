@@ -45,6 +45,7 @@ use crate::raft::membership;
 use crate::raft::quiet::PeerMonitor;
 use crate::raft::recovery::ForcedRecovery;
 use crate::raft::replica_reports::ReplicaReporter;
+use crate::raft::rewrites::rewrite_limit;
 use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::TICK_US;
 use crate::raft::verification::on_verify_event;
@@ -272,6 +273,12 @@ impl RaftDriver {
             DriverEvent::Snapshot(from, chunk) => snapshots.on_snapshot_chunk(host, from, chunk),
             DriverEvent::SnapshotReply(reply) => snapshots.on_chunk_reply(host, &reply),
             DriverEvent::Request(group, request, requester) => {
+                if matches!(request, GroupRequest::Propose(..)) {
+                    let limit = rewrite_limit(deps, host, group);
+                    if let Some(replica) = host.groups.get_mut(&group) {
+                        replica.rewrites.limit = limit;
+                    }
+                }
                 let request = check_disk_space(deps, host, group, &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {

@@ -26,10 +26,12 @@ use coterie_storage::store::Store;
 use parking_lot::Mutex;
 
 use crate::context::slots::{Slot, Slots};
+use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::fetch::{FetchRequest, RowFetch};
 use crate::raft::group::{
     GroupReplica, MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, StepEffects,
 };
+use crate::raft::host::GroupHost;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, Requester};
 
@@ -41,16 +43,38 @@ const MAX_REWRITE_BYTES: usize = 16 << 20;
 /// rewrites of the same user are rejected.
 const MAX_UNCHARGED_BYTES: usize = 4 << 10;
 
-/// Commands with values of unknown size may fill the budget up to this level. It is below a user's
-/// share, so that overestimates alone never cause a rejection.
-const MAX_OVERESTIMATED_BYTES: usize = MAX_REWRITE_BYTES / 2;
-
 /// The values of a command are read from the storage engine only until they reach this size. A
 /// rejected command therefore costs about as much as one read of a large value.
 const MAX_MEASURED_BYTES: usize = 1 << 20;
 
 /// Maximum number of parked proposals whose sizes are fetched together.
 const MAX_PROPOSALS_PER_FETCH: usize = 256;
+
+/// Returns the current size of the node's budget for the rewrites of group `id`.
+///
+/// Write pacing charges a command by its own size, so sustained rewrites would raise the write
+/// pressure until the writes of all users stop. The budget therefore shrinks with the free capacity
+/// of the memtables. It is 0 if the group cannot commit without a node that is far behind.
+pub(super) fn rewrite_limit(deps: &RaftDriverDependencies, host: &GroupHost, id: GroupId) -> usize {
+    plant!(RewritesNotCharged, return MAX_REWRITE_BYTES);
+    let behind = deps.write_pacer.nodes_far_behind();
+    if !behind.is_empty()
+        && let Some(group) = host.group(id)
+    {
+        let topology = deps.topology.load();
+        let membership = group.raft.log().membership();
+        let keeps_up = |replica| {
+            let node = membership.node_hosting(replica);
+            node.is_some_and(|node| topology.up.contains(&node) && !behind.contains(&node))
+        };
+        if behind.contains(&deps.local_id) || !membership.has_quorum(keeps_up) {
+            return 0;
+        }
+    }
+    // Each byte that joins the backlog adds up to two bytes to the projection.
+    let free = (host.flush_backlog.max / 4 * 3).saturating_sub(host.projected_memtable_bytes) / 2;
+    free.min(MAX_REWRITE_BYTES)
+}
 
 /// The budget for rewrites, which all groups of a node share.
 pub(crate) struct RewriteBudget {
@@ -72,16 +96,21 @@ impl RewriteBudget {
         })
     }
 
-    /// Charges `bytes` to `user`, or rejects the command. `prepared` is the transaction across
-    /// shards that the command prepares, if any.
+    /// Charges `bytes` to `user`'s share of `limit`, or rejects the command. `prepared` is the
+    /// transaction across shards that the command prepares, if any.
     fn charge(
         &self,
         user: UserId,
         bytes: usize,
+        limit: usize,
         prepared: Option<TransactionId>,
     ) -> RewriteDecision {
         let mut last_transaction = self.last_transaction.lock();
-        match self.rewritten_bytes.acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES) {
+        let charge = match limit {
+            0 => None,
+            _ => self.rewritten_bytes.acquire_with_overdraft(user, bytes, limit),
+        };
+        match charge {
             Some(charge) => {
                 *last_transaction = prepared.or(*last_transaction);
                 RewriteDecision::Admit(Some(charge))
@@ -134,6 +163,8 @@ struct ParkedProposal {
 /// The rewrites that one replica has admitted or is about to admit as the leader.
 pub(super) struct RewriteAdmission {
     budget: Arc<RewriteBudget>,
+    /// The [`rewrite_limit`] when the latest proposal arrived.
+    pub(super) limit: usize,
     /// The charges of the unapplied entries.
     charges: BTreeMap<LogIndex, Slot>,
     growth: ValueGrowth,
@@ -146,6 +177,7 @@ impl RewriteAdmission {
     pub(super) fn new(budget: Arc<RewriteBudget>) -> RewriteAdmission {
         RewriteAdmission {
             budget,
+            limit: MAX_REWRITE_BYTES,
             charges: BTreeMap::new(),
             growth: ValueGrowth::default(),
             parked: VecDeque::new(),
@@ -244,10 +276,13 @@ impl GroupReplica {
         let can_fetch = sizes.len() < keys.len()
             && measured_bytes < MAX_MEASURED_BYTES
             && ticket.fetched_sizes.is_none();
-        if can_fetch && budget.rewritten_bytes.used() + bytes > MAX_OVERESTIMATED_BYTES {
+        let limit = self.rewrites.limit;
+        // Half of the limit is below a user's share, so overestimates alone cause no rejection.
+        if can_fetch && budget.rewritten_bytes.used() + bytes > limit / 2 {
             return RewriteDecision::Park(keys);
         }
-        budget.charge(rewrites.charged_user(ticket.user), bytes, rewrites.prepared_transaction())
+        let user = rewrites.charged_user(ticket.user);
+        budget.charge(user, bytes, limit, rewrites.prepared_transaction())
     }
 
     /// Returns what `command` rewrites, or `None` if this replica does not lead a shard or the

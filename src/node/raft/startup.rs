@@ -33,6 +33,7 @@ use crate::raft::system_state::load_fetched_state;
 use crate::raft::timers::TICK_US;
 use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
+use crate::replica::write_pacer::WritePacer;
 use crate::topology::TopologyCell;
 
 /// The handles through which the rest of the node uses its Raft groups.
@@ -41,6 +42,8 @@ pub(crate) struct GroupHandles {
     pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) client: Arc<GroupClient>,
     pub(crate) system: Arc<SystemClient>,
+    /// The pacer from which the groups learn the write pressure of their replicas.
+    pub(crate) write_pacer: Arc<WritePacer>,
 }
 
 /// Opens the Raft groups that have a log in the WAL and creates their drivers, one for every two
@@ -78,6 +81,7 @@ pub(crate) fn start_groups(
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
     let registry = with_built_in_procedures(config.procedures.clone());
+    let write_pacer = Arc::new(WritePacer::new(local, &calls.transport, topology));
     let deps = RaftDriverDependencies {
         local_id,
         incarnation: local.identity.incarnation(),
@@ -88,6 +92,7 @@ pub(crate) fn start_groups(
         transport: Arc::clone(&calls.transport),
         blocking_reads: BlockingReadLimiter::new(&local.env, tasks, &local.metrics),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
+        write_pacer: Arc::clone(&write_pacer),
         tasks: Arc::clone(tasks),
     };
     let hosts = hosts.into_iter().enumerate();
@@ -97,7 +102,7 @@ pub(crate) fn start_groups(
         })
         .collect();
     drivers.iter_mut().for_each(RaftDriver::start_replicas);
-    Ok((drivers, GroupHandles { gateway, client, system }))
+    Ok((drivers, GroupHandles { gateway, client, system, write_pacer }))
 }
 
 /// Adds the procedures that every node has to those of the binary.

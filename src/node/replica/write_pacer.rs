@@ -3,6 +3,7 @@
 //!
 //! While no node is under pressure, the pacer sets no timers and sends no messages.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,6 +32,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The pressure above which a node logs a warning. Lower pressure is common after a burst of writes.
 const WARNING_PRESSURE_RATIO: f64 = 0.25;
+
+/// The pressure from which a node counts as far behind. Writes that pacing undercharges stop there.
+const FAR_BEHIND_PRESSURE_RATIO: f64 = 0.5;
 
 /// The minimum interval between two warnings of the same kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,6 +77,19 @@ impl WritePacer {
     /// Returns whether writes must call [`WritePacer::wait_for_replicas`].
     pub(crate) fn is_active(&self) -> bool {
         self.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Returns the nodes whose storage engines are far behind, which may include this one.
+    pub(crate) fn nodes_far_behind(&self) -> BTreeSet<NodeId> {
+        if !self.is_active() {
+            return BTreeSet::new();
+        }
+        let controller = self.controller.lock();
+        controller
+            .pressures()
+            .filter(|(_, pressure)| pressure.ratio() >= FAR_BEHIND_PRESSURE_RATIO)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Handles a peer's report of its pressure.

@@ -1,12 +1,18 @@
-//! Tests that a burst of short commands cannot commit an unbounded amount of rewriting.
+//! Tests that short commands cannot commit an unbounded amount of rewriting, or stop other writes.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::Action;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::Key;
+use coterie_node::service::procedures::ProcedureCall;
+use coterie_redis_engine::batch::{Batch, Unit};
+use coterie_redis_engine::command::Argument;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
@@ -14,6 +20,7 @@ use futures_util::future::join_all;
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::failover::{append, count_appends, find_leader, options};
 use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::write_pacing::metric;
 use crate::requests::{NodeClient, RequestError};
 use crate::run::start_initial_nodes;
 use crate::strong::KEYSPACE;
@@ -75,4 +82,92 @@ async fn burst_of_rewrites_is_limited() -> bool {
 #[test]
 fn excess_rewrites_are_rejected_without_effect_and_small_appends_are_served() {
     assert_detects_planted_bug(PlantedBug::RewritesNotCharged, burst_of_rewrites_is_limited);
+}
+
+/// Appends to `key` with a Redis command or with a transaction.
+async fn append_once(cluster: &Cluster, machine: usize, key: &Key, uses_redis: bool) -> bool {
+    let node = cluster.session(machine).expect("node is running").node;
+    if !uses_redis {
+        return node.transact(vec![append(key)], options()).await.is_ok();
+    }
+    let command = [b"APPEND".as_slice(), key.as_bytes(), b"x".as_slice()];
+    let units = vec![Unit::Command(command.into_iter().map(Argument::new).collect())];
+    let call = ProcedureCall {
+        procedure: ProcedureId::REDIS,
+        shard: group_of(cluster, key).shard,
+        input: Batch { units, script_limits: None, is_audited: false }.encode(),
+        mode: CallMode::Write,
+        keys: Vec::new(),
+        operations: 1,
+        max_wait: Duration::ZERO,
+        options: options().into(),
+        cancellation: None,
+    };
+    node.procedures().call(&call, &|_| Vec::new()).await.is_ok()
+}
+
+/// Appends to large values ten times as fast as the followers can flush them. Returns whether the
+/// write pressure stays well below full, and small appends succeed in the meantime.
+///
+/// The small appends use another coordinator, so they have their own queue, as another user would.
+async fn sustained_rewrites_leave_capacity(uses_redis: bool) -> bool {
+    let rng = SimRng::new(1);
+    let cluster = Cluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
+    *cluster.max_memtable_bytes.lock() = 8 << 20;
+    start_initial_nodes(&cluster).await;
+    let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
+    create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+    cluster.scheduler.sleep(Duration::from_secs(30)).await;
+    let small = Key::from("small");
+    let large: Vec<Key> = (0..320).map(|number| Key::from(format!("large-{number}"))).collect();
+    let leader = find_leader(&cluster, group_of(&cluster, &small), &[0, 1, 2]).await;
+    let leader = leader.expect("the shard has a leader");
+    let node = cluster.session(leader).expect("node is running").node;
+    let value = Bytes::from(vec![7; 64 << 10]);
+    for key in &large {
+        node.put(key.clone(), value.clone(), options()).await.expect("there are no faults");
+    }
+    cluster.scheduler.sleep(Duration::from_secs(5)).await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    for follower in followers {
+        cluster.set_engine_speed(follower, 1_000_000);
+    }
+
+    let is_done = Cell::new(false);
+    let rewrite = async |writer: usize| {
+        for key in large.iter().skip(writer).step_by(8).cycle().take_while(|_| !is_done.get()) {
+            append_once(&cluster, leader, key, uses_redis).await;
+            cluster.scheduler.sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let observe = async {
+        let mut has_capacity = true;
+        for _ in 0..60 {
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
+            let is_below_full =
+                |machine: &usize| metric(&cluster, *machine, "coterie_write_pressure_ratio ") < 0.9;
+            has_capacity = has_capacity
+                && followers.iter().any(is_below_full)
+                && append_once(&cluster, followers[0], &small, uses_redis).await;
+        }
+        is_done.set(true);
+        has_capacity
+    };
+    let (_, has_capacity) = tokio::join!(join_all((0..8).map(rewrite)), observe);
+    cluster.shut_down();
+    has_capacity
+}
+
+#[test]
+fn sustained_appends_to_large_values_do_not_stop_small_writes() {
+    assert_detects_planted_bug(PlantedBug::RewritesNotCharged, async || {
+        sustained_rewrites_leave_capacity(false).await
+    });
+}
+
+#[test]
+fn sustained_redis_appends_to_large_values_do_not_stop_small_writes() {
+    assert_detects_planted_bug(PlantedBug::RewritesNotCharged, async || {
+        sustained_rewrites_leave_capacity(true).await
+    });
 }

@@ -87,7 +87,7 @@ async fn write_for(cluster: &Cluster, seconds: u64, options: &RequestOptions) ->
     result
 }
 
-fn metric(cluster: &Cluster, machine: usize, name: &str) -> f64 {
+pub(super) fn metric(cluster: &Cluster, machine: usize, name: &str) -> f64 {
     let text = cluster.session(machine).expect("node is running").node.reports().metrics_text();
     text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect(name)
 }

@@ -46,6 +46,13 @@ const MAX_TURN_BYTES: usize = 2 << 20;
 /// A turn ends once it has run for this long, because it delays the group's other proposals.
 const MAX_TURN_TIME_MS: u64 = 50;
 
+/// Write pacing charges a call by the size of its input. While storage is behind, a call may
+/// therefore write only this many bytes for each byte of input, plus [`UNPACED_WRITE_BYTES`].
+const MAX_WRITE_AMPLIFICATION: usize = 256;
+
+/// The cost of the writes that any call may have while storage is behind.
+const UNPACED_WRITE_BYTES: usize = 32 << 10;
+
 /// A call that is part of a turn.
 #[derive(Clone, Debug)]
 pub struct TurnCall {
@@ -89,6 +96,9 @@ pub struct TurnContext {
     pub limits: CallLimits,
     /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
+    /// Whether the storage engines are so far behind that calls may not write far more than their
+    /// input.
+    pub is_storage_behind: bool,
     /// The seed for the calls' random numbers. It must be unpredictable, because the hash keys of
     /// collections are derived from it.
     pub seed: u128,
@@ -324,6 +334,14 @@ impl Turn<'_> {
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
             AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;
+        let paced_bytes = UNPACED_WRITE_BYTES + MAX_WRITE_AMPLIFICATION * call.input.len();
+        // The leader's own calls have no session, and are throttled before they are queued.
+        if context.is_storage_behind
+            && call.session.is_some()
+            && effects.writes.cost_bytes() > paced_bytes
+        {
+            return Err(Err(ForwardRejection::Overloaded));
+        }
         let mut values = effects.writes.table(Table::Keys).values().flatten();
         if context.time.confirmed_ms.is_none()
             && environment.has_read_ttl_start.get()

@@ -118,6 +118,7 @@ impl Leader {
             procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, Permits),
             partitioning: Partitioning::new(1).unwrap(),
             shard: PartitionId(0),
+            is_storage_behind: false,
             unapplied_writes: Vec::new(),
             locks: BTreeMap::new(),
             awaited_keys: Default::default(),
