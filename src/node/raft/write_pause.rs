@@ -1,15 +1,16 @@
 //! Keeps a driver from proposing writes that were cancelled while its node was hung.
 //!
 //! After a [hang](crate::context::hangs), the cancellation of a write may still be in a socket
-//! buffer when the write reaches the driver, or when its turn ends. The driver therefore briefly
-//! holds back these events, and starts no turn. Raft messages, reads and cancellations are handled
-//! as usual.
+//! buffer when the write reaches the driver, when its turn ends, or when the sizes of the values
+//! that it rewrites arrive. The driver therefore briefly holds back these events, and starts no
+//! turn. Raft messages, reads and cancellations are handled as usual.
 
 use coterie_core::message::{GroupRequest, RequestId};
 use coterie_core::types::{GroupId, Moment, NodeId};
 
 use crate::context::hangs::HangDetector;
 use crate::raft::cancellation::is_cancellable;
+use crate::raft::fetch::FetchedData;
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS};
 use crate::raft::pending::Requester;
 
@@ -80,6 +81,8 @@ fn may_append_write(event: &DriverEvent) -> bool {
             *group != GroupId::SYSTEM && is_cancellable(request)
         }
         DriverEvent::TurnFinished(_) => true,
+        // The sizes release the parked proposals.
+        DriverEvent::Fetched(fetched) => matches!(fetched.data, FetchedData::Sizes(..)),
         _ => false,
     }
 }
