@@ -303,13 +303,23 @@ impl CallRunner<'_> {
     }
 
     /// Appends the entries of a turn, unless the turn must be discarded.
-    pub(super) fn on_turn_finished(&mut self, turn: FinishedTurn) {
+    pub(super) fn on_turn_finished(&mut self, mut turn: FinishedTurn) {
         let id = turn.group;
+        let unpaced_writes = std::mem::take(&mut turn.unpaced_writes);
         let mut responses = Vec::new();
         let now = self.deps.local.env.now();
         let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);
         let result = group.and_then(|group| group.finish_turn(turn, now, &mut responses));
         self.deps.send_responses(responses);
+        if result.is_some()
+            && !unpaced_writes.is_empty()
+            && rewrite_limit(self.deps, self.host, id) == 0
+            && let Some(group) = self.host.group(id)
+        {
+            for (user, bytes) in unpaced_writes {
+                group.rewrites.rate().charge(user, bytes, now);
+            }
+        }
         match result {
             None => _ = self.deps.local.metrics.turns_discarded.inc(),
             Some(AppendedTurn { has_more_garbage: true }) => self.reclaim_garbage(id),
@@ -388,10 +398,15 @@ impl GroupReplica {
             machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
         };
         let procedures = &deps.turns.procedures;
-        let turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
-        if turn_calls.is_empty() {
-            return None;
-        }
+        let mut turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
+        // A turn rejects large writes for all of its calls or for none, so it ends before the first
+        // call that differs. The scheduler queues the remaining calls again.
+        let rate = self.rewrites.rate();
+        let is_throttled = |user| is_storage_behind && !rate.allows(user, deps.local.env.now());
+        let rejects_large_writes = is_throttled(turn_calls.first()?.call.user);
+        let end =
+            turn_calls.iter().position(|it| is_throttled(it.call.user) != rejects_large_writes);
+        turn_calls.truncate(end.unwrap_or(usize::MAX));
         Some(TurnJob {
             group: self.id,
             replica: self.replica,
@@ -406,7 +421,7 @@ impl GroupReplica {
                 time,
                 limits: deps.turns.limits,
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
-                is_storage_behind,
+                is_storage_behind: rejects_large_writes,
                 seed: u128::from(deps.local.env.random()) << 64
                     | u128::from(deps.local.env.random()),
             },

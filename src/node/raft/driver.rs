@@ -277,6 +277,7 @@ impl RaftDriver {
                     let limit = rewrite_limit(deps, host, group);
                     if let Some(replica) = host.groups.get_mut(&group) {
                         replica.rewrites.limit = limit;
+                        replica.rewrites.last_arrival = deps.local.env.now();
                     }
                 }
                 let request = check_disk_space(deps, host, group, &request)

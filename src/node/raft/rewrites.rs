@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::load::shares::UserId;
@@ -21,7 +22,7 @@ use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
 use coterie_core::shard::cross_shard::TransactionId;
 use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
-use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, NodeId, Record};
+use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, Moment, NodeId, Record};
 use coterie_storage::store::Store;
 use parking_lot::Mutex;
 
@@ -50,11 +51,19 @@ const MAX_MEASURED_BYTES: usize = 1 << 20;
 /// Maximum number of parked proposals whose sizes are fetched together.
 const MAX_PROPOSALS_PER_FETCH: usize = 256;
 
+/// The rate at which each user may rewrite data while storage is far behind. It equals the rate of
+/// a paced queue at a write pressure of 0.8.
+const MIN_REWRITE_BYTES_PER_SECOND: u64 = 128 << 10;
+
+/// How far a user may run ahead of [`MIN_REWRITE_BYTES_PER_SECOND`].
+const MAX_REWRITE_BURST: Duration = Duration::from_secs(1);
+
 /// Returns the current size of the node's budget for the rewrites of group `id`.
 ///
 /// Write pacing charges a command by its own size, so sustained rewrites would raise the write
 /// pressure until the writes of all users stop. The budget therefore shrinks with the free capacity
 /// of the memtables. It is 0 if the group cannot commit without a node that is far behind.
+/// Only the [`RewriteRateLimiter`] then admits rewrites.
 pub(super) fn rewrite_limit(deps: &RaftDriverDependencies, host: &GroupHost, id: GroupId) -> usize {
     plant!(RewritesNotCharged, return MAX_REWRITE_BYTES);
     let behind = deps.write_pacer.nodes_far_behind();
@@ -76,10 +85,38 @@ pub(super) fn rewrite_limit(deps: &RaftDriverDependencies, host: &GroupHost, id:
     free.min(MAX_REWRITE_BYTES)
 }
 
+/// Limits the rate of each user's rewrites while storage is far behind. Plain writes can keep the
+/// pressure high indefinitely, so rejecting all rewrites would starve them.
+///
+/// The size of a rewrite delays the user's next one, so a rewrite of any size is admitted eventually.
+#[derive(Default)]
+pub(super) struct RewriteRateLimiter {
+    /// The time at which each user's past rewrites are paid for.
+    paid_at: Mutex<BTreeMap<UserId, Moment>>,
+}
+
+impl RewriteRateLimiter {
+    pub(super) fn allows(&self, user: UserId, now: Moment) -> bool {
+        self.paid_at.lock().get(&user).is_none_or(|at| *at <= now + MAX_REWRITE_BURST)
+    }
+
+    pub(super) fn charge(&self, user: UserId, bytes: usize, now: Moment) {
+        // The size of a command with many keys can be a large overestimate.
+        let bytes = bytes.min(MAX_REWRITE_BYTES) as u64;
+        let cost = Duration::from_micros(bytes * 1_000_000 / MIN_REWRITE_BYTES_PER_SECOND);
+        let mut paid_at = self.paid_at.lock();
+        paid_at.retain(|_, at| *at > now);
+        let at = paid_at.entry(user).or_insert(now);
+        let start = *at;
+        *at = start + cost;
+    }
+}
+
 /// The budget for rewrites, which all groups of a node share.
 pub(crate) struct RewriteBudget {
     store: Arc<Store>,
     rewritten_bytes: Slots,
+    rate: RewriteRateLimiter,
     /// The size of the commands of parked proposals.
     parked_bytes: Slots,
     /// The transaction across shards whose prepare was charged most recently.
@@ -91,6 +128,7 @@ impl RewriteBudget {
         Arc::new(RewriteBudget {
             store: Arc::clone(store),
             rewritten_bytes: Slots::default(),
+            rate: RewriteRateLimiter::default(),
             parked_bytes: Slots::default(),
             last_transaction: Mutex::default(),
         })
@@ -104,10 +142,15 @@ impl RewriteBudget {
         bytes: usize,
         limit: usize,
         prepared: Option<TransactionId>,
+        now: Moment,
     ) -> RewriteDecision {
         let mut last_transaction = self.last_transaction.lock();
         let charge = match limit {
-            0 => None,
+            0 if !self.rate.allows(user, now) => None,
+            0 => self
+                .rewritten_bytes
+                .acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES)
+                .inspect(|_| self.rate.charge(user, bytes, now)),
             _ => self.rewritten_bytes.acquire_with_overdraft(user, bytes, limit),
         };
         match charge {
@@ -165,6 +208,8 @@ pub(super) struct RewriteAdmission {
     budget: Arc<RewriteBudget>,
     /// The [`rewrite_limit`] when the latest proposal arrived.
     pub(super) limit: usize,
+    /// The time at which the latest proposal arrived.
+    pub(super) last_arrival: Moment,
     /// The charges of the unapplied entries.
     charges: BTreeMap<LogIndex, Slot>,
     growth: ValueGrowth,
@@ -178,11 +223,17 @@ impl RewriteAdmission {
         RewriteAdmission {
             budget,
             limit: MAX_REWRITE_BYTES,
+            last_arrival: Moment::default(),
             charges: BTreeMap::new(),
             growth: ValueGrowth::default(),
             parked: VecDeque::new(),
             is_fetching: false,
         }
+    }
+
+    /// Returns the node's rate limiter for rewrites.
+    pub(super) fn rate(&self) -> &RewriteRateLimiter {
+        &self.budget.rate
     }
 
     /// Holds `charge` until the entry at `index` is applied.
@@ -282,7 +333,13 @@ impl GroupReplica {
             return RewriteDecision::Park(keys);
         }
         let user = rewrites.charged_user(ticket.user);
-        budget.charge(user, bytes, limit, rewrites.prepared_transaction())
+        budget.charge(
+            user,
+            bytes,
+            limit,
+            rewrites.prepared_transaction(),
+            self.rewrites.last_arrival,
+        )
     }
 
     /// Returns what `command` rewrites, or `None` if this replica does not lead a shard or the
@@ -398,4 +455,21 @@ fn read_sizes(
         total += sizes[key];
     }
     total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_rewrite_delays_only_the_next_rewrite_of_its_user() {
+        let rate = RewriteRateLimiter::default();
+        let start = Moment::default();
+        rate.charge(UserId(1), 5 << 10, start);
+        assert!(rate.allows(UserId(1), start), "a small burst is allowed");
+        rate.charge(UserId(1), 1 << 20, start);
+        assert!(rate.allows(UserId(2), start));
+        assert!(!rate.allows(UserId(1), start + Duration::from_secs(7)));
+        assert!(rate.allows(UserId(1), start + Duration::from_secs(8)));
+    }
 }

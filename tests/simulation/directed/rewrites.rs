@@ -22,7 +22,7 @@ use crate::directed::failover::{append, count_appends, find_leader, options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::write_pacing::metric;
 use crate::requests::{NodeClient, RequestError};
-use crate::run::start_initial_nodes;
+use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong::KEYSPACE;
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
 
@@ -170,4 +170,45 @@ fn sustained_redis_appends_to_large_values_do_not_stop_small_writes() {
     assert_detects_planted_bug(PlantedBug::RewritesNotCharged, async || {
         sustained_rewrites_leave_capacity(true).await
     });
+}
+
+/// Raises the followers' pressure with plain writes. Returns whether an append to a large value is
+/// then served.
+async fn rewrite_is_served_under_pressure(uses_redis: bool) -> bool {
+    let rng = SimRng::new(1);
+    let cluster = Cluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
+    *cluster.max_memtable_bytes.lock() = 8 << 20;
+    start_initial_nodes(&cluster).await;
+    let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
+    create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+    cluster.scheduler.sleep(Duration::from_secs(30)).await;
+    let first = Key::from("large-0");
+    let leader = find_leader(&cluster, group_of(&cluster, &first), &[0, 1, 2]).await;
+    let leader = leader.expect("the shard has a leader");
+    let node = cluster.session(leader).expect("node is running").node;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    for follower in followers {
+        cluster.set_engine_speed(follower, 10_000);
+    }
+    let is_behind =
+        |machine: &usize| metric(&cluster, *machine, "coterie_write_pressure_ratio ") > 0.6;
+    let value = Bytes::from(vec![7; 64 << 10]);
+    for number in (0..1000).take_while(|_| !followers.iter().all(is_behind)) {
+        let key = Key::from(format!("large-{number}"));
+        node.put(key, value.clone(), options()).await.expect("the write is paced");
+    }
+    cluster.scheduler.sleep(Duration::from_millis(500)).await;
+    assert!(followers.iter().all(is_behind));
+    let is_served = append_once(&cluster, leader, &first, uses_redis).await;
+    cluster.shut_down();
+    is_served
+}
+
+#[test]
+fn plain_writes_do_not_starve_appends_to_large_values() {
+    for uses_redis in [false, true] {
+        run_in_virtual_time(async move {
+            assert!(rewrite_is_served_under_pressure(uses_redis).await, "Redis: {uses_redis}");
+        });
+    }
 }
