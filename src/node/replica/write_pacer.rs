@@ -18,7 +18,7 @@ use coterie_core::message::Message;
 use coterie_core::types::{KeyspaceId, Moment, NodeId};
 use coterie_net::transport::Transport;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::replica::LocalNode;
 use crate::replica::committer::Committer;
@@ -54,6 +54,8 @@ pub(crate) struct WritePacer {
     controller: Mutex<WriteController<oneshot::Sender<()>>>,
     /// Whether the controller was busy at the last release. Writes read this without a lock.
     is_active: AtomicBool,
+    is_draining: AtomicBool,
+    drain_started: Notify,
     next_rejection_warning: Mutex<Moment>,
 }
 
@@ -70,6 +72,8 @@ impl WritePacer {
             topology: Arc::clone(topology),
             controller: Mutex::default(),
             is_active: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+            drain_started: Notify::new(),
             next_rejection_warning: Mutex::default(),
         }
     }
@@ -92,6 +96,17 @@ impl WritePacer {
             .collect()
     }
 
+    /// Stops or resumes the pacing of client writes, when a drain starts or ends.
+    ///
+    /// A drained node accepts only the rest of the Redis pipelines that have partly taken effect. If
+    /// these were delayed until the node stops, their clients would send them again.
+    pub(crate) fn set_draining(&self, is_draining: bool) {
+        self.is_draining.store(is_draining, Ordering::SeqCst);
+        if is_draining {
+            self.drain_started.notify_waiters();
+        }
+    }
+
     /// Handles a peer's report of its pressure.
     pub(crate) fn on_report(&self, from: NodeId, pressure: WritePressure, now: Moment) {
         self.controller.lock().on_report(from, pressure, now);
@@ -107,6 +122,11 @@ impl WritePacer {
         write: PacedWrite,
         max_wait: Duration,
     ) -> Result<(), RequestError> {
+        // This is created before the check, so that it cannot miss the start of a drain.
+        let drain_started = self.drain_started.notified();
+        if self.is_draining.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         let env = &self.committer.env;
         let now = env.now();
         let Some(released) = self.submit(write, now) else { return Ok(()) };
@@ -117,6 +137,7 @@ impl WritePacer {
         let is_released = tokio::select! { biased;
             _ = released => env.now() <= now + max_wait * 3 / 2,
             () = env.sleep_until(now + max_wait) => false,
+            () = drain_started => true,
         };
         if is_released { Ok(()) } else { Err(self.reject_write(max_wait)) }
     }

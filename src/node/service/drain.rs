@@ -143,6 +143,7 @@ impl DrainService {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
             self.clients.draining.store(is_drained, Ordering::Relaxed);
             self.watches.registry().set_closed(is_drained);
+            attached.write_pacer.set_draining(is_drained);
         });
     }
 
