@@ -79,7 +79,8 @@ pub(crate) async fn run_status(
     } else {
         out.print_result(|| overview_json(&overview), || format_cluster_status(&overview, false))?;
     }
-    // The overview decides, because the node's own report omits leaders that only its peers reach.
+    // Take availability from the cluster overview, because the node's own report omits leaders that
+    // only its peers can reach.
     if report.is_ready() && overview.is_fully_available() {
         return Ok(());
     }

@@ -88,8 +88,8 @@ mod tests {
         }
     }
 
-    /// Polls a task once, whose future wakes itself in its first `self_wakes` polls. Returns how
-    /// often the future was polled, and how often the task was woken.
+    /// Performs one poll of a task whose future wakes itself in its first `self_wakes` polls.
+    /// Returns how often the future was polled, and how often the task was woken.
     fn count_polls_and_task_wakes(self_wakes: usize) -> (usize, usize) {
         let polls = Cell::new(0);
         let future = poll_fn(|context| {

@@ -42,7 +42,7 @@ impl Abandonment {
     /// Records the end of the client's input. `silence` is how long the client was idle before it.
     pub(crate) fn on_end_of_input(&self, node: &Node, silence: Duration) {
         plant!(AbandonedRequestRetried, return);
-        // Every later batch finds the end of the input again.
+        // Every later batch also reaches the end of the input, and reports the close again.
         if self.has_input_ended.swap(true, Ordering::Relaxed) {
             return;
         }

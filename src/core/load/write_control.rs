@@ -24,7 +24,8 @@ use crate::types::{KeyspaceId, Moment, NodeId, ReplicaList};
 /// The rate of one queue at half of the full pressure, in bytes per second.
 const RATE_AT_HALF_PRESSURE: u64 = 512 << 10;
 
-/// How much unused time a queue may make up for, so that late timers do not lower its rate.
+/// How far a queue may catch up after it falls behind its schedule, so that late timers do not
+/// lower its rate.
 const MAX_BURST: Duration = Duration::from_millis(20);
 
 /// How long a node's pressure is remembered without a new report.
@@ -155,7 +156,7 @@ struct ReleasedWrite {
 
 /// Spaces out the writes of one queue.
 ///
-/// The size of a write delays the next write instead of itself, so that a large write is never
+/// The delay for a write's size is imposed on the next write, so that a large write is never
 /// starved. The remaining delay shrinks if the pressure falls, so that writers never wait for an
 /// idle engine.
 #[derive(Debug, Default)]

@@ -14,8 +14,8 @@ use crate::shard::machine::StateMachine;
 use crate::shard::procedure::rows::Table;
 use crate::types::{Key, LogIndex};
 
-/// The cached replies of a session count only beyond this size. A full window of replies without
-/// values is smaller.
+/// The cached replies of a session are charged only for their size above this limit. A session
+/// whose replies contain no values stays below it.
 const UNCOUNTED_SESSION_BYTES: usize = 16 << 10;
 
 /// The size of the value of each key, in bytes. It is 0 for a key that has no value.
@@ -30,7 +30,7 @@ pub struct Rewrites {
     own_bytes: usize,
     /// The number of further rows that contain each written value.
     extra_rows: usize,
-    /// The counted size of the session's row, which every command of the session stores again.
+    /// The charged size of the session's row, which every command of the session stores again.
     session_bytes: usize,
     max_value_bytes: usize,
     /// The owner of the transaction, if the command commits one across shards.

@@ -54,8 +54,9 @@ impl HangDetector {
         }
     }
 
-    /// Shows that an idle node is running. The first tick enables the detector, and from then on
-    /// ticks must be much more frequent than `MIN_HANG_TIME`.
+    /// Records that the node is running, so that idle time is not mistaken for a hang. The first
+    /// tick enables the detector, and from then on ticks must be much more frequent than
+    /// `MIN_HANG_TIME`.
     pub(crate) fn tick(&self, now: Moment) {
         self.record_call(now);
         self.last_call.store(now.0, Ordering::Release);
@@ -89,7 +90,7 @@ impl HangDetector {
         if gap >= MIN_LONG_HANG_TIME {
             self.last_long_hang.fetch_max(now.0, Ordering::Relaxed);
         }
-        // This comes last, so that a thread that sees the new call also sees the hang.
+        // Record the call last, so that a thread that sees it also sees the hang.
         if gap >= RESOLUTION {
             self.last_call.store(now.0, Ordering::Release);
         }

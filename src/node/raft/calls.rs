@@ -114,8 +114,9 @@ pub(super) struct LeaderCalls {
     pub(super) scheduler: CallScheduler<CallOrigin, HeldProposal>,
     /// A running turn takes these, and returns them unless it is discarded.
     pub(super) tombstone_runs: ShardTombstoneRuns,
-    /// The rows that applied entries have written during the running turn. They are removed from the
-    /// tombstone runs when the turn returns those. The limit on unapplied turns bounds this list.
+    /// The rows that applied entries have written during the running turn. When the turn finishes
+    /// and returns the tombstone runs, these rows are removed from the runs. The limit on unapplied
+    /// turns bounds this list.
     written_during_turn: Vec<(Table, Key)>,
     /// Whether a call that reclaims garbage is queued or running.
     pub(super) is_reclaiming: bool,

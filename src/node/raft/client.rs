@@ -63,7 +63,8 @@ const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// attempt fails the request with an unknown outcome, which a brief stall should not cause.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The lowest bandwidth at which a non-idempotent attempt is not abandoned because of its own size.
+/// The lowest link bandwidth that is assumed when estimating how long a non-idempotent request
+/// takes to transmit. On a slower link, a large request may be abandoned.
 const MIN_LINK_BYTES_PER_SECOND: u64 = 32 << 10;
 
 /// A call fails once this many leaders have disconnected while executing it. The call itself may

@@ -249,7 +249,7 @@ impl GroupReplica {
         self.hold_or_append_proposal(command, requester, ProposalTicket::new(user, share))
     }
 
-    /// Like [`GroupReplica::propose`], for a command that already has its user's share.
+    /// Like [`GroupReplica::propose`], for a command that is already charged to its user.
     pub(super) fn hold_or_append_proposal(
         &mut self,
         command: Bytes,

@@ -6,9 +6,9 @@
 //!
 //! A value that cannot be read without blocking counts as a value of the maximum size while the
 //! budget has ample capacity. Otherwise the proposal is *parked* until the size has been fetched.
-//! Other proposals pass a parked one. That is safe, because requests that are in flight together
-//! have no defined order: a pipeline starts a write only when the previous write of the key has
-//! finished. See decision 0111.
+//! Other proposals may overtake a parked one. That is safe, because requests that are in flight
+//! together have no defined order: a pipeline starts a write only when the previous write of the
+//! key has finished. See decision 0111.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -342,8 +342,8 @@ impl GroupReplica {
         )
     }
 
-    /// Returns what `command` rewrites, or `None` if this replica does not lead a shard or the
-    /// command is malformed.
+    /// Returns the data that `command` rewrites, or `None` if this replica does not lead a shard or
+    /// the command is malformed.
     fn rewrites_of(&self, command: &Bytes) -> Option<Rewrites> {
         match &self.machine {
             GroupStateMachine::Strong(machine) if self.raft.is_leader() => {

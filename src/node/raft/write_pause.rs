@@ -55,7 +55,7 @@ impl WritePause {
         self.is_active = false;
         let mut held = std::mem::take(&mut self.held);
         held.retain(|event| !requester_of(event).is_some_and(Requester::has_stopped_waiting));
-        // Turns end last, because a held call may cancel one of their calls.
+        // Deliver finished turns last, because a held request may cancel one of their calls.
         held.sort_by_key(|event| matches!(event, DriverEvent::TurnFinished(_)));
         events.append(&mut held);
         true
@@ -81,7 +81,7 @@ fn may_append_write(event: &DriverEvent) -> bool {
             *group != GroupId::SYSTEM && is_cancellable(request)
         }
         DriverEvent::TurnFinished(_) => true,
-        // The sizes release the parked proposals.
+        // Fetched value sizes let parked proposals enter the log.
         DriverEvent::Fetched(fetched) => matches!(fetched.data, FetchedData::Sizes(..)),
         _ => false,
     }

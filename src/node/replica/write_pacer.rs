@@ -33,7 +33,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// The pressure above which a node logs a warning. Lower pressure is common after a burst of writes.
 const WARNING_PRESSURE_RATIO: f64 = 0.25;
 
-/// The pressure from which a node counts as far behind. Writes that pacing undercharges stop there.
+/// The pressure at which a node counts as far behind. Leaders then reject short commands that write
+/// large values, because pacing charges only the size of a request.
 const FAR_BEHIND_PRESSURE_RATIO: f64 = 0.5;
 
 /// The minimum interval between two warnings of the same kind.
@@ -196,7 +197,7 @@ impl WritePacer {
         RequestError::Overloaded { limit, max: waited.as_millis() as usize }
     }
 
-    /// Reports this node's pressure and releases waiting writes, until the task is canceled.
+    /// Reports this node's pressure and releases waiting writes, until the task is cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
         let env = &self.committer.env;
         let mut reported = WritePressure::NONE;

@@ -41,8 +41,8 @@ pub struct ProcedureCall {
     pub max_wait: Duration,
     /// The keyspace, the caller and the timeout.
     pub options: RequestOptions,
-    /// Cancels a call that may write when it is set. Unlike dropping the call, this still returns
-    /// and records the reply if the call has taken effect. That reply must not be empty.
+    /// Setting this signal cancels a call that may write. Unlike dropping the call, this still
+    /// returns and records the reply if the call has taken effect. That reply must not be empty.
     pub cancellation: Option<Arc<SetOnce<()>>>,
 }
 

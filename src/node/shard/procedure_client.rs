@@ -61,8 +61,8 @@ pub(crate) struct ShardCall {
     pub(crate) max_wait: Duration,
     /// How long the call may take, in addition to `max_wait`.
     pub(crate) timeout: Duration,
-    /// Cancels the call when it is set. Unlike dropping the call, this still returns the reply if
-    /// the call has taken effect. The call must have a session, and its reply must not be empty.
+    /// Setting this signal cancels the call. Unlike dropping the call, this still returns the reply
+    /// if the call has taken effect. The call must have a session, and its reply must not be empty.
     pub(crate) cancellation: Option<Arc<SetOnce<()>>>,
 }
 

@@ -75,7 +75,8 @@ fn find_due_targets(
         let location = target.group.location_of(target.keyspace);
         let Some(summary) = local.store.tombstone_summary(location) else {
             // After a restart, the verification scan reports the tombstones of keys and elements to
-            // the store. It does not read the sessions, so only a sweep finds theirs.
+            // the store. It does not read the sessions, so only a sweep finds the tombstones of
+            // sessions.
             return target.keyspace == KeyspaceId::SESSIONS;
         };
         let TombstoneSummary { count, oldest: Some(oldest) } = summary else { return false };

@@ -231,8 +231,8 @@ fn large_writes_complete_over_slow_links() {
     });
 }
 
-/// Regression test: the first large write on a slow link made the leader silent, and was abandoned
-/// because a relay was available. Without a session, its outcome was unknown.
+/// Regression test: the first large write on a slow link made the leader appear silent, and was
+/// abandoned because a relay was available. Without a session, its outcome was unknown.
 #[test]
 fn large_write_without_a_session_completes_over_a_slow_link() {
     const VALUE_BYTES: usize = 64 << 10;

@@ -283,7 +283,7 @@ impl<R, P> CallScheduler<R, P> {
     /// Records that the entries of a turn were appended after `base`, up to `last`.
     ///
     /// The waiters of the written keys are woken now. The next turn can see the writes before they
-    /// are applied, and its new calls must not take what the waiters have waited for.
+    /// are applied, so its new calls could otherwise consume the values before the waiters do.
     pub fn on_turn_appended(
         &mut self,
         effects: TurnEffects,

@@ -50,7 +50,7 @@ const MAX_TURN_TIME_MS: u64 = 50;
 /// therefore write only this many bytes for each byte of input, plus [`UNPACED_WRITE_BYTES`].
 const MAX_WRITE_AMPLIFICATION: usize = 256;
 
-/// The cost of the writes that any call may have while storage is behind.
+/// The number of bytes that any call may write while storage is behind, regardless of its input.
 const UNPACED_WRITE_BYTES: usize = 32 << 10;
 
 /// A call that is part of a turn.
