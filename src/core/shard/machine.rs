@@ -476,7 +476,16 @@ impl StateMachine {
         let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
         let members = MemberRows::default();
-        TxnExecution { rows, revision, watermark, time, max_value_bytes, keys, members }
+        TxnExecution {
+            rows,
+            revision,
+            watermark,
+            time,
+            max_value_bytes,
+            keys,
+            cached_bytes: 0,
+            members,
+        }
     }
 
     /// Adds the row of a user key or an element to `changed` and to the digests. Also adds a garbage
@@ -588,6 +597,8 @@ struct TxnExecution<'a, R> {
     time: ConfirmedTime,
     max_value_bytes: u64,
     keys: KeyStates<'a>,
+    /// The total size of the values that are cached in `keys`.
+    cached_bytes: u64,
     members: MemberRows,
 }
 
@@ -602,6 +613,10 @@ struct KeyState<'a> {
     /// The buffered write. A set that an update left unchanged is also buffered, but with its old
     /// revision.
     written: Option<StoredValue>,
+    /// Whether several operations use the key.
+    is_repeated: bool,
+    /// The stored value of a repeated key, once it has been read.
+    cached: Option<StoredValue>,
 }
 
 impl KeyState<'_> {
@@ -610,10 +625,14 @@ impl KeyState<'_> {
         let replaced = ReplacedValue::default();
         let mut keys = KeyStates::with_capacity(ops.len());
         for op in ops {
-            keys.push(KeyState { id: (op.keyspace, &op.key), replaced, written: None });
+            let id = (op.keyspace, &op.key);
+            keys.push(KeyState { id, replaced, written: None, is_repeated: false, cached: None });
         }
         keys.sort_unstable_by(|a, b| a.id.cmp(&b.id));
-        keys.dedup_by(|a, b| a.id == b.id);
+        keys.dedup_by(|next, kept| {
+            kept.is_repeated |= next.id == kept.id;
+            next.id == kept.id
+        });
         keys
     }
 }
@@ -651,7 +670,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let written = self.keys.iter().filter_map(|state| state.written.as_ref());
         let revision = written.clone().map(|stored| stored.modified).max().unwrap_or(self.revision);
         let members = self.members.into_changed_rows(written, self.revision);
-        for KeyState { id: (keyspace, key), replaced, written } in self.keys {
+        for KeyState { id: (keyspace, key), replaced, written, .. } in self.keys {
             if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
                 let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
                 write(row, replaced);
@@ -677,7 +696,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         plant!(EarlierOperationsInvisible, let buffered = None);
         let before = match buffered {
             Some(stored) => Some(stored.clone()),
-            None => self.rows.stored_value(op.keyspace, &op.key)?.inspect(|stored| {
+            None => self.read_stored(slot)?.inspect(|stored| {
                 // This hashes the whole value, and only a write needs the result. A read-only
                 // action writes only if the value has expired.
                 if !op.action.is_read_only() || !stored.is_live_at(self.time.reached_ms) {
@@ -689,6 +708,24 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
             self.members.load(update, before, self.revision, self.rows)?;
         }
         Ok(self.apply_op(op_index, &op.action, slot, before))
+    }
+
+    /// Returns the stored value of `self.keys[slot]`. A repeated key is read only once, unless the
+    /// cached values would take more memory than the largest reply.
+    fn read_stored(&mut self, slot: usize) -> Result<Option<StoredValue>, R::Error> {
+        let state = &mut self.keys[slot];
+        if state.cached.is_some() {
+            return Ok(state.cached.clone());
+        }
+        let (keyspace, key) = state.id;
+        let stored = self.rows.stored_value(keyspace, key)?;
+        let value = stored.as_ref().and_then(|stored| stored.value.as_ref());
+        let cached_bytes = self.cached_bytes + value.map_or(0, |value| value.len() as u64);
+        if state.is_repeated && cached_bytes <= MAX_TXN_RESULT_BYTES {
+            state.cached.clone_from(&stored);
+            self.cached_bytes = cached_bytes;
+        }
+        Ok(stored)
     }
 
     /// Executes one operation against the key's stored state, and buffers the write in

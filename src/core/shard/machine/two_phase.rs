@@ -97,10 +97,14 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
         let mut locks = BTreeMap::<Key, KeyLock>::new();
         for op in ops {
+            let is_exclusive = !op.action.is_read_only();
+            if let Some(lock) = locks.get_mut(&op.key) {
+                lock.is_exclusive |= is_exclusive;
+                continue;
+            }
             let stored = self.rows.stored_value(op.keyspace, &op.key)?.unwrap_or_default();
             let expires_at = stored.expires_at.filter(|_| stored.is_live_at(self.time_ms));
-            let lock = KeyLock { is_exclusive: false, expires_at };
-            locks.entry(op.key.clone()).or_insert(lock).is_exclusive |= !op.action.is_read_only();
+            locks.insert(op.key.clone(), KeyLock { is_exclusive, expires_at });
         }
         // Reading a key whose value has expired produces a tombstone. Write that tombstone now. If
         // it were deferred until the commit, every transaction that shares the lock would write it
