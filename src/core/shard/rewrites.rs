@@ -1,10 +1,10 @@
-//! Estimates how much data a command writes in addition to the data that it carries.
+//! Estimates how much data a command reads and writes in addition to the data that it carries.
 //!
 //! An append or a TTL change stores the whole value again, so a short command can cause megabytes
 //! of work on every replica. Replicas cannot reject a committed entry, so the leader must admit the
 //! command by that work. The estimate never affects the outcome of a command. See decision 0111.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::load::shares::UserId;
 use crate::raft::entry::{Entry, Payload};
@@ -21,11 +21,13 @@ const UNCOUNTED_SESSION_BYTES: usize = 16 << 10;
 /// The size of the value of each key, in bytes. It is 0 for a key that has no value.
 pub type ValueSizes = BTreeMap<Key, usize>;
 
-/// The existing data that a command copies when it is applied.
+/// The existing data that a command copies or reads when it is applied.
 #[derive(Debug, Default)]
 pub struct Rewrites {
     /// How often the command copies the stored value of each key.
     stored_copies: BTreeMap<Key, usize>,
+    /// The other keys of a command with several keys. Every action reads its key's stored value.
+    read_keys: BTreeSet<Key>,
     /// The size of the copies of data that earlier operations of the same command have written.
     own_bytes: usize,
     /// The number of further rows that contain each written value.
@@ -49,14 +51,15 @@ struct WrittenValue {
 }
 
 impl Rewrites {
-    /// Finds the data that `command` copies in the shard of `machine`.
+    /// Finds the data that `command` copies or reads in the shard of `machine`.
     pub fn new(command: &Command, machine: &StateMachine) -> Rewrites {
         let reply_bytes = command.session.map_or(0, |tag| machine.cached_reply_bytes(tag));
         let session_bytes = reply_bytes.saturating_sub(UNCOUNTED_SESSION_BYTES);
         let ops = command.operation.ops();
         let may_copy = session_bytes > 0 || ops.iter().any(|op| keeps_value(&op.action));
+        let has_several_keys = ops.iter().skip(1).any(|op| op.key != ops[0].key);
         // A duplicate is not executed. Rejecting it would hide the outcome of the original.
-        if !may_copy || machine.is_duplicate(command) {
+        if !(may_copy || has_several_keys) || machine.is_duplicate(command) {
             return Rewrites::default();
         }
         let mut rewrites = Rewrites {
@@ -80,6 +83,10 @@ impl Rewrites {
             }
         }
         rewrites.count_copies(ops);
+        if has_several_keys {
+            let read = ops.iter().filter(|op| !rewrites.stored_copies.contains_key(&op.key));
+            rewrites.read_keys = read.map(|op| op.key.clone()).collect();
+        }
         rewrites
     }
 
@@ -104,16 +111,26 @@ impl Rewrites {
         }
     }
 
-    /// Returns the keys whose stored values the command copies.
+    /// Returns the distinct keys whose stored values the command copies or reads.
     pub fn keys(&self) -> Vec<Key> {
-        self.stored_copies.keys().cloned().collect()
+        self.stored_copies.keys().chain(&self.read_keys).cloned().collect()
+    }
+
+    /// Returns the size of the stored values that the command reads without copying them, or 0 if
+    /// it has only one key. A key that is missing from `sizes` counts as a value of the maximum size.
+    pub fn read_bytes(&self, sizes: &ValueSizes) -> usize {
+        self.read_keys.iter().map(|key| self.size_of(key, sizes)).sum()
+    }
+
+    fn size_of(&self, key: &Key, sizes: &ValueSizes) -> usize {
+        sizes.get(key).copied().unwrap_or(self.max_value_bytes)
     }
 
     /// Returns the number of bytes that the command copies. A key that is missing from `sizes`
     /// counts as a value of the maximum size.
     pub fn bytes(&self, sizes: &ValueSizes) -> usize {
-        let size_of = |key: &Key| sizes.get(key).copied().unwrap_or(self.max_value_bytes);
-        let stored: usize = self.stored_copies.iter().map(|(key, n)| size_of(key) * n).sum();
+        let stored: usize =
+            self.stored_copies.iter().map(|(key, n)| self.size_of(key, sizes) * n).sum();
         (stored + self.own_bytes) * (1 + self.extra_rows) + self.session_bytes
     }
 
@@ -287,6 +304,28 @@ mod tests {
             let bytes = |has_feed| Rewrites::new(&command, &new_machine(has_feed)).bytes(&sizes);
             assert_eq!(bytes(false), expected, "{command:?}");
             assert_eq!(bytes(true), 2 * expected, "{command:?}");
+        }
+    }
+
+    #[test]
+    fn reads_count_once_per_key_in_commands_with_several_keys() {
+        let sizes = ValueSizes::from([(Key::from("a"), 100), (Key::from("b"), 20)]);
+        let cases = [
+            (vec![("a", Action::Read), ("a", put(1))], 0),
+            (vec![("a", Action::Read), ("b", Action::Delete), ("a", Action::Read)], 120),
+            (vec![("a", append(1)), ("b", put(1))], 20),
+            (vec![("a", Action::Read), ("unknown", Action::Read)], 5100),
+        ];
+        for (ops, expected) in cases {
+            let to_op = |(key, action): (&'static str, Action)| TxnOp {
+                keyspace: KEYSPACE,
+                key: Key::from(key),
+                action,
+            };
+            let operation = Operation::Write(ops.into_iter().map(to_op).collect());
+            let command = Command { max_value_bytes: 5000, ..Command::new(operation) };
+            let rewrites = Rewrites::new(&command, &new_machine(false));
+            assert_eq!(rewrites.read_bytes(&sizes), expected, "{command:?}");
         }
     }
 

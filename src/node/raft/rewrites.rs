@@ -4,6 +4,9 @@
 //! the command if the user's share of the node's budget is used up. This happens just before the
 //! command enters the log, so that the sizes of the values can account for all earlier entries.
 //!
+//! The values that a command with several keys only reads are charged in the same way. They have
+//! their own limit, which does not depend on the write pressure.
+//!
 //! A value that cannot be read without blocking counts as a value of the maximum size while the
 //! budget has ample capacity. Otherwise the proposal is *parked* until the size has been fetched.
 //! Other proposals may overtake a parked one. That is safe, because requests that are in flight
@@ -44,8 +47,15 @@ const MAX_REWRITE_BYTES: usize = 16 << 20;
 /// rewrites of the same user are rejected.
 const MAX_UNCHARGED_BYTES: usize = 4 << 10;
 
-/// The values of a command are read from the storage engine only until they reach this size. A
-/// rejected command therefore costs about as much as one read of a large value.
+/// The limit on the data that unapplied entries only read, in all shards that a node leads. A fetch
+/// stops reading a command's values at this size, because a larger command is charged no more.
+const MAX_READ_BYTES: usize = 16 << 20;
+
+/// A command that reads at most this much is not charged. A command with one key can read as much.
+const MAX_UNCHARGED_READ_BYTES: usize = 1 << 20;
+
+/// The driver reads the values of a command from the storage engine only until they reach this
+/// size. The rest is left to a fetch.
 const MAX_MEASURED_BYTES: usize = 1 << 20;
 
 /// Maximum number of parked proposals whose sizes are fetched together.
@@ -112,10 +122,18 @@ impl RewriteRateLimiter {
     }
 }
 
+/// The work that a command is charged for. An amount is `None` if it is too small to be charged.
+#[derive(Clone, Copy)]
+struct Cost {
+    rewritten_bytes: Option<usize>,
+    read_bytes: Option<usize>,
+}
+
 /// The budget for rewrites, which all groups of a node share.
 pub(crate) struct RewriteBudget {
     store: Arc<Store>,
     rewritten_bytes: Slots,
+    read_bytes: Slots,
     rate: RewriteRateLimiter,
     /// The size of the commands of parked proposals.
     parked_bytes: Slots,
@@ -128,40 +146,63 @@ impl RewriteBudget {
         Arc::new(RewriteBudget {
             store: Arc::clone(store),
             rewritten_bytes: Slots::default(),
+            read_bytes: Slots::default(),
             rate: RewriteRateLimiter::default(),
             parked_bytes: Slots::default(),
             last_transaction: Mutex::default(),
         })
     }
 
-    /// Charges `bytes` to `user`'s share of `limit`, or rejects the command. `prepared` is the
-    /// transaction across shards that the command prepares, if any.
+    /// Charges `cost` to `user`, or returns `None` if a share that it needs is used up. `limit` is
+    /// the [`rewrite_limit`].
+    fn acquire(&self, user: UserId, cost: Cost, limit: usize, now: Moment) -> Option<Vec<Slot>> {
+        let mut charge = Vec::new();
+        if let Some(bytes) = cost.read_bytes {
+            charge.push(self.read_bytes.acquire_with_overdraft(user, bytes, MAX_READ_BYTES)?);
+        }
+        if let Some(bytes) = cost.rewritten_bytes {
+            let slot = match limit {
+                0 if !self.rate.allows(user, now) => None,
+                0 => self
+                    .rewritten_bytes
+                    .acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES)
+                    .inspect(|_| self.rate.charge(user, bytes, now)),
+                _ => self.rewritten_bytes.acquire_with_overdraft(user, bytes, limit),
+            };
+            charge.push(slot?);
+        }
+        Some(charge)
+    }
+
+    /// Returns whether `cost` leaves the budget at most half full. That is below a user's share, so
+    /// overestimates alone cause no rejection.
+    fn has_ample_capacity(&self, cost: Cost, limit: usize) -> bool {
+        cost.rewritten_bytes.is_none_or(|bytes| self.rewritten_bytes.used() + bytes <= limit / 2)
+            && cost
+                .read_bytes
+                .is_none_or(|bytes| self.read_bytes.used() + bytes <= MAX_READ_BYTES / 2)
+    }
+
+    /// Charges `cost` to `user`, or rejects the command. `prepared` is the transaction across
+    /// shards that the command prepares, if any.
     fn charge(
         &self,
         user: UserId,
-        bytes: usize,
+        cost: Cost,
         limit: usize,
         prepared: Option<TransactionId>,
         now: Moment,
     ) -> RewriteDecision {
         let mut last_transaction = self.last_transaction.lock();
-        let charge = match limit {
-            0 if !self.rate.allows(user, now) => None,
-            0 => self
-                .rewritten_bytes
-                .acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES)
-                .inspect(|_| self.rate.charge(user, bytes, now)),
-            _ => self.rewritten_bytes.acquire_with_overdraft(user, bytes, limit),
-        };
-        match charge {
+        match self.acquire(user, cost, limit, now) {
             Some(charge) => {
                 *last_transaction = prepared.or(*last_transaction);
-                RewriteDecision::Admit(Some(charge))
+                RewriteDecision::Admit(charge)
             }
             // A transaction sends all of its prepares at once. If the first ones could cause the
             // rejection of the others, a large transaction would fail even on an idle node.
             None if prepared.is_some() && prepared == *last_transaction => {
-                RewriteDecision::Admit(None)
+                RewriteDecision::Admit(Vec::new())
             }
             None => RewriteDecision::Reject,
         }
@@ -187,7 +228,7 @@ impl ProposalTicket {
 /// Whether a command may enter the log.
 pub(super) enum RewriteDecision {
     /// The command is admitted. Its charge, if any, must be held until the entry is applied.
-    Admit(Option<Slot>),
+    Admit(Vec<Slot>),
     /// The proposal must be parked until the sizes of these keys' values have been fetched.
     Park(Vec<Key>),
     Reject,
@@ -211,7 +252,7 @@ pub(super) struct RewriteAdmission {
     /// The time at which the latest proposal arrived.
     pub(super) last_arrival: Moment,
     /// The charges of the unapplied entries.
-    charges: BTreeMap<LogIndex, Slot>,
+    charges: BTreeMap<LogIndex, Vec<Slot>>,
     growth: ValueGrowth,
     /// The parked proposals, in arrival order.
     parked: VecDeque<ParkedProposal>,
@@ -237,8 +278,10 @@ impl RewriteAdmission {
     }
 
     /// Holds `charge` until the entry at `index` is applied.
-    pub(super) fn on_appended(&mut self, index: LogIndex, charge: Option<Slot>) {
-        self.charges.extend(charge.map(|charge| (index, charge)));
+    pub(super) fn on_appended(&mut self, index: LogIndex, charge: Vec<Slot>) {
+        if !charge.is_empty() {
+            self.charges.insert(index, charge);
+        }
     }
 
     /// Releases the charges of the entries up to `applied`.
@@ -307,35 +350,38 @@ impl GroupReplica {
         command: &Bytes,
         ticket: &ProposalTicket,
     ) -> RewriteDecision {
-        plant!(RewritesNotCharged, return RewriteDecision::Admit(None));
-        let Some(rewrites) = self.rewrites_of(command) else { return RewriteDecision::Admit(None) };
+        plant!(RewritesNotCharged, return RewriteDecision::Admit(Vec::new()));
+        let Some(rewrites) = self.rewrites_of(command) else {
+            return RewriteDecision::Admit(Vec::new());
+        };
         let keys = rewrites.keys();
         let store = &self.rewrites.budget.store;
         let mut sizes = self.sizes_in_overlay(&keys);
-        let measured_bytes = read_sizes(store, self.id, &keys, &mut sizes, |location, key| {
+        read_sizes(store, self.id, &keys, MAX_MEASURED_BYTES, &mut sizes, |location, key| {
             store.read_monotonic_nonblocking(location, key).ok().flatten()
         });
         for (key, size) in ticket.fetched_sizes.iter().flatten() {
             sizes.entry(key.clone()).or_insert(*size);
         }
         self.add_growth_to(&mut sizes);
-        let bytes = rewrites.bytes(&sizes);
-        if bytes <= MAX_UNCHARGED_BYTES {
-            return RewriteDecision::Admit(None);
+        let cost = Cost {
+            rewritten_bytes: Some(rewrites.bytes(&sizes)).filter(|it| *it > MAX_UNCHARGED_BYTES),
+            read_bytes: Some(rewrites.read_bytes(&sizes))
+                .filter(|it| *it > MAX_UNCHARGED_READ_BYTES),
+        };
+        if cost.rewritten_bytes.is_none() && cost.read_bytes.is_none() {
+            return RewriteDecision::Admit(Vec::new());
         }
         let budget = &self.rewrites.budget;
-        let can_fetch = sizes.len() < keys.len()
-            && measured_bytes < MAX_MEASURED_BYTES
-            && ticket.fetched_sizes.is_none();
+        let can_fetch = sizes.len() < keys.len() && ticket.fetched_sizes.is_none();
         let limit = self.rewrites.limit;
-        // Half of the limit is below a user's share, so overestimates alone cause no rejection.
-        if can_fetch && budget.rewritten_bytes.used() + bytes > limit / 2 {
+        if can_fetch && !budget.has_ample_capacity(cost, limit) {
             return RewriteDecision::Park(keys);
         }
         let user = rewrites.charged_user(ticket.user);
         budget.charge(
             user,
-            bytes,
+            cost,
             limit,
             rewrites.prepared_transaction(),
             self.rewrites.last_arrival,
@@ -425,27 +471,28 @@ impl GroupReplica {
 pub(super) fn fetch_sizes(store: &Store, group: GroupId, commands: &[Vec<Key>]) -> ValueSizes {
     let mut sizes = ValueSizes::new();
     for keys in commands {
-        read_sizes(store, group, keys, &mut sizes, |location, key| {
+        read_sizes(store, group, keys, MAX_READ_BYTES, &mut sizes, |location, key| {
             store.read_monotonic(location, key).ok()
         });
     }
     sizes
 }
 
-/// Adds the missing sizes for the `keys` of one command to `sizes`, and returns the total of those
-/// that are known. `read` returns `None` if the row is not available.
+/// Adds the missing sizes for the `keys` of one command to `sizes`. Calls `read` only until the
+/// values reach `max_bytes`. `read` returns `None` if the row is not available.
 fn read_sizes(
     store: &Store,
     group: GroupId,
     keys: &[Key],
+    max_bytes: usize,
     sizes: &mut ValueSizes,
     read: impl Fn(KeyspacePartition, &Key) -> Option<Option<Record>>,
-) -> usize {
+) {
     let mut total = 0;
     for key in keys {
         if !sizes.contains_key(key) {
             let location = group.location_of(group.keyspace);
-            let row = match total < MAX_MEASURED_BYTES {
+            let row = match total < max_bytes {
                 true => read(location, key),
                 false => store.read_from_memtables(location, key).map(Some),
             };
@@ -454,7 +501,6 @@ fn read_sizes(
         }
         total += sizes[key];
     }
-    total
 }
 
 #[cfg(test)]

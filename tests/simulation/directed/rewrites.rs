@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
-use coterie_core::shard::command::Action;
+use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::Key;
@@ -82,6 +82,50 @@ async fn burst_of_rewrites_is_limited() -> bool {
 #[test]
 fn excess_rewrites_are_rejected_without_effect_and_small_appends_are_served() {
     assert_detects_planted_bug(PlantedBug::RewritesNotCharged, burst_of_rewrites_is_limited);
+}
+
+/// Sends 20 transactions that read 2 MiB each, followed by transactions over small values. Returns
+/// whether the leader has rejected the transactions that exceed its budget.
+async fn burst_of_reads_is_limited() -> bool {
+    let rng = SimRng::new(1);
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    start_initial_nodes(&cluster).await;
+    let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
+    create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let large: Vec<Key> = (0..8).map(|number| Key::from(format!("large-{number}"))).collect();
+    let small: Vec<Key> = (0..20).map(|number| Key::from(format!("small-{number}"))).collect();
+    let leader = find_leader(&cluster, group_of(&cluster, &large[0]), &[0, 1, 2]).await;
+    let node =
+        cluster.session(leader.expect("the shard has a leader")).expect("node is running").node;
+    for key in &large {
+        let value = Bytes::from(vec![7; VALUE_BYTES]);
+        node.put(key.clone(), value, options()).await.expect("there are no faults");
+    }
+
+    let check_all = |keys: &[Key], expect: Precondition| {
+        let check = |key: &Key| (key.clone(), Action::Check(expect.clone()));
+        let mut operations = vec![append(&Key::from("count"))];
+        operations.extend(keys.iter().map(check));
+        node.transact(operations, options())
+    };
+    let (large_checks, small_checks) = tokio::join!(
+        join_all((0..20).map(|_| check_all(&large, Precondition::Present))),
+        join_all((0..50).map(|_| check_all(&small, Precondition::Absent))),
+    );
+    assert!(small_checks.iter().all(Result::is_ok), "{small_checks:?}");
+    let accepted = large_checks.iter().filter(|result| result.is_ok()).count();
+    let rejected = large_checks
+        .iter()
+        .filter(|result| matches!(result, Err(RequestError::GroupOverloaded { .. })))
+        .count();
+    cluster.shut_down();
+    (1..=12).contains(&accepted) && accepted + rejected == large_checks.len()
+}
+
+#[test]
+fn excess_reads_of_large_values_are_rejected_and_small_transactions_are_served() {
+    assert_detects_planted_bug(PlantedBug::RewritesNotCharged, burst_of_reads_is_limited);
 }
 
 /// Appends to `key` with a Redis command or with a transaction.
