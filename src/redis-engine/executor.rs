@@ -53,11 +53,15 @@ impl Procedure for RedisProcedure {
     }
 
     fn may_be_slow(&self, input: &[u8]) -> bool {
-        Batch::is_plain(input, is_script) != Ok(true)
+        !matches!(Batch::count_plain_arguments(input, is_script), Ok(Some(_)))
+    }
+
+    fn width(&self, input: &[u8]) -> usize {
+        Batch::count_plain_arguments(input, is_script).ok().flatten().unwrap_or(0)
     }
 
     fn is_cheap(&self, input: &[u8]) -> bool {
-        Batch::is_plain(input, may_be_expensive) == Ok(true)
+        matches!(Batch::count_plain_arguments(input, may_be_expensive), Ok(Some(_)))
     }
 }
 

@@ -43,12 +43,13 @@ impl Batch {
         BATCH_FORMAT.decode(Reader::sharing(&input)).ok()
     }
 
-    /// Returns whether an encoded batch is short and has no transactions or excluded commands,
-    /// without allocating. `is_excluded` receives the name of each command.
-    pub(crate) fn is_plain(
+    /// Counts the arguments of an encoded batch without allocating. Returns `None` if the batch is
+    /// long, or has a transaction or an excluded command.
+    /// `is_excluded` receives the name of each command.
+    pub(crate) fn count_plain_arguments(
         input: &[u8],
         is_excluded: fn(&[u8]) -> bool,
-    ) -> Result<bool, DecodeError> {
+    ) -> Result<Option<usize>, DecodeError> {
         let field = BATCH_FORMAT.name;
         let mut reader = Reader::new(input);
         BATCH_FORMAT.read_version(&mut reader)?;
@@ -58,18 +59,18 @@ impl Batch {
         for _ in 0..reader.read_length(field)? {
             // The tag of `Unit::Command` is 0.
             if reader.read_byte(field)? != 0 {
-                return Ok(false);
+                return Ok(None);
             }
             let length = reader.read_length(field)?;
             argument_count = argument_count.saturating_add(length.max(1));
             if argument_count > MAX_PLAIN_ARGUMENTS || is_excluded(reader.read_slice(field)?) {
-                return Ok(false);
+                return Ok(None);
             }
             for _ in 1..length {
                 reader.read_slice(field)?;
             }
         }
-        Ok(true)
+        Ok(Some(argument_count))
     }
 }
 

@@ -1,5 +1,7 @@
 //! The commands that apply to keys of any type.
 
+use std::collections::BTreeSet;
+
 use coterie_core::cluster::access::Permission;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::shard::collection::header::CollectionHeader;
@@ -74,9 +76,20 @@ fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
 }
 
 fn exists(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    /// A value of this size is read only once, however often its key is named.
+    const LARGE_VALUE_BYTES: usize = 16 << 10;
+
+    let mut large_keys = BTreeSet::new();
     let mut count = 0;
-    for key in &arguments[1..] {
-        count += i64::from(context.transaction.get(&to_key(key))?.is_some());
+    for key in arguments[1..].iter().map(to_key) {
+        if large_keys.contains(&key) {
+            count += 1;
+        } else if let Some(value) = context.transaction.get(&key)? {
+            count += 1;
+            if value.bytes.len() >= LARGE_VALUE_BYTES {
+                large_keys.insert(key);
+            }
+        }
     }
     Ok(RespValue::Integer(count))
 }

@@ -57,6 +57,19 @@ fn only_scripts_transactions_and_long_batches_may_be_slow() {
 }
 
 #[test]
+fn width_of_a_batch_is_its_number_of_arguments() {
+    let input = Batch::encode_units(&commands(&["EXISTS a b c", "GET k"]), None, false);
+    assert_eq!(RedisProcedure.width(&input), 6);
+}
+
+#[test]
+fn exists_counts_each_mention_of_a_large_value() {
+    let mut database = TestDatabase::default();
+    database.check("SETRANGE k 19999 x", "20000");
+    database.check("EXISTS k missing k missing k", "3");
+}
+
+#[test]
 fn only_batches_of_simple_commands_are_cheap() {
     let cases = [
         (commands(&["GET k", "incr n", "SET k v EX 10"]), true),

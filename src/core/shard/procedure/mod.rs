@@ -57,6 +57,14 @@ pub trait Procedure: Send + Sync {
         false
     }
 
+    /// Returns the *width* of a plain call: an estimate of how many rows it names, or 0 if unknown.
+    ///
+    /// After a plain call has used up a turn, much narrower calls overtake the others. Like
+    /// [`may_be_slow`](Self::may_be_slow), this method must be fast and must not panic.
+    fn width(&self, _input: &[u8]) -> usize {
+        0
+    }
+
     /// Returns whether the call's work is proportional to its input and to the rows that it reads.
     ///
     /// The node may execute such a call on an async worker, within small limits on both. It calls
@@ -115,6 +123,11 @@ impl ProcedureRegistry {
     /// Returns whether a call to the procedure `id` [may be slow](Procedure::may_be_slow).
     pub fn may_be_slow(&self, id: ProcedureId, input: &[u8]) -> bool {
         self.get(id).is_some_and(|procedure| procedure.may_be_slow(input))
+    }
+
+    /// Returns the [width](Procedure::width) of a call to the procedure `id`.
+    pub fn width(&self, id: ProcedureId, input: &[u8]) -> usize {
+        self.get(id).map_or(0, |procedure| procedure.width(input))
     }
 
     /// Returns whether a call to the procedure `id` [is cheap](Procedure::is_cheap).

@@ -12,9 +12,10 @@
 //! meantime, the turn is discarded and its calls are queued again.
 //!
 //! Each user has a share of the queued and the parked calls, and users take turns in the queue.
-//! After a turn that reaches its time limit, the next turn is reserved for the other users. A call
+//! After a turn that reaches its time or size limit, the next is reserved for the other users. A call
 //! is *plain* unless it [may be slow](ProcedureRegistry::may_be_slow), as a script may. If the slow
-//! call was not plain, its user's plain calls also overtake that user's other calls.
+//! call was not plain, its user's plain calls also overtake that user's other calls. If it was
+//! plain, only the plain calls of at most half its [width](ProcedureRegistry::width) do.
 //!
 //! The scheduler is generic over `R`, which identifies where a response goes, and over `P`, a held
 //! proposal. Times are in ticks, unless they are a [`Moment`].
@@ -183,7 +184,7 @@ pub struct CallScheduler<R, P> {
     /// The results that the driver has not taken yet.
     results: Vec<(R, ImmediateResult)>,
     next_ticket: u64,
-    /// The call that used up the time of the last turn.
+    /// The call that used up the last turn.
     slow_call: Option<SlowCall>,
 }
 
@@ -434,7 +435,8 @@ impl<R, P> CallScheduler<R, P> {
             // still get the next turn if the slow call's own user caused the cancellation.
             let user = calls[index].scheduled.user();
             let is_same_user = slow_call.is_some_and(|slow| slow.user == user);
-            self.slow_call = is_same_user.then_some(SlowCall { user, was_expected: false });
+            self.slow_call =
+                is_same_user.then_some(SlowCall { user, was_expected: false, width: 0 });
         }
         let first_discarded = if is_valid { cancelled_write } else { Some(0) };
         if let Some(index) = first_discarded {
@@ -522,13 +524,18 @@ impl<R, P> CallScheduler<R, P> {
     /// plain calls also overtake the user's other calls. Those cannot starve, because they are
     /// overtaken again only after one of them has run.
     ///
+    /// If it was plain, only the plain calls of at most half its width overtake. The width halves
+    /// each time that an overtaking call is slow itself, so this cannot continue indefinitely.
+    ///
     /// A connection sends a shard one call at a time, so its commands stay in order. So do the
     /// attempts of one call, because they have the same input and the sort is stable.
     fn defer_slow_calls(&mut self, procedures: &ProcedureRegistry) -> usize {
-        let Some(SlowCall { user, was_expected }) = self.slow_call.take() else { return 0 };
+        let Some(SlowCall { user, was_expected, width }) = self.slow_call.take() else { return 0 };
         let may_be_slow = |scheduled: &ScheduledCall<R>| {
             let call = &scheduled.pending.call;
-            was_expected && procedures.may_be_slow(call.procedure, &call.input)
+            let is_wide = || procedures.width(call.procedure, &call.input) > width / 2;
+            let is_plain = || !procedures.may_be_slow(call.procedure, &call.input);
+            if was_expected { !is_plain() } else { width > 0 && (is_wide() || !is_plain()) }
         };
         let queue = self.queue.make_contiguous();
         queue.sort_by_cached_key(|scheduled| {

@@ -157,20 +157,22 @@ pub struct TurnOutput {
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
     pub exhausted_keys: BTreeSet<Key>,
-    /// Set if the turn reached its time limit.
+    /// Set if the turn reached its time or size limit.
     pub slow_call: Option<SlowCall>,
     /// The changes that the turn's entries make. `None` if there are no entries, or if they are so
     /// large that the next turn must wait until they are applied.
     pub effects: Option<TurnEffects>,
 }
 
-/// The call that was running when a turn reached its time limit.
+/// The call that was running when a turn reached its time or size limit.
 #[derive(Clone, Copy, Debug)]
 pub struct SlowCall {
     /// The user of the call.
     pub user: UserId,
     /// Whether its procedure reports that it [may be slow](ProcedureRegistry::may_be_slow).
     pub was_expected: bool,
+    /// Its [width](ProcedureRegistry::width).
+    pub width: usize,
 }
 
 impl TurnContext {
@@ -213,11 +215,14 @@ impl TurnContext {
             }
             outcomes.push(outcome);
             now_ms = resources.now_ms();
-            slow_call = (now_ms >= started_ms + MAX_TURN_TIME_MS).then(|| SlowCall {
+            let is_used_up =
+                now_ms >= started_ms + MAX_TURN_TIME_MS || turn.bytes >= MAX_TURN_BYTES;
+            slow_call = is_used_up.then(|| SlowCall {
                 user: call.call.user,
                 was_expected: self.procedures.may_be_slow(call.call.procedure, &call.call.input),
+                width: self.procedures.width(call.call.procedure, &call.call.input),
             });
-            if turn.bytes >= MAX_TURN_BYTES || slow_call.is_some() || rows.has_miscounted_keys() {
+            if is_used_up || rows.has_miscounted_keys() {
                 break;
             }
         }

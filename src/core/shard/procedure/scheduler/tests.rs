@@ -27,7 +27,7 @@ impl Procedure for Permits {
         let mut value = match &input[..] {
             b"add" | b"add with ttl" => Some(Value::string(vec![0; before + 1])),
             b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
-            b"large" => Some(Value::string(vec![0; 1 << 20])),
+            b"large" | b"wide and large" => Some(Value::string(vec![0; 1 << 20])),
             b"count" => Some(Value::string(vec![0; transaction.key_count() as usize])),
             b"panic" => panic!("the procedure has a bug"),
             _ => None,
@@ -47,6 +47,10 @@ impl Procedure for Permits {
 
     fn may_be_slow(&self, input: &[u8]) -> bool {
         input == b"script"
+    }
+
+    fn width(&self, input: &[u8]) -> usize {
+        if input.starts_with(b"wide") { 100 } else { 0 }
     }
 }
 
@@ -624,4 +628,26 @@ fn script_of_another_user_precedes_the_plain_calls_of_the_slow_user() {
     leader.scheduler.submit(pending_call(2, 5, "script".into()));
     assert_eq!(leader.run_turn(), [(5, 0)]);
     assert_eq!(leader.run_turn(), [(4, 0), (2, 0), (3, 0)]);
+}
+
+#[test]
+fn narrow_calls_get_one_turn_after_a_slow_wide_call() {
+    let mut leader = Leader::new();
+    leader.call_ms = 1000;
+    (1..=3).for_each(|id| leader.submit(id, "wide"));
+    assert_eq!(leader.run_turn(), [(1, 0)]);
+    for (id, expected) in [(4, 4), (5, 2), (6, 5), (7, 6), (8, 3)] {
+        leader.submit(id, "read");
+        assert_eq!(leader.run_turn(), [(expected, 0)]);
+    }
+}
+
+#[test]
+fn narrow_calls_get_one_turn_after_wide_calls_reach_the_size_limit() {
+    let mut leader = Leader::new();
+    (1..=4).for_each(|id| leader.submit(id, "wide and large"));
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 0)]);
+    leader.submit(5, "read");
+    assert_eq!(leader.run_turn(), [(5, 0)]);
+    assert_eq!(leader.run_turn(), [(3, 0), (4, 0)]);
 }
