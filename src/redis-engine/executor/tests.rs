@@ -189,9 +189,10 @@ fn watch_detects_expiry() {
 #[test]
 fn command_that_runs_for_too_long_has_no_effect() {
     let mut database = TestDatabase::default();
-    // Each read of this value checks the deadline, which advances the shard's clock by 1 ms.
-    database.check("SETRANGE large 300000 x", "300001");
-    let slow = format!("EXISTS{}", " large".repeat(31_000));
+    // Every 17th read of this value checks the deadline, which advances the shard's clock by 1 ms.
+    // `EXISTS` would read a larger value only once.
+    database.check("SETRANGE large 16000 x", "16001");
+    let slow = format!("EXISTS{}", " large".repeat(17 * 31_000));
     let reply = database.execute(vec![transaction(Vec::new(), &["SET k v", &slow])]);
     assert!(rendered(&reply)[0].starts_with("!ERR the request ran for too long"));
     database.check("EXISTS k", "0");
