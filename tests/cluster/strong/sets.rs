@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::backups::{run_expecting_failure, run_expecting_success};
 use crate::redis::RespConnection;
-use crate::strong::{NAME, key_path, start_cluster_with_strong_keyspace};
+use crate::strong::{NAME, key_path, start_strong_cluster_with_arguments};
 
 fn run(node: &NodeProcess, command: &str) -> String {
     run_expecting_success(node, &format!("{command} -k {NAME}"))
@@ -25,7 +25,8 @@ fn transact(node: &NodeProcess, operations: &[Value], status: u16) -> Value {
 
 #[test]
 fn all_protocols_share_the_values_of_a_strong_keyspace() {
-    let cluster = start_cluster_with_strong_keyspace();
+    // In a debug build on a busy machine, applying 10,000 elements can outlast an election timeout.
+    let cluster = start_strong_cluster_with_arguments(&["--request-timeout=8s"]);
     let node = &cluster.nodes[0];
     let mut redis = RespConnection::open(cluster.nodes[1].spec.client_address);
     assert_eq!(redis.call(format!("SELECT {NAME}")), "+OK");
