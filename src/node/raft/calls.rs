@@ -399,15 +399,16 @@ impl GroupReplica {
             machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
         };
         let procedures = &deps.turns.procedures;
-        let mut turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
-        // A turn rejects large writes for all of its calls or for none, so it ends before the first
-        // call that differs. The scheduler queues the remaining calls again.
+        let turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
+        if turn_calls.is_empty() {
+            return None;
+        }
         let rate = self.rewrites.rate();
-        let is_throttled = |user| is_storage_behind && !rate.allows(user, deps.local.env.now());
-        let rejects_large_writes = is_throttled(turn_calls.first()?.call.user);
-        let end =
-            turn_calls.iter().position(|it| is_throttled(it.call.user) != rejects_large_writes);
-        turn_calls.truncate(end.unwrap_or(usize::MAX));
+        let throttled_users = turn_calls
+            .iter()
+            .map(|turn_call| turn_call.call.user)
+            .filter(|user| is_storage_behind && !rate.allows(*user, deps.local.env.now()))
+            .collect();
         Some(TurnJob {
             group: self.id,
             replica: self.replica,
@@ -422,7 +423,7 @@ impl GroupReplica {
                 time,
                 limits: deps.turns.limits,
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
-                is_storage_behind: rejects_large_writes,
+                throttled_users,
                 seed: u128::from(deps.local.env.random()) << 64
                     | u128::from(deps.local.env.random()),
             },

@@ -46,8 +46,8 @@ const MAX_TURN_BYTES: usize = 2 << 20;
 /// A turn ends once it has run for this long, because it delays the group's other proposals.
 const MAX_TURN_TIME_MS: u64 = 50;
 
-/// Write pacing charges a call by the size of its input. While storage is behind, a call may
-/// therefore write only this many bytes for each byte of input, plus [`UNPACED_WRITE_BYTES`].
+/// Write pacing charges a call by the size of its input. A throttled user's call may therefore
+/// write only this many bytes for each byte of input, plus [`UNPACED_WRITE_BYTES`].
 const MAX_WRITE_AMPLIFICATION: usize = 256;
 
 /// The number of bytes that any call may write while storage is behind, regardless of its input.
@@ -96,9 +96,9 @@ pub struct TurnContext {
     pub limits: CallLimits,
     /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
-    /// Whether the storage engines are so far behind that calls may not write far more than their
-    /// input.
-    pub is_storage_behind: bool,
+    /// The users whose calls may not write far more than their input, because storage is far behind
+    /// and they have exceeded their rate of such writes.
+    pub throttled_users: BTreeSet<UserId>,
     /// The seed for the calls' random numbers. It must be unpredictable, because the hash keys of
     /// collections are derived from it.
     pub seed: u128,
@@ -341,7 +341,7 @@ impl Turn<'_> {
         })?;
         let paced_bytes = UNPACED_WRITE_BYTES + MAX_WRITE_AMPLIFICATION * call.input.len();
         // The leader's own calls have no session, and are throttled before they are queued.
-        if context.is_storage_behind
+        if context.throttled_users.contains(&call.user)
             && call.session.is_some()
             && effects.writes.cost_bytes() > paced_bytes
         {

@@ -122,7 +122,7 @@ impl Leader {
             procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, Permits),
             partitioning: Partitioning::new(1).unwrap(),
             shard: PartitionId(0),
-            is_storage_behind: false,
+            throttled_users: BTreeSet::new(),
             unapplied_writes: Vec::new(),
             locks: BTreeMap::new(),
             awaited_keys: Default::default(),
@@ -650,4 +650,15 @@ fn narrow_calls_get_one_turn_after_wide_calls_reach_the_size_limit() {
     leader.submit(5, "read");
     assert_eq!(leader.run_turn(), [(5, 0)]);
     assert_eq!(leader.run_turn(), [(3, 0), (4, 0)]);
+}
+
+#[test]
+fn turn_rejects_only_the_large_writes_of_throttled_users() {
+    let mut leader = Leader::new();
+    leader.context.throttled_users.insert(UserId(1));
+    for (id, user, input) in [(1, 1, "large"), (2, 2, "add"), (3, 1, "add"), (4, 2, "large")] {
+        leader.submit_call(id, Call { user: UserId(user), ..call(id, input) });
+    }
+    assert_eq!(leader.run_turn(), [(2, 0), (3, 1), (4, 2)]);
+    assert_eq!(leader.scheduler.take_results(), [(1, Err(ForwardRejection::Overloaded))]);
 }
