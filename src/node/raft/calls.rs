@@ -306,7 +306,7 @@ impl CallRunner<'_> {
     /// Appends the entries of a turn, unless the turn must be discarded.
     pub(super) fn on_turn_finished(&mut self, mut turn: FinishedTurn) {
         let id = turn.group;
-        let unpaced_writes = std::mem::take(&mut turn.unpaced_writes);
+        let unpaced_writes = std::mem::take(&mut turn.output.unpaced_writes);
         let mut responses = Vec::new();
         let now = self.deps.local.env.now();
         let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);

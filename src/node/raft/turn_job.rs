@@ -39,9 +39,6 @@ use crate::raft::turn_memory::{TurnBudget, TurnGrant};
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
 
-/// How many bytes a call may write for each byte of its input before the rest counts as a rewrite.
-const PACED_BYTES_PER_INPUT_BYTE: usize = 256;
-
 /// The maximum number of turns that a node executes at once. The limit leaves threads free for WAL
 /// commits and reads.
 const MAX_CONCURRENT_TURNS: usize = 64;
@@ -94,8 +91,6 @@ pub(crate) struct FinishedTurn {
     pub(super) term: Term,
     pub(super) output: TurnOutput,
     pub(super) tombstone_runs: ShardTombstoneRuns,
-    /// The bytes that calls wrote beyond what write pacing accounts for, with their users.
-    pub(super) unpaced_writes: Vec<(UserId, usize)>,
     /// The first error from reading rows.
     pub(super) read_error: Option<GroupError>,
     /// The memory grant that covers the turn's log entries. It must be held until they are applied.
@@ -255,32 +250,7 @@ impl TurnJob {
         let output = self.context.execute(&self.calls, &rows, &resources);
         let tombstone_runs = rows.tombstone_runs.into_inner();
         let read_error = rows.read_error.into_inner();
-        let unpaced_writes = self.unpaced_writes(&output);
-        FinishedTurn {
-            group,
-            replica,
-            term,
-            output,
-            tombstone_runs,
-            unpaced_writes,
-            read_error,
-            grant,
-        }
-    }
-
-    /// Returns the excess bytes of each client call whose entry is far larger than its input.
-    fn unpaced_writes(&self, output: &TurnOutput) -> Vec<(UserId, usize)> {
-        let mut writes = Vec::new();
-        for (TurnCall { call, .. }, outcome) in self.calls.iter().zip(&output.outcomes) {
-            let paced_bytes = PACED_BYTES_PER_INPUT_BYTE * call.input.len();
-            if let CallOutcome::Executed { entry: Some(entry), .. } = outcome
-                && call.session.is_some()
-                && entry.len() > paced_bytes
-            {
-                writes.push((call.user, entry.len() - paced_bytes));
-            }
-        }
-        writes
+        FinishedTurn { group, replica, term, output, tombstone_runs, read_error, grant }
     }
 }
 

@@ -159,6 +159,9 @@ pub struct TurnOutput {
     pub exhausted_keys: BTreeSet<Key>,
     /// Set if the turn reached its time or size limit.
     pub slow_call: Option<SlowCall>,
+    /// The user of each call that wrote more than a [throttled user](TurnContext::throttled_users)
+    /// may, and the bytes of its entry that write pacing does not account for.
+    pub unpaced_writes: Vec<(UserId, usize)>,
     /// The changes that the turn's entries make. `None` if there are no entries, or if they are so
     /// large that the next turn must wait until they are applied.
     pub effects: Option<TurnEffects>,
@@ -193,6 +196,7 @@ impl TurnContext {
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
             sessions: BTreeSet::new(),
+            unpaced_writes: Vec::new(),
             entry_count: 0,
             entry_bytes: 0,
             bytes: 0,
@@ -226,7 +230,9 @@ impl TurnContext {
                 break;
             }
         }
-        let Turn { writes, exhausted_keys, sessions, entry_count, entry_bytes, .. } = turn;
+        let Turn {
+            writes, exhausted_keys, sessions, unpaced_writes, entry_count, entry_bytes, ..
+        } = turn;
         let bytes = entry_bytes + writes.cost_bytes();
         let effects = (entry_count > 0 && bytes < MAX_UNAPPLIED_BYTES).then(|| TurnEffects {
             writes: Arc::new(writes),
@@ -235,7 +241,7 @@ impl TurnContext {
             entry_count,
             bytes,
         });
-        TurnOutput { outcomes, exhausted_keys, slow_call, effects }
+        TurnOutput { outcomes, exhausted_keys, slow_call, unpaced_writes, effects }
     }
 
     /// Returns the group's time once an entry of this turn is applied.
@@ -264,6 +270,7 @@ struct Turn<'a> {
     exhausted_keys: BTreeSet<Key>,
     /// The sessions in which the entries so far cache a reply.
     sessions: BTreeSet<ClientId>,
+    unpaced_writes: Vec<(UserId, usize)>,
     entry_count: u64,
     entry_bytes: usize,
     /// The size of the entries and replies so far.
@@ -298,7 +305,13 @@ impl Turn<'_> {
         let is_logged = !writes.is_empty() || must_fence_attempts;
         let entry = if is_logged {
             self.add_writes(&writes);
-            Some(self.encode_effects(call, writes, &reply))
+            let is_unpaced = is_unpaced_write(call, &writes);
+            let entry = self.encode_effects(call, writes, &reply);
+            if is_unpaced {
+                let bytes = entry.len().saturating_sub(paced_bytes(call));
+                self.unpaced_writes.push((call.user, bytes));
+            }
+            Some(entry)
         } else if saw_expired_value && !self.is_time_logged {
             Some(self.encode_entry(Command::new(Operation::Write(TxnOps::new()))))
         } else {
@@ -339,12 +352,7 @@ impl Turn<'_> {
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
             AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;
-        let paced_bytes = UNPACED_WRITE_BYTES + MAX_WRITE_AMPLIFICATION * call.input.len();
-        // The leader's own calls have no session, and are throttled before they are queued.
-        if context.throttled_users.contains(&call.user)
-            && call.session.is_some()
-            && effects.writes.cost_bytes() > paced_bytes
-        {
+        if context.throttled_users.contains(&call.user) && is_unpaced_write(call, &effects.writes) {
             return Err(Err(ForwardRejection::Overloaded));
         }
         let mut values = effects.writes.table(Table::Keys).values().flatten();
@@ -385,6 +393,20 @@ impl Turn<'_> {
         self.entry_bytes += entry.len();
         entry
     }
+}
+
+/// Returns the number of written bytes that write pacing accounts for when it admits `call`.
+fn paced_bytes(call: &Call) -> usize {
+    MAX_WRITE_AMPLIFICATION * call.input.len()
+}
+
+/// Returns whether the `writes` of `call` are subject to the rate limit on rewrites.
+///
+/// The same test must decide which calls are charged and which are rejected. If calls were charged
+/// but never rejected, their user's debt could grow without bound.
+fn is_unpaced_write(call: &Call, writes: &WriteSet) -> bool {
+    // The leader's own calls have no session, and are throttled before they are queued.
+    call.session.is_some() && writes.cost_bytes() > UNPACED_WRITE_BYTES + paced_bytes(call)
 }
 
 /// The environment of one call.

@@ -28,6 +28,7 @@ impl Procedure for Permits {
             b"add" | b"add with ttl" => Some(Value::string(vec![0; before + 1])),
             b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
             b"large" | b"wide and large" => Some(Value::string(vec![0; 1 << 20])),
+            b"medium" => Some(Value::string(vec![0; 16 << 10])),
             b"count" => Some(Value::string(vec![0; transaction.key_count() as usize])),
             b"panic" => panic!("the procedure has a bug"),
             _ => None,
@@ -661,4 +662,13 @@ fn turn_rejects_only_the_large_writes_of_throttled_users() {
     }
     assert_eq!(leader.run_turn(), [(2, 0), (3, 1), (4, 2)]);
     assert_eq!(leader.scheduler.take_results(), [(1, Err(ForwardRejection::Overloaded))]);
+}
+
+#[test]
+fn only_writes_that_throttling_would_reject_are_charged() {
+    for (input, charge_count) in [("add", 0), ("medium", 0), ("large", 1)] {
+        let mut leader = Leader::new();
+        leader.submit(1, input);
+        assert_eq!(leader.start_turn().unpaced_writes.len(), charge_count, "{input}");
+    }
 }
