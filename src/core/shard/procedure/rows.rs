@@ -157,6 +157,12 @@ impl WriteSet {
         }
     }
 
+    /// Returns the state that these writes give a row, or `None` if they do not change it.
+    pub(super) fn row_state(&self, table: Table, key: &Key) -> Option<RowState> {
+        let value = self.table(table).get(key)?.clone();
+        Some(RowState { value, modified: Modified::Pending })
+    }
+
     /// Adds a write, and returns the write to the same row that it replaces.
     pub fn insert(
         &mut self,
@@ -221,10 +227,7 @@ pub struct PendingRows<'a> {
 
 impl ShardRows for PendingRows<'_> {
     fn get(&self, table: Table, key: &Key) -> Result<RowState, ReadFailed> {
-        match self.writes.table(table).get(key) {
-            Some(value) => Ok(RowState { value: value.clone(), modified: Modified::Pending }),
-            None => self.base.get(table, key),
-        }
+        self.writes.row_state(table, key).map_or_else(|| self.base.get(table, key), Ok)
     }
 
     fn scan(

@@ -14,7 +14,7 @@ use crate::listing::{Direction, KeyRange};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::procedure::rows::{
-    Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
 use crate::types::{ClientId, Key, LogIndex, Moment};
 
@@ -209,10 +209,8 @@ impl<'a> UnappliedRows<'a> {
 
 impl ShardRows for UnappliedRows<'_> {
     fn get(&self, table: Table, key: &Key) -> Result<RowState, ReadFailed> {
-        match self.turns.iter().rev().find_map(|writes| writes.table(table).get(key)) {
-            Some(value) => Ok(RowState { value: value.clone(), modified: Modified::Pending }),
-            None => self.applied.get(table, key),
-        }
+        let written = self.turns.iter().rev().find_map(|writes| writes.row_state(table, key));
+        written.map_or_else(|| self.applied.get(table, key), Ok)
     }
 
     fn scan(
@@ -243,6 +241,7 @@ impl ShardRows for UnappliedRows<'_> {
 mod tests {
     use super::*;
     use crate::shard::procedure::memory::MemoryShard;
+    use crate::shard::procedure::rows::Modified;
 
     const START: Moment = Moment(0);
 
