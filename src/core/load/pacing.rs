@@ -25,8 +25,8 @@ const MIN_FACTOR_UNDER_PERSISTENT_LAG: u32 = FULL_FACTOR / 4;
 /// The number of recent samples over which the share of late samples is averaged.
 const LATE_SHARE_SAMPLES: u32 = 512;
 
-/// The share of late samples (1/10) above which the lag counts as persistent. If only background
-/// work causes the lag, throttling keeps about 1% of the samples late.
+/// The lag counts as persistent if more than 10% of the recent samples are late. When background
+/// work is the only cause of the lag, throttling reduces the late samples to about 1%.
 const PERSISTENT_LAG_SHARE: u32 = FULL_FACTOR / 10;
 
 /// The amount added to the throttle factor for each timer that fires on time. Going from the

@@ -51,7 +51,7 @@ struct WrittenValue {
 }
 
 impl Rewrites {
-    /// Finds the data that `command` copies or reads in the shard of `machine`.
+    /// Determines which existing data `command` will copy or read when `machine` applies it.
     pub fn new(command: &Command, machine: &StateMachine) -> Rewrites {
         let reply_bytes = command.session.map_or(0, |tag| machine.cached_reply_bytes(tag));
         let session_bytes = reply_bytes.saturating_sub(UNCOUNTED_SESSION_BYTES);

@@ -33,8 +33,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// The pressure above which a node logs a warning. Lower pressure is common after a burst of writes.
 const WARNING_PRESSURE_RATIO: f64 = 0.25;
 
-/// The pressure at which a node counts as far behind. Leaders then reject short commands that write
-/// large values, because pacing charges only the size of a request.
+/// The pressure at which a node counts as far behind. Leaders then limit the rate of short commands
+/// that write large values, because pacing charges only the size of a request.
 const FAR_BEHIND_PRESSURE_RATIO: f64 = 0.5;
 
 /// The minimum interval between two warnings of the same kind.
@@ -99,8 +99,9 @@ impl WritePacer {
 
     /// Stops or resumes the pacing of client writes, when a drain starts or ends.
     ///
-    /// A drained node accepts only the rest of the Redis pipelines that have partly taken effect. If
-    /// these were delayed until the node stops, their clients would send them again.
+    /// A drained node rejects new requests, but finishes each Redis pipeline that has partly taken
+    /// effect. Pacing could delay such a pipeline until the node stops. Its client would then
+    /// resend the whole pipeline, and some commands would be applied twice.
     pub(crate) fn set_draining(&self, is_draining: bool) {
         self.is_draining.store(is_draining, Ordering::SeqCst);
         if is_draining {

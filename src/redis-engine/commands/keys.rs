@@ -76,7 +76,7 @@ fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
 }
 
 fn exists(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    /// A value of this size is read only once, however often its key is named.
+    /// Values of at least this size are read only once, even if the command repeats their key.
     const LARGE_VALUE_BYTES: usize = 16 << 10;
 
     let mut large_keys = BTreeSet::new();

@@ -520,18 +520,19 @@ impl<R, P> CallScheduler<R, P> {
     /// Reorders the queue after a slow turn. Returns the number of calls at its back that must wait
     /// for a later turn.
     ///
-    /// The calls of the slow call's user move to the back. If that call was not plain, the user's
-    /// plain calls also overtake the user's other calls. Those cannot starve, because they are
-    /// overtaken again only after one of them has run.
+    /// The calls of the slow call's user move to the back. Some of that user's plain calls also
+    /// overtake the user's other calls:
     ///
-    /// If it was plain, only the plain calls of at most half its width overtake. The width halves
-    /// each time that an overtaking call is slow itself, so this cannot continue indefinitely.
+    /// * If the slow call was not plain, all plain calls do. The others cannot starve, because they
+    ///   are overtaken again only after one of them has run.
+    /// * If it was plain, those of at most half its width do. The width halves each time that an
+    ///   overtaking call is slow itself, so this cannot continue indefinitely.
     ///
     /// A connection sends a shard one call at a time, so its commands stay in order. So do the
     /// attempts of one call, because they have the same input and the sort is stable.
     fn defer_slow_calls(&mut self, procedures: &ProcedureRegistry) -> usize {
         let Some(SlowCall { user, was_expected, width }) = self.slow_call.take() else { return 0 };
-        let may_be_slow = |scheduled: &ScheduledCall<R>| {
+        let is_overtaken = |scheduled: &ScheduledCall<R>| {
             let call = &scheduled.pending.call;
             let is_wide = || procedures.width(call.procedure, &call.input) > width / 2;
             let is_plain = || !procedures.may_be_slow(call.procedure, &call.input);
@@ -540,12 +541,12 @@ impl<R, P> CallScheduler<R, P> {
         let queue = self.queue.make_contiguous();
         queue.sort_by_cached_key(|scheduled| {
             let is_slow_user = scheduled.user() == user;
-            (is_slow_user, is_slow_user && may_be_slow(scheduled))
+            (is_slow_user, is_slow_user && is_overtaken(scheduled))
         });
-        // Reserve the turn for the other users, or else for the plain calls, or else for no one.
+        // Reserve the turn for the other users, or else for the overtaking calls, if there are any.
         let mut reserved_count = queue.partition_point(|scheduled| scheduled.user() != user);
         if reserved_count == 0 {
-            reserved_count = queue.partition_point(|scheduled| !may_be_slow(scheduled));
+            reserved_count = queue.partition_point(|scheduled| !is_overtaken(scheduled));
         }
         if reserved_count == 0 { 0 } else { queue.len() - reserved_count }
     }
