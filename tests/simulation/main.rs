@@ -289,8 +289,8 @@ fn operator_actions_reveal_known_bugs() {
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
 fn planted_clock_skew_bugs_are_caught() {
-    for (bug, expected) in planted::CLOCK_SKEW_BUGS {
-        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+    for (bug, expected, first_seed) in planted::CLOCK_SKEW_BUGS {
+        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
             kind: RunKind::Quorum,
             node_bug: Some(bug),
             ..strong_keyspace_run_config(seed)
@@ -313,8 +313,8 @@ fn planted_list_bugs_are_caught() {
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
 fn planted_watch_bugs_are_caught() {
-    for (bug, expected) in planted::WATCH_BUGS {
-        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+    for (bug, expected, first_seed) in planted::WATCH_BUGS {
+        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..strong_keyspace_run_config(seed)
         });

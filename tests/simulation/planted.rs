@@ -198,7 +198,7 @@ pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str], u64); 11] = [
     (NodePlanted::CommitBeyondMatched, RAFT_SAFETY_INVARIANTS, 0),
     (NodePlanted::IgnoreHigherTerm, RAFT_SAFETY_INVARIANTS, 0),
     (NodePlanted::ObeyEarlierTerm, RAFT_SAFETY_INVARIANTS, 0),
-    (NodePlanted::TruncateOnOverlap, RAFT_SAFETY_INVARIANTS, 82),
+    (NodePlanted::TruncateOnOverlap, RAFT_SAFETY_INVARIANTS, 96),
     (NodePlanted::ForgetVoteOnRestart, &["terms_and_commits_are_monotone"], 0),
     (
         NodePlanted::DedupeOnlyBeforePropose,
@@ -243,9 +243,9 @@ pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str]); 5] = [
 /// and from the values that clients read. The search for each bug starts at the seed that last
 /// caught it, which saves several minutes.
 pub(crate) const REGION_BUGS: [(NodePlanted, &[&str], u64); 7] = [
-    (NodePlanted::LocalOneCountsRemoteReplica, WRONG_REGION_INVARIANTS, 57),
+    (NodePlanted::LocalOneCountsRemoteReplica, WRONG_REGION_INVARIANTS, 70),
     (NodePlanted::LocalQuorumCountsRemoteAcks, WRONG_REGION_INVARIANTS, 17),
-    (NodePlanted::LocalQuorumCountsRemoteAcks, STALE_LOCAL_READ_INVARIANTS, 32),
+    (NodePlanted::LocalQuorumCountsRemoteAcks, STALE_LOCAL_READ_INVARIANTS, 70),
     (NodePlanted::LocalQuorumReadsRemoteReplica, WRONG_REGION_INVARIANTS, 3),
     (NodePlanted::LocalQuorumReadsRemoteReplica, STALE_LOCAL_READ_INVARIANTS, 117),
     (NodePlanted::EachQuorumSkipsRemoteRegion, WRONG_REGION_INVARIANTS, 1),
@@ -288,20 +288,21 @@ const STOP_IS_SAFE: &str = invariants::permitted_stop_keeps_keyspaces_writable::
 const READINESS: &str = invariants::readiness_is_accurate::NAME;
 
 /// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
-/// that should detect it.
-pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str]); 2] = [
-    (NodePlanted::SupersededWriteCounts, &[invariants::later_writes_supersede::NAME]),
-    (NodePlanted::EngineLookupSkipped, &[invariants::later_writes_supersede::NAME]),
+/// that should detect it, and the first seed to try.
+pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str], u64); 2] = [
+    (NodePlanted::SupersededWriteCounts, &[invariants::later_writes_supersede::NAME], 0),
+    (NodePlanted::EngineLookupSkipped, &[invariants::later_writes_supersede::NAME], 97),
 ];
 
 /// Bugs to plant in key listing, each with the invariants that should detect it.
 pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
     [(NodePlanted::ListedBeyondComplete, &[invariants::lists_are_complete::NAME])];
 
-/// Bugs to plant in watches, each with the invariants that should detect it.
-pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str]); 2] = [
-    (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME]),
-    (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME]),
+/// Bugs to plant in watches, each with the invariants that should detect it, and the first
+/// seed to try.
+pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str], u64); 2] = [
+    (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME], 0),
+    (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME], 46),
 ];
 
 /// Bugs to plant in the expiry and transactions of strong keyspaces, each with the invariants that

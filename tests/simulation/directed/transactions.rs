@@ -304,14 +304,14 @@ fn planted_transaction_bugs_are_caught() {
     const MAX_SEEDS: usize = 150;
     // The search for each bug starts at the seed that last caught it, which saves several minutes.
     let bugs = [
-        (PlantedBug::DecisionForgottenEarly, 339),
-        (PlantedBug::TransactionRetryExecuted, 183),
+        (PlantedBug::DecisionForgottenEarly, 349),
+        (PlantedBug::TransactionRetryExecuted, 223),
         (PlantedBug::PreparedTransactionsNotLoaded, 0),
         (PlantedBug::PreparedKeysReadable, 68),
         (PlantedBug::WritesIgnoreLocks, 0),
-        (PlantedBug::SharedLocksIgnored, 91),
+        (PlantedBug::SharedLocksIgnored, 221),
         (PlantedBug::TransactionFenceIgnored, 1398),
-        (PlantedBug::RecoveryIgnoresDecision, 431),
+        (PlantedBug::RecoveryIgnoresDecision, 721),
     ];
     let mut missed = Vec::new();
     for (bug, first) in bugs {
