@@ -103,7 +103,7 @@ pub(crate) const STEPS: &[Step] = &[
             .env("COTERIE_RAFT_SEEDS", &env_or("COTERIE_RAFT_SEEDS", "200"))
             .run_tests()
     }),
-    Step::new("sim", "planted", "Check that the planted bugs are caught", catch_planted_bugs),
+    Step::new("sim", "planted", "Run the slow tests of planted bugs", catch_planted_bugs),
     Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
         run_crash_tests("sled")
     }),
@@ -349,11 +349,11 @@ fn simulate(kind: &str, seeds: &str) -> Result {
         .run_tests()
 }
 
-/// Runs all planted-bug tests, and prints the seed that caught each bug. The panics that the bugs
-/// cause are expected, so other output is shown only on failure.
+/// Runs the planted-bug tests that `cargo test` ignores, and prints the seed that caught each bug.
+/// The panics that the bugs cause are expected, so other output is shown only on failure.
 fn catch_planted_bugs() -> Result {
     let mut output = Vec::new();
-    let arguments = "--test simulation --test raft planted -- --include-ignored --nocapture";
+    let arguments = "--test simulation planted -- --ignored --nocapture";
     let result = cargo_test(arguments).env("RUST_BACKTRACE", "0").run_tests_with_output(|line| {
         if line.contains("was caught by") || line.starts_with("test ") {
             println!("{line}");
