@@ -8,7 +8,7 @@ root=$PWD
 chart=$root/docker/helm/coterie
 cd "$dir"
 python3 -m venv env
-env/bin/pip install -q kubernetes-validate==1.37.0 configobj jinja2 jsonpatch requests
+env/bin/pip install -q --no-compile kubernetes-validate==1.37.0 configobj jinja2 jsonpatch requests
 "$root/docker/helm/secret.sh" default . >secret.yaml
 helm lint --strict "$chart" --values "$chart/ci/all-options.yaml"
 helm template coterie "$chart" >defaults.yaml

@@ -4,8 +4,8 @@
 source "$(dirname "$0")/lib.sh"
 
 python3 -m venv "$dir/env"
-"$dir/env/bin/pip" install -q schemathesis==4.32.5 hypothesis==6.179.0 jsonschema-rs==0.60.3 \
-    openapi-python-client==0.29.1
+"$dir/env/bin/pip" install -q --no-compile schemathesis==4.32.5 hypothesis==6.179.0 \
+    jsonschema-rs==0.60.3 openapi-python-client==0.29.1
 PATH="$dir/env/bin:$PATH"
 tests="$PWD/tests/cluster/openapi"
 url="http://127.0.0.1:$port"
