@@ -1,6 +1,6 @@
 //! Benchmarks that run real `coterie` processes.
 //!
-//! Run them through `cargo xtask`, which builds the server with the profile of a release and passes
+//! Run them through `cargo xtask`, which builds the server with the `release` profile and passes
 //! its path as `--binary`. See `docs/performance.md`.
 #![allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
