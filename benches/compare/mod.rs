@@ -41,7 +41,7 @@ pub(crate) struct Args {
     /// Path of the coterie binary to measure.
     #[arg(long, value_name = "PATH", required_unless_present = "render")]
     binary: Option<PathBuf>,
-    /// Also measure this previous coterie binary, except in the parts `regions` and `sustained`.
+    /// Also measure this previous coterie binary, except with regions or the sustained load.
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
     /// Path of the etcd binary. Defaults to the one in target/peers/bin, or else in PATH.
@@ -65,19 +65,19 @@ pub(crate) struct Args {
     /// Run each measurement for this long.
     #[arg(long, default_value = "1500ms", default_value_if("quick", "true", "300ms"))]
     duration: humantime::Duration,
-    /// Offer these loads in the part `latency`, in operations per second.
+    /// Measure latency at these offered loads, in operations per second.
     #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000")]
     rates: Vec<u32>,
-    /// Run the part `sustained` for this long on each engine.
+    /// Run the sustained load for this long on each engine.
     #[arg(long, default_value = "10m", default_value_if("quick", "true", "3s"))]
     sustained_duration: humantime::Duration,
-    /// Run the part `sustained` on these engines.
+    /// Run the sustained load on these engines, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "sled,lsm")]
     engines: Vec<Engine>,
-    /// Write to this keyspace in the part `sustained`.
+    /// Send the sustained load to this keyspace.
     #[arg(long, default_value = "quorum")]
     keyspace: KeyspaceKind,
-    /// Write the keys of the part `sustained` in this order.
+    /// Write the keys of the sustained load in this order.
     #[arg(long, default_value = "random")]
     key_order: KeyOrder,
     /// Measure nothing, and write the tables and charts from this results.json.
