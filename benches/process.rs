@@ -118,11 +118,20 @@ pub(crate) fn free_address() -> Result<SocketAddr> {
 
 /// Repeats `attempt` until it succeeds. After [`READY_TIMEOUT`], returns its last error.
 pub(crate) async fn wait_until<T>(goal: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    wait_with_timeout(goal, READY_TIMEOUT, attempt).await
+}
+
+/// Repeats `attempt` until it succeeds. After `timeout`, returns its last error.
+pub(crate) async fn wait_with_timeout<T>(
+    goal: &str,
+    timeout: Duration,
+    attempt: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
     let started = Instant::now();
     loop {
-        let result = tokio::time::timeout(READY_TIMEOUT, attempt()).await;
+        let result = tokio::time::timeout(timeout, attempt()).await;
         let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        if result.is_ok() || started.elapsed() > READY_TIMEOUT {
+        if result.is_ok() || started.elapsed() > timeout {
             return result.with_context(|| format!("timed out waiting until {goal}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

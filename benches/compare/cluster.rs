@@ -15,11 +15,13 @@ use tonic::transport::{Channel, Endpoint};
 use crate::compare::etcd::EtcdClient;
 use crate::compare::plan::{KeyspaceKind, NODES, Product, ROUND_TRIP_MS, System};
 use crate::compare::resp::{self, Connection};
-use crate::process::{ServerProcess, free_address, server_command, wait_until};
+use crate::process::{ServerProcess, free_address, server_command, wait_until, wait_with_timeout};
 
 /// A cluster is idle if it uses at most [`MAX_IDLE_CPU`] in an interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_millis(80);
 const MAX_IDLE_CPU: Duration = Duration::from_millis(20);
+/// How long to wait for a flush to start or end. Throttling can make it 16 times slower.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A local cluster. Dropping it kills the servers and deletes their data.
 pub(crate) struct Cluster {
@@ -101,7 +103,7 @@ impl Cluster {
     /// Waits until most Coterie nodes are flushing a memtable, or until that is no longer so.
     pub(super) async fn wait_until_flushing(&self, is_flushing: bool) -> Result<()> {
         let goal = if is_flushing { "a flush starts" } else { "the flush ends" };
-        wait_until(goal, async || {
+        wait_with_timeout(goal, FLUSH_TIMEOUT, async || {
             let mut flushing = 0;
             for server in &self.servers {
                 let mut admin = connect_admin(server.address).await?;
