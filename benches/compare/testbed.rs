@@ -18,6 +18,8 @@ use crate::compare::target::Target;
 
 const PRELOAD_CALLERS: usize = 256;
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of random reads after which almost every key is in the cache of every node.
+const CACHE_FILL_READS: u64 = 10 * KEYS;
 /// How long to write new keys at most, to fill a memtable.
 const MAX_FILL_SECONDS: usize = 60;
 /// How long to wait for background work after a preload or a flush.
@@ -150,6 +152,10 @@ async fn preload(cluster: &Cluster, system: System) -> Result<()> {
         // Move the keys from the memtable to the engine, where the measurements must read them.
         start_flush(cluster).await?;
         finish_flush(cluster).await?;
+        // The warm-up of a measurement is too short to bring every key into every node's cache.
+        let stop = StopCondition::Operations(CACHE_FILL_READS);
+        let reads = BenchPlan { read_ratio: 1.0, stop, preload: false, ..plan.clone() };
+        run_plan(&reads, &target, &Arc::default(), PRELOAD_TIMEOUT).await?;
     }
     cluster.settle(LOAD_SETTLE_TIMEOUT).await.map(drop)
 }
