@@ -67,9 +67,13 @@ fn readme_section(results: &Results) -> String {
     let mut page = Page::default();
     page.paragraph(&format!(
         "{} Each system has three servers with default settings, except that Valkey is set to sync \
-         every write. Coterie and etcd acknowledge a write after two servers have synced it, and \
-         Valkey after one.",
-        describe_run(results)
+         every write (`appendfsync always`). Coterie and etcd acknowledge a write after two servers \
+         have synced it, and Valkey after one. Each figure in the first table is the median of {} \
+         rounds of {} seconds on {} keys.",
+        describe_run(results),
+        results.rounds,
+        results.seconds,
+        format_number(KEYS as f64)
     ));
     let cases = results.parts().flat_map(|part| results.cases(part));
     let rows = cases.filter(|case| case.is_in_readme).map(|case| summarize_case(results, case));
