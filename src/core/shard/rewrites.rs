@@ -37,8 +37,8 @@ pub struct Rewrites {
     max_value_bytes: usize,
     /// The owner of the transaction, if the command commits one across shards.
     transaction_user: Option<UserId>,
-    /// The transaction across shards that the command prepares, if any.
-    prepared_transaction: Option<TransactionId>,
+    /// The transaction across shards that the command prepares or commits, if any.
+    transaction: Option<TransactionId>,
 }
 
 /// A value that an operation of the command has written.
@@ -74,10 +74,11 @@ impl Rewrites {
                 // The prepare pays for both, because a resolution must not be rejected.
                 CrossShardCommand::Prepare { id, .. } => {
                     rewrites.extra_rows += 1;
-                    rewrites.prepared_transaction = Some(*id);
+                    rewrites.transaction = Some(*id);
                 }
                 CrossShardCommand::Commit { id, .. } => {
                     rewrites.transaction_user = Some(id.user_tag());
+                    rewrites.transaction = Some(*id);
                 }
                 _ => {}
             }
@@ -140,9 +141,9 @@ impl Rewrites {
         self.transaction_user.unwrap_or(sender)
     }
 
-    /// Returns the transaction across shards that the command prepares, if any.
-    pub fn prepared_transaction(&self) -> Option<TransactionId> {
-        self.prepared_transaction
+    /// Returns the transaction across shards that the command prepares or commits, if any.
+    pub fn transaction(&self) -> Option<TransactionId> {
+        self.transaction
     }
 }
 

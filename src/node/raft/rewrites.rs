@@ -137,7 +137,7 @@ pub(crate) struct RewriteBudget {
     rate: RewriteRateLimiter,
     /// The size of the commands of parked proposals.
     parked_bytes: Slots,
-    /// The transaction across shards whose prepare was charged most recently.
+    /// The transaction across shards whose prepare or commit was charged most recently.
     last_transaction: Mutex<Option<TransactionId>>,
 }
 
@@ -183,25 +183,25 @@ impl RewriteBudget {
                 .is_none_or(|bytes| self.read_bytes.used() + bytes <= MAX_READ_BYTES / 2)
     }
 
-    /// Charges `cost` to `user`, or rejects the command. `prepared` is the transaction across
-    /// shards that the command prepares, if any.
+    /// Charges `cost` to `user`, or rejects the command. `transaction` is the transaction across
+    /// shards that the command prepares or commits, if any.
     fn charge(
         &self,
         user: UserId,
         cost: Cost,
         limit: usize,
-        prepared: Option<TransactionId>,
+        transaction: Option<TransactionId>,
         now: Moment,
     ) -> RewriteDecision {
         let mut last_transaction = self.last_transaction.lock();
         match self.acquire(user, cost, limit, now) {
             Some(charge) => {
-                *last_transaction = prepared.or(*last_transaction);
+                *last_transaction = transaction.or(*last_transaction);
                 RewriteDecision::Admit(charge)
             }
-            // A transaction sends all of its prepares at once. If the first ones could cause the
-            // rejection of the others, a large transaction would fail even on an idle node.
-            None if prepared.is_some() && prepared == *last_transaction => {
+            // If the first prepares of a large transaction could cause the rejection of its other
+            // prepares or of its commit, every attempt would fail in the same way.
+            None if transaction.is_some() && transaction == *last_transaction => {
                 RewriteDecision::Admit(Vec::new())
             }
             None => RewriteDecision::Reject,
@@ -379,13 +379,7 @@ impl GroupReplica {
             return RewriteDecision::Park(keys);
         }
         let user = rewrites.charged_user(ticket.user);
-        budget.charge(
-            user,
-            cost,
-            limit,
-            rewrites.prepared_transaction(),
-            self.rewrites.last_arrival,
-        )
+        budget.charge(user, cost, limit, rewrites.transaction(), self.rewrites.last_arrival)
     }
 
     /// Returns the data that `command` rewrites, or `None` if this replica does not lead a shard or

@@ -276,6 +276,19 @@ fn transaction_is_not_rejected_because_of_its_own_prepares() {
     assert!(!is_rejected(first, 1));
     assert!(is_rejected(second, 2));
     assert!(!is_rejected(second, 1));
+
+    let mut is_commit_rejected = |nonce: u64| {
+        let commit = CrossShardCommand::Commit {
+            id: TransactionId { started: Timestamp(1), nonce },
+            participants: Vec::new(),
+            ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
+            results: vec![None; 20],
+        };
+        let mut response = node.propose_operation(second, Operation::CrossShard(Box::new(commit)));
+        response.try_recv() == Ok(Err(ForwardRejection::Overloaded))
+    };
+    assert!(is_commit_rejected(2));
+    assert!(!is_commit_rejected(1));
 }
 
 /// Regression test: groups used to keep writing regardless of the flush backlog.
