@@ -265,7 +265,7 @@ fn transaction_is_not_rejected_because_of_its_own_prepares() {
     // Each prepare exceeds the whole budget.
     let mut is_rejected = |group: GroupId, nonce: u64| {
         let prepare = CrossShardCommand::Prepare {
-            id: TransactionId { started: Timestamp(1), nonce },
+            id: TransactionId::new(1, Timestamp(0), UserId::ANONYMOUS, nonce),
             home: GroupId::for_test(5).shard,
             priority: Priority::default(),
             ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
@@ -279,7 +279,7 @@ fn transaction_is_not_rejected_because_of_its_own_prepares() {
 
     let mut is_commit_rejected = |nonce: u64| {
         let commit = CrossShardCommand::Commit {
-            id: TransactionId { started: Timestamp(1), nonce },
+            id: TransactionId::new(1, Timestamp(0), UserId::ANONYMOUS, nonce),
             participants: Vec::new(),
             ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
             results: vec![None; 20],
