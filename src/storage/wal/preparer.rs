@@ -21,6 +21,12 @@ use crate::wal::segment::{PreparedSegment, WAL_DIR, prepared_segment_path};
 /// the whole folio dirty. Larger fill writes would therefore amplify the writes of every commit.
 const FILL_CHUNK_BYTES: usize = 128 << 10;
 
+/// How much of a new segment is filled between two syncs.
+///
+/// Commits queue behind these syncs on the disk, so syncing a whole segment at once would stall
+/// them for hundreds of milliseconds.
+const FILL_SYNC_BYTES: u64 = 2 << 20;
+
 /// The maximum size of a new WAL's first segment.
 ///
 /// Startup has to wait while this segment is filled with zeros, so it is smaller than the later
@@ -158,14 +164,34 @@ impl SegmentPreparer {
     }
 }
 
+/// Writes `capacity` zeros to `file`. The caller must sync the file afterward.
 fn fill_with_zeros(file: &dyn FileHandle, capacity: u64) -> io::Result<()> {
     let zeros = vec![0; FILL_CHUNK_BYTES.min(usize::try_from(capacity).unwrap_or(usize::MAX))];
-    let mut offset = 0;
+    let mut offset = 0_u64;
     while offset < capacity {
         let bytes = (capacity - offset).min(zeros.len() as u64);
         let chunk = usize::try_from(bytes).expect("invariant: a chunk fits in memory");
         file.write_at(offset, &zeros[..chunk])?;
         offset += bytes;
+        if offset < capacity && offset.is_multiple_of(FILL_SYNC_BYTES) {
+            file.sync_data()?;
+        }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::testing::{DiskOperation, MemoryFiles};
+
+    #[test]
+    fn large_segment_is_synced_while_it_is_filled() {
+        let files = MemoryFiles::default();
+        let file = files.create("segment").unwrap();
+        // Fail the second sync, so that the file's size shows when that sync was called.
+        files.inject_failure(DiskOperation::Sync, 1, io::ErrorKind::Other);
+        assert!(fill_with_zeros(file.as_ref(), 4 * FILL_SYNC_BYTES).is_err());
+        assert_eq!(file.size_bytes().unwrap(), 2 * FILL_SYNC_BYTES);
+    }
 }
