@@ -341,6 +341,12 @@ impl Topology {
         self.up.len() > 1 && self.up.is_subset(&self.stalled)
     }
 
+    /// Returns whether write pacing ignores the pressure of `node`, because its disk is full or has
+    /// stalled. If all disks have stalled, writes still depend on them and must remain paced.
+    pub(crate) fn is_ignored_by_write_pacing(&self, node: NodeId) -> bool {
+        self.full.contains(&node) || (self.stalled.contains(&node) && !self.are_all_disks_stalled())
+    }
+
     /// Derives a topology from the system state.
     ///
     /// # Errors

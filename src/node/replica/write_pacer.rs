@@ -175,9 +175,7 @@ impl WritePacer {
     fn exclude_failing_replicas(&self, write: &mut PacedWrite) {
         let topology = self.topology.load();
         for needed in &mut write.needs {
-            needed.nodes.retain(|node| {
-                !topology.stalled.contains(&*node) && !topology.full.contains(&*node)
-            });
+            needed.nodes.retain(|node| !topology.is_ignored_by_write_pacing(*node));
         }
     }
 

@@ -278,3 +278,17 @@ fn quorum_above_old_replication_factor_means_all_replicas_on_unmoved_partitions(
     assert_eq!(needed(5, 4, 5), None, "four nodes can hold at most four replicas");
     assert_eq!([3, 4].map(|w| needed(2, 5, w)), [Some(3), None]);
 }
+
+#[test]
+fn write_pacing_ignores_stalled_disks_unless_all_have_stalled() {
+    let nodes = [1, 2, 3].map(NodeId);
+    let ignored = |topology: &Topology| nodes.map(|node| topology.is_ignored_by_write_pacing(node));
+    let mut topology = build_test_topology(state_after_commands(Vec::new()), 3);
+    topology.up = BTreeSet::from(nodes);
+    topology.stalled = BTreeSet::from([NodeId(1)]);
+    assert_eq!(ignored(&topology), [true, false, false]);
+    topology.stalled = BTreeSet::from(nodes);
+    assert_eq!(ignored(&topology), [false; 3]);
+    topology.full = BTreeSet::from(nodes);
+    assert_eq!(ignored(&topology), [true; 3]);
+}
