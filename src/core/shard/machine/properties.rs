@@ -404,9 +404,9 @@ proptest! {
 }
 
 /// A row source that fails after a given number of reads.
-struct FailingRowSource<'a> {
-    table: &'a RowTable,
-    remaining_reads: Cell<usize>,
+pub(super) struct FailingRowSource<'a> {
+    pub(super) table: &'a RowTable,
+    pub(super) remaining_reads: Cell<usize>,
 }
 
 impl RowSource for FailingRowSource<'_> {

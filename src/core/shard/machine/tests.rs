@@ -1,9 +1,12 @@
 mod effects;
 mod value_types;
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
 use super::model::{InMemoryReplica, KEYSPACE, live_user_values};
+use super::properties::FailingRowSource;
 use super::*;
 use crate::raft::membership::Membership;
 use crate::shard::command::SessionTag;
@@ -523,4 +526,22 @@ fn expire_sessions_command_does_not_expire_its_own_session() {
     replica.apply_command(&session_command(3, 40, expire_all));
     assert_eq!(replica.machine.session_usage().unwrap().oldest_use, Revision(40));
     assert_eq!(replica.machine.sessions.len(), 1);
+}
+
+#[test]
+fn repeated_key_of_a_transaction_is_read_once() {
+    const MAX_READS: usize = 100;
+    let reads_for_checks = |checks: usize| {
+        let mut replica = replica_with_initial_state(InitialState::Value);
+        let ops = (0..checks).map(|_| check_op("k", Precondition::Present)).collect();
+        let payload = Payload::Command(write_command(30, ops).encode());
+        let index = replica.machine.applied_state().position.index.next();
+        let entry = Entry { term: Term(1), index, payload };
+        let rows =
+            FailingRowSource { table: &replica.table, remaining_reads: Cell::new(MAX_READS) };
+        let reply = replica.machine.apply(&entry, &rows).unwrap().reply;
+        assert!(matches!(reply, Some(CommandReply::Written { .. })), "{reply:?}");
+        MAX_READS - rows.remaining_reads.get()
+    };
+    assert_eq!(reads_for_checks(5), reads_for_checks(1));
 }
