@@ -39,6 +39,8 @@ pub enum PlantedBug {
     ScanMismatchIgnored,
     /// Bug: the scan that verifies a Raft replica ignores writes to rows that it has already read.
     ScanIgnoresConcurrentWrites,
+    /// Bug: the store ignores the tombstones that the scan of a Raft replica finds after a restart.
+    ScannedTombstonesIgnored,
     /// Bug: Raft replicas are assumed to have the same digest.
     ReplicaDigestsNotCompared,
     /// Bug: a corrupt Raft replica is rebuilt from a replica that is not known to be intact.

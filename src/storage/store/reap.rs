@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coterie_core::cluster::reaping::ReapFloor;
+use coterie_core::plant;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, Record, Timestamp,
 };
@@ -182,6 +183,7 @@ impl Store {
     /// [summary](Store::tombstone_summary). If a caller reads all rows after a restart anyway, the
     /// tombstones then need no scan of their own. Blocks during a flush if `rows` has a tombstone.
     pub fn track_scanned_tombstones(&self, location: KeyspacePartition, rows: &[(Key, Record)]) {
+        plant!(ScannedTombstonesIgnored, return);
         let records = rows.iter().map(|(_, record)| record);
         let mut tombstones = records.filter(|record| record.value.is_none()).peekable();
         if tombstones.peek().is_none() {

@@ -269,10 +269,11 @@ fn replica_that_differs_from_the_majority_is_rebuilt() {
     });
 }
 
-/// The sweep does not read a shard after a restart unless the scan has found a tombstone.
+/// The sweep does not read a shard after a restart unless the scan has found a tombstone. If it
+/// read every shard, it would remove the tombstone despite the planted bug.
 #[test]
 fn tombstone_from_before_a_restart_is_found_by_the_scan_and_swept() {
-    run_in_virtual_time(async {
+    assert_detects_planted_bug(PlantedBug::ScannedTombstonesIgnored, async || {
         let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
         let tombstone = Record::new(fixture.stored(1, 7).expect("stored").version, None);
         // Delete the key, so that the watermark rises above `tombstone`.
@@ -286,8 +287,9 @@ fn tombstone_from_before_a_restart_is_found_by_the_scan_and_swept() {
         fixture.restart_with(&[1], |_, disk| disk.set_record(location, &key(7), Some(&tombstone)));
         let is_open = || fixture.cluster.session(1).is_some() && fixture.stored(1, 7).is_some();
         assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_open).await);
-        assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_swept).await);
+        let is_swept_again = wait_until(&fixture.cluster, STEP_TIMEOUT, is_swept).await;
         fixture.cluster.shut_down();
+        is_swept_again
     });
 }
 
