@@ -118,14 +118,18 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
 
 #[test]
 fn fresh_seeds_pass() {
+    assert_seeds_pass("fresh", &fresh_run_configs());
+}
+
+/// Returns the configurations of `COTERIE_SIM_SEEDS` consecutive seeds.
+fn fresh_run_configs() -> Vec<RunConfig> {
     let count = number_from_env_var("COTERIE_SIM_SEEDS").unwrap_or(FRESH_SEEDS);
     // Choose a different first seed on every test run. `RandomState` serves as the source of
     // randomness, because the operating system seeds it.
     let base = number_from_env_var("COTERIE_SIM_BASE")
         .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
     println!("running fresh seeds from {base}; to repeat, set COTERIE_SIM_BASE={base}");
-    let seeds: Vec<RunConfig> = (base..base + count).map(config_for_seed).collect();
-    assert_seeds_pass("fresh", &seeds);
+    (base..base + count).map(config_for_seed).collect()
 }
 
 #[test]

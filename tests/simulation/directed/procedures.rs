@@ -4,6 +4,7 @@
 //! [`model`] checks that the requests are linearizable. Once the faults have ended, every replica
 //! must also store the elements of exactly the live collections, and the right key count.
 
+mod inline;
 mod model;
 
 use std::collections::BTreeSet;
