@@ -159,6 +159,32 @@ fn slow_engine_does_not_delay_writes_that_other_replicas_acknowledge() {
     });
 }
 
+/// Writes through all nodes until the node on `machine` has delayed many writes.
+async fn write_until_delayed(cluster: &Cluster, machine: usize) {
+    for _ in 0..20 {
+        write_for(cluster, 1, &RequestOptions::default()).await;
+        if metric(cluster, machine, "coterie_writes_delayed_total ") > WRITERS as f64 {
+            return;
+        }
+    }
+    panic!("node {machine} does not pace writes");
+}
+
+/// The writers bypass the APIs, so a drained node accepts them like the rest of a Redis pipeline.
+#[test]
+fn drained_node_does_not_pace_writes_until_resumed() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(1).await;
+        let node = cluster.session(0).expect("node is running").node;
+        node.draining().drain().await;
+        write_until_delayed(&cluster, 1).await;
+        assert_eq!(metric(&cluster, 0, "coterie_writes_delayed_total "), 0.0);
+        node.draining().resume();
+        write_until_delayed(&cluster, 0).await;
+        cluster.shut_down();
+    });
+}
+
 /// Reduces the result of a batch item to the outcome of its error.
 struct OutcomeEncoder;
 
