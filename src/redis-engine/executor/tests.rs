@@ -67,6 +67,7 @@ fn exists_counts_each_mention_of_a_large_value() {
     let mut database = TestDatabase::default();
     database.check("SETRANGE k 19999 x", "20000");
     database.check("EXISTS k missing k missing k", "3");
+    assert_eq!(database.count_rows_read("EXISTS k k k"), database.count_rows_read("EXISTS k"));
 }
 
 #[test]
