@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -100,10 +101,10 @@ impl Cluster {
         Ok(addresses)
     }
 
-    /// Waits until most Coterie nodes are flushing a memtable, or until that is no longer so.
-    pub(super) async fn wait_until_flushing(&self, is_flushing: bool) -> Result<()> {
-        let goal = if is_flushing { "a flush starts" } else { "the flush ends" };
-        wait_with_timeout(goal, FLUSH_TIMEOUT, async || {
+    /// Waits until the number of Coterie nodes that are flushing a memtable is within `nodes`.
+    pub(super) async fn wait_for_flushing_nodes(&self, nodes: RangeInclusive<usize>) -> Result<()> {
+        let goal = format!("{} to {} nodes are flushing", nodes.start(), nodes.end());
+        wait_with_timeout(&goal, FLUSH_TIMEOUT, async || {
             let mut flushing = 0;
             for server in &self.servers {
                 let mut admin = connect_admin(server.address).await?;
@@ -112,7 +113,7 @@ impl Cluster {
                 let engine = engine.context("the status does not include the engine")?;
                 flushing += usize::from(engine.state != "idle");
             }
-            ensure!((flushing > NODES / 2) == is_flushing, "{flushing} nodes are flushing");
+            ensure!(nodes.contains(&flushing), "{flushing} nodes are flushing");
             Ok(())
         })
         .await

@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use coterie::cli::bench::report::{BenchReport, OpReport};
 use coterie::cli::bench::{self, BenchMonitor, BenchPlan, StopCondition};
 
 use crate::compare::cluster::Cluster;
-use crate::compare::plan::{Case, KEYS, KeyOrder, KeyspaceKind, Part, Product, System};
+use crate::compare::plan::{Case, KEYS, KeyOrder, KeyspaceKind, NODES, Part, Product, System};
 use crate::compare::results::{Latency, Measurement};
 use crate::compare::sustained::write_new_keys;
 use crate::compare::target::Target;
@@ -24,6 +25,12 @@ const CACHE_FILL_READS: u64 = 10 * KEYS;
 const MAX_FILL_SECONDS: usize = 60;
 /// How long to wait for background work after a preload or a flush.
 const LOAD_SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a flush that follows another. A node checks its memtable every second.
+const NEXT_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+const ANY_NODE: RangeInclusive<usize> = 1..=NODES;
+const FEW_NODES: RangeInclusive<usize> = 0..=NODES / 2;
+const MOST_NODES: RangeInclusive<usize> = NODES / 2 + 1..=NODES;
 
 /// How long a case runs before each measurement.
 const WARMUP: Duration = Duration::from_millis(200);
@@ -99,7 +106,8 @@ impl Testbed {
         tokio::pin!(running);
         // A measurement with a flush ends with that flush, and one without ends if a flush starts.
         // Both poll the nodes, so the cost of polling does not affect their ratio.
-        let flush_changed = cluster.wait_until_flushing(!system.is_flushing);
+        let ending = if system.is_flushing { FEW_NODES } else { ANY_NODE };
+        let flush_changed = cluster.wait_for_flushing_nodes(ending);
         let report = tokio::select! {
             report = &mut running => report,
             Ok(()) = flush_changed, if case.part == Part::Flush => {
@@ -165,16 +173,27 @@ async fn start_flush(cluster: &Cluster) -> Result<()> {
     let nodes = cluster.addresses();
     let writing = write_new_keys(&nodes, KeyspaceKind::Quorum, KeyOrder::Random, MAX_FILL_SECONDS);
     tokio::select! {
-        started = cluster.wait_until_flushing(true) => started,
+        started = cluster.wait_for_flushing_nodes(MOST_NODES) => started,
         written = writing => {
             Err(written.err().unwrap_or_else(|| anyhow!("the writes did not start a flush")))
         }
     }
 }
 
+/// Waits until no node is flushing or about to start.
+///
+/// A throttled flush can take longer than the maximum age of a memtable. The rows that were written
+/// after it started are then flushed immediately after it.
 async fn finish_flush(cluster: &Cluster) -> Result<()> {
-    cluster.wait_until_flushing(false).await?;
-    cluster.settle(LOAD_SETTLE_TIMEOUT).await.map(drop)
+    loop {
+        cluster.wait_for_flushing_nodes(0..=0).await?;
+        cluster.settle(LOAD_SETTLE_TIMEOUT).await?;
+        let next_flush = cluster.wait_for_flushing_nodes(ANY_NODE);
+        match tokio::time::timeout(NEXT_FLUSH_TIMEOUT, next_flush).await {
+            Ok(started) => started?,
+            Err(_) => return Ok(()),
+        }
+    }
 }
 
 async fn run_plan(
