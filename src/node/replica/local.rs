@@ -120,6 +120,10 @@ impl LocalNode {
         );
         let committer = Arc::new(committer);
         let Committer { health, store, metrics, .. } = &*committer;
+        // The status can be requested before the flusher's first check, which also logs any error.
+        if let Ok(free) = files.free_bytes() {
+            metrics.disk_free_bytes.set(free);
+        }
         let live = LiveSettings::from_config(config);
         let admission = AdmissionControl {
             committer: Arc::clone(&committer),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use coterie_proto::v1;
-use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, wait_until};
 use prost::Message;
 
 use super::client::Client;
@@ -199,10 +199,7 @@ impl Testbed {
         let mut status =
             |node: Node, field: &str| admins[node as usize].get_json("/status")[field].take();
         for node in nodes {
-            let free = wait_for("the node has measured its free space", WAIT_TIMEOUT, || {
-                let free = status(node, "disk_free_bytes").as_u64();
-                free.filter(|bytes| *bytes > 0).ok_or(free)
-            });
+            let free = status(node, "disk_free_bytes").as_u64().expect("the free space");
             let reserve = if full == Some(node) { free / 3 * 4 } else { 1 << 20 };
             self.change_setting(node, "disk-reserve", &reserve.to_string());
         }

@@ -4,7 +4,6 @@ use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
-use super::rejections::wait_for_free_bytes;
 use super::{RespConnection, encode_command};
 
 fn connect(node: &NodeProcess) -> RespConnection {
@@ -125,7 +124,9 @@ fn blocked_pop_is_served_on_a_full_disk() {
     let mut consumer = block(node, "BLPOP jobs 0");
 
     // With this reserve, the node rejects new data but still moves and removes data.
-    let reserve = (wait_for_free_bytes(node) / 3 * 4).to_string();
+    let status = node.status().expect("the status");
+    let free = status["disk_free_bytes"].as_u64().expect("the free space");
+    let reserve = (free / 3 * 4).to_string();
     assert_eq!(run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve]).0, 0);
     wait_until("the disk is full", WAIT_TIMEOUT, || {
         let replies = producer.pipeline("INCR n");

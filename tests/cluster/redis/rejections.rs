@@ -1,19 +1,8 @@
 //! Tests that rejected commands have no effect, and that their replies report this.
 
-use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
-};
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 use super::RespConnection;
-
-/// Returns the free disk space of `node`. A node reports 0 until it has measured the space, which
-/// can take a second after it starts.
-pub(super) fn wait_for_free_bytes(node: &NodeProcess) -> u64 {
-    wait_for("the node has measured its free space", WAIT_TIMEOUT, || {
-        let free = node.get("/status").json()["disk_free_bytes"].as_u64();
-        free.filter(|bytes| *bytes > 0).ok_or(free)
-    })
-}
 
 #[test]
 fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
@@ -22,7 +11,7 @@ fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
         let status = || node.get("/status").json();
         // With free space between 50% and 100% of the reserve, a node rejects only writes that add
         // data.
-        let reserve = wait_for_free_bytes(node) / 3 * 4;
+        let reserve = status()["disk_free_bytes"].as_u64().expect("the free space") / 3 * 4;
         let (code, _, error) =
             run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve.to_string()]);
         assert_eq!(code, 0, "{error}");

@@ -193,6 +193,12 @@ async fn raft_state_survives_wal_truncation() {
     }
 }
 
+#[tokio::test]
+async fn free_disk_space_is_known_before_the_flusher_runs() {
+    let fixture = LocalStorageFixture::new();
+    assert_ne!(fixture.replica.metrics.disk_free_bytes.get(), 0);
+}
+
 /// The WAL ends with a Raft record that contains no row, and the node receives no further writes.
 /// The node must still delete its plaintext WAL segments after encryption is enabled, even though
 /// no new row advances the engine's checkpoint past that record.

@@ -183,10 +183,9 @@ impl Fixture {
 
     async fn fill_disk(&self) {
         let local = &self.node.local;
-        let free_bytes = || local.metrics.disk_free_bytes.get();
-        wait_until(|| free_bytes() > 0).await;
+        let free_bytes = local.metrics.disk_free_bytes.get();
         // Leave more than half of the reserve.
-        local.live.disk_reserve_bytes.set(free_bytes() / 3 * 4);
+        local.live.disk_reserve_bytes.set(free_bytes / 3 * 4);
         wait_until(|| local.health.is_disk_full()).await;
     }
 }
