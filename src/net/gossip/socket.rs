@@ -72,6 +72,13 @@ struct GossipSocket {
 #[async_trait]
 impl Transport for GossipTransport {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        Ok(Box::new(self.bind(listen).await?))
+    }
+}
+
+impl GossipTransport {
+    /// Binds the external socket to `listen`, and connects a codec and a relay to each other.
+    async fn bind(&self, listen: SocketAddr) -> anyhow::Result<GossipSocket> {
         let external = UdpSocket::bind(listen).await?;
         let loopback = match listen {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -81,7 +88,7 @@ impl Transport for GossipTransport {
         let relay = UdpSocket::bind((loopback, 0)).await?;
         relay.connect(codec.local_addr()?).await?;
         connect_codec(&codec, relay.local_addr()?)?;
-        Ok(Box::new(GossipSocket {
+        Ok(GossipSocket {
             sealer: Arc::clone(&self.sealer),
             pacer: Arc::clone(&self.pacer),
             digests: DigestCodec::default(),
@@ -92,7 +99,7 @@ impl Transport for GossipTransport {
             relay,
             buffer: vec![0; MAX_MESSAGE_BYTES],
             pending_sender: None,
-        }))
+        })
     }
 }
 
@@ -212,11 +219,28 @@ impl GossipSocket {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::ClusterId;
+
     use super::*;
+
+    const BAD_CLUSTER: [u8; 4] = [0x53, 0xb0, 0, 3];
 
     #[tokio::test]
     async fn codec_decodes_only_datagrams_from_the_relay() {
-        const BAD_CLUSTER: [u8; 4] = [0x53, 0xb0, 0, 3];
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let transport = GossipTransport {
+            sealer: Arc::new(GossipSealer::new(ClusterId(7), [1, 1])),
+            pacer: Arc::new(GossipPacer::new(1)),
+        };
+        let mut socket = transport.bind(loopback).await.unwrap();
+        let attacker = std::net::UdpSocket::bind(loopback).unwrap();
+        attacker.send_to(&BAD_CLUSTER, socket.codec.local_addr().unwrap()).unwrap();
+        socket.relay.send(&BAD_CLUSTER).await.unwrap();
+        assert_eq!(socket.codec.recv().await.unwrap().from_addr, socket.relay_address);
+    }
+
+    #[tokio::test]
+    async fn connecting_the_codec_discards_earlier_datagrams() {
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut codec = Codec::open(loopback).await.unwrap();
         let address = codec.local_addr().unwrap();
@@ -224,7 +248,6 @@ mod tests {
         let attacker = std::net::UdpSocket::bind(loopback).unwrap();
         attacker.send_to(&BAD_CLUSTER, address).unwrap();
         connect_codec(&codec, relay.local_addr().unwrap()).unwrap();
-        attacker.send_to(&BAD_CLUSTER, address).unwrap();
         relay.send_to(&BAD_CLUSTER, address).await.unwrap();
         assert_eq!(codec.recv().await.unwrap().from_addr, relay.local_addr().unwrap());
     }
