@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use coterie::cli::bench::report::{BenchReport, OpReport};
@@ -27,6 +27,8 @@ const MAX_FILL_SECONDS: usize = 60;
 const LOAD_SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a flush that follows another. A node checks its memtable every second.
 const NEXT_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for a series of consecutive flushes to end.
+const FLUSH_SERIES_TIMEOUT: Duration = Duration::from_secs(300);
 
 const ANY_NODE: RangeInclusive<usize> = 1..=NODES;
 const FEW_NODES: RangeInclusive<usize> = 0..=NODES / 2;
@@ -185,15 +187,17 @@ async fn start_flush(cluster: &Cluster) -> Result<()> {
 /// A throttled flush can take longer than the maximum age of a memtable. The rows that were written
 /// after it started are then flushed immediately after it.
 async fn finish_flush(cluster: &Cluster) -> Result<()> {
-    loop {
+    let started = Instant::now();
+    while started.elapsed() < FLUSH_SERIES_TIMEOUT {
         cluster.wait_for_flushing_nodes(0..=0).await?;
         cluster.settle(LOAD_SETTLE_TIMEOUT).await?;
         let next_flush = cluster.wait_for_flushing_nodes(ANY_NODE);
         match tokio::time::timeout(NEXT_FLUSH_TIMEOUT, next_flush).await {
-            Ok(started) => started?,
+            Ok(result) => result?,
             Err(_) => return Ok(()),
         }
     }
+    Err(anyhow!("the nodes are still starting new flushes after {FLUSH_SERIES_TIMEOUT:?}"))
 }
 
 async fn run_plan(
