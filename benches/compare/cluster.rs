@@ -21,7 +21,8 @@ use crate::process::{ServerProcess, free_address, server_command, wait_until, wa
 /// A cluster is idle if it uses at most [`MAX_IDLE_CPU`] in an interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_millis(80);
 const MAX_IDLE_CPU: Duration = Duration::from_millis(20);
-/// How long to wait for a flush to start or end. Throttling can make it 16 times slower.
+/// How long to wait for a flush to start or end. A throttled flush can take up to 16 times as long
+/// as an unthrottled one.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A local cluster. Dropping it kills the servers and deletes their data.

@@ -157,7 +157,7 @@ impl WriteSet {
         }
     }
 
-    /// Returns the state that these writes give a row, or `None` if they do not change it.
+    /// Returns the row's uncommitted state, or `None` if this set has no write to the row.
     pub(super) fn row_state(&self, table: Table, key: &Key) -> Option<RowState> {
         let value = self.table(table).get(key)?.clone();
         Some(RowState { value, modified: Modified::Pending })
