@@ -1,5 +1,6 @@
 //! Test harness that starts, stops, kills, pauses and queries real node processes.
 
+mod panics;
 pub mod signals;
 
 use std::fmt::Debug;
@@ -114,6 +115,7 @@ pub struct NodeProcess {
 impl NodeProcess {
     /// Creates a node without starting it.
     pub fn new(spec: NodeSpec) -> Self {
+        panics::install_hook();
         NodeProcess { spec, child: None }
     }
 
@@ -289,6 +291,10 @@ impl Drop for NodeProcess {
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("--- log of {} ---\n{}", self.spec.name, tail.join("\n"));
+            // CI shows only the end of the output, and any node may be the last one to be dropped.
+            if let Some(message) = panics::last_message() {
+                eprintln!("--- the test {message}");
+            }
         } else if let Some(line) = log.lines().find(|line| line.contains(SLOW_POLL_MESSAGE)) {
             panic!("{} must yield, or move this work to another thread: {line}", self.spec.name);
         }
