@@ -26,7 +26,8 @@ fn batch_get(grpc: &GrpcClients, keys: &[&str]) -> Result<Vec<v1::BatchGetResult
 
 #[test]
 fn batch_results_are_in_item_order_with_receipts() {
-    let cluster = Cluster::start(1);
+    // The timeout applies to a whole batch, and the default is too short for a busy machine.
+    let cluster = Cluster::start_with(1, &["--request-timeout=20s"]);
     let grpc = cluster.nodes[0].grpc_clients();
     let names: Vec<String> = (0..1000).map(|number| format!("k{number}")).collect();
     let items =

@@ -18,6 +18,11 @@ const USER_KEYS: usize = 2000;
 /// The number of keys with the prefix `other/`.
 const OTHER_KEYS: usize = 50;
 
+/// A whole batch must finish within the request timeout, and a page ends early after half of it.
+/// The default is too short for that on a busy machine. This value is below the harness's HTTP
+/// timeout.
+const LONG_REQUEST_TIMEOUT: &str = "--request-timeout=8s";
+
 fn user_key(number: usize) -> String {
     format!("user:{number:05}")
 }
@@ -96,7 +101,7 @@ fn assert_sorted_and_collect_keys<'r>(
 
 #[test]
 fn every_live_key_is_listed_once() {
-    let mut cluster = Cluster::start_with(3, &["--partitions", "32"]);
+    let mut cluster = Cluster::start_with(3, &["--partitions", "32", LONG_REQUEST_TIMEOUT]);
     let expected = populate_keyspace(&cluster, "default");
     check_http_listing(&cluster, &expected);
     check_grpc_listing(&cluster, &expected);
@@ -362,7 +367,7 @@ fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<Strin
 
 #[test]
 fn strong_keyspace_is_listed_through_leaders() {
-    let cluster = Cluster::start_with(3, &["--partitions", "8"]);
+    let cluster = Cluster::start_with(3, &["--partitions", "8", LONG_REQUEST_TIMEOUT]);
     let grpc = cluster.nodes[0].grpc_clients();
     let name = "lists".to_owned();
     let mode = "strong".to_owned();
@@ -387,8 +392,12 @@ fn strong_keyspace_is_listed_through_leaders() {
     let keys = fetch_pages(&nodes, "lists", "prefix=user:&limit=1000&keys_only=true");
     assert_eq!(assert_sorted_and_collect_keys(keys.iter().flatten()), expected);
     let stale = "consistency=stale&max_staleness=10s";
-    let listed = fetch_pages(&nodes, "lists", &format!("prefix=other/&{stale}"));
-    assert_eq!(assert_sorted_and_collect_keys(listed.iter().flatten()).len(), OTHER_KEYS);
+    // A stale listing may miss writes that are more recent than its staleness bound.
+    wait_until("a stale listing has every key", WAIT_TIMEOUT, || {
+        let listed = fetch_pages(&nodes, "lists", &format!("prefix=other/&{stale}"));
+        let count = assert_sorted_and_collect_keys(listed.iter().flatten()).len();
+        if count == OTHER_KEYS { Ok(()) } else { Err(count) }
+    });
     // An acknowledged write must be listed immediately, through any node.
     for (number, node) in nodes.iter().cycle().take(12).enumerate() {
         let key = format!("fresh-{number}");
