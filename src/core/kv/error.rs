@@ -62,6 +62,18 @@ pub enum RequestError {
         /// The size that was sent, in bytes.
         got: usize,
     },
+    /// The stored values of a transaction's keys in one shard are too large in total.
+    #[error(
+        "request too large: at operation {operation_index}, the stored values that the transaction \
+         reads, checks, replaces or deletes in one shard exceed the transaction read limit \
+         ({max} bytes); split the transaction"
+    )]
+    TransactionReadLimit {
+        /// The zero-based index of the operation at which the limit was exceeded.
+        operation_index: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
     /// A transaction could exceed its size limit, because it writes values whose size is not known
     /// in advance.
     #[error(
@@ -746,7 +758,8 @@ kinds! {
     // exit code.
     E::Invalid { .. } | E::WrongMergeType { .. } =>
         INVALID_ARGUMENT, NOT_ATTEMPTED, InvalidArgument, 400, EXIT_USAGE;
-    E::TooLarge { .. } | E::TransactionTooLarge { .. } | E::ResponseTooLarge { .. } =>
+    E::TooLarge { .. } | E::TransactionTooLarge { .. } | E::TransactionReadLimit { .. }
+    | E::ResponseTooLarge { .. } =>
         TOO_LARGE, NOT_ATTEMPTED, OutOfRange, 413, EXIT_USAGE;
     E::Denied(AccessError::Forbidden { .. } | AccessError::Blocked { .. }) =>
         "permission_denied", NOT_ATTEMPTED, PermissionDenied, 403, Some(CliExitCode::Denied);

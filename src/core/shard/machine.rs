@@ -84,7 +84,9 @@ use crate::shard::stored::{StoredValue, ValueKind};
 use crate::shard::value::{ActionOutcome, parse_integer_value, reject_collection};
 use crate::shard::verification::{DigestPage, DigestSample, Verification};
 use crate::time::clock_skew::ConfirmedTime;
-use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
+use crate::types::{
+    Expiry, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp,
+};
 
 /// The result of applying one Raft log entry: the reply to the client and the rows to store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -387,7 +389,7 @@ impl StateMachine {
         let mut changed = EntryRows::new();
         let reply = match &command.operation {
             Operation::Write(ops) => {
-                let txn = self.start_execution(command, ops, revision, time_ms, rows);
+                let mut txn = self.start_execution(command, ops, revision, time_ms, rows);
                 txn.run(ops, |row, replaced| self.add_changed_row(row, replaced, &mut changed))?
             }
             Operation::DeleteRange { keys, atomic } => {
@@ -483,7 +485,7 @@ impl StateMachine {
             time,
             max_value_bytes,
             keys,
-            cached_bytes: 0,
+            read_bytes: 0,
             members,
         }
     }
@@ -586,8 +588,19 @@ fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<Keyspac
 /// must be the same on all replicas and may only change together with the command format version.
 pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 
+/// The limit on the combined size of the stored values of one transaction's keys in one shard.
+///
+/// Every action reads its key's whole row, and other groups wait while the entry is applied. Expired
+/// values do not count, because the leader removes them with transactions that must not be rejected.
+/// Like [`MAX_TXN_RESULT_BYTES`], the limit must be the same on all replicas.
+pub const MAX_TXN_READ_BYTES: u64 = 32 << 20;
+
 /// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
 /// none take effect.
+///
+/// Operations on different keys are independent, so the transaction is executed key by key. Each
+/// row is read once, and is not kept in memory while the next key is executed. The reply is the same
+/// as if the operations had been executed in order.
 struct TxnExecution<'a, R> {
     rows: &'a R,
     revision: Revision,
@@ -597,8 +610,8 @@ struct TxnExecution<'a, R> {
     time: ConfirmedTime,
     max_value_bytes: u64,
     keys: KeyStates<'a>,
-    /// The total size of the values that are cached in `keys`.
-    cached_bytes: u64,
+    /// The total size of the unexpired values that have been read.
+    read_bytes: u64,
     members: MemberRows,
 }
 
@@ -613,55 +626,121 @@ struct KeyState<'a> {
     /// The buffered write. A set that an update left unchanged is also buffered, but with its old
     /// revision.
     written: Option<StoredValue>,
-    /// Whether several operations use the key.
-    is_repeated: bool,
-    /// The stored value of a repeated key, once it has been read.
-    cached: Option<StoredValue>,
+    /// The indexes of the key's operations in ascending order. Empty once they have been executed.
+    op_indexes: SmallVec<[usize; 2]>,
+    /// The expiry time of the stored value, unless it has already expired.
+    stored_expiry: Option<Expiry>,
 }
 
 impl KeyState<'_> {
     /// Returns the initial state of each distinct key of `ops`.
     fn for_ops(ops: &[TxnOp]) -> KeyStates<'_> {
-        let replaced = ReplacedValue::default();
         let mut keys = KeyStates::with_capacity(ops.len());
-        for op in ops {
-            let id = (op.keyspace, &op.key);
-            keys.push(KeyState { id, replaced, written: None, is_repeated: false, cached: None });
+        for (op_index, op) in ops.iter().enumerate() {
+            keys.push(KeyState {
+                id: (op.keyspace, &op.key),
+                replaced: ReplacedValue::default(),
+                written: None,
+                op_indexes: SmallVec::from_slice(&[op_index]),
+                stored_expiry: None,
+            });
         }
-        keys.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+        // The sort is stable, so the operations of each key stay in order.
+        keys.sort_by_key(|state| state.id);
         keys.dedup_by(|next, kept| {
-            kept.is_repeated |= next.id == kept.id;
-            next.id == kept.id
+            let is_same_key = next.id == kept.id;
+            if is_same_key {
+                kept.op_indexes.extend_from_slice(&next.op_indexes);
+            }
+            is_same_key
         });
         keys
     }
 }
 
-impl<'a, R: RowSource> TxnExecution<'a, R> {
-    /// Executes the operations in order, and returns the reply.
+/// Collects the results of a transaction's operations in any order, and finds the earliest
+/// rejection.
+struct ResultCollector {
+    /// The results by operation index, with a default for operations that have not been executed.
+    /// Operations that can no longer affect the reply are cut off.
+    results: TxnOpResults,
+    /// An upper bound on the size of the values in `results`.
+    returned_bytes: u64,
+    rejection: Option<WriteRejection>,
+}
+
+impl ResultCollector {
+    fn new(op_count: usize) -> ResultCollector {
+        let results = (0..op_count).map(|_| TxnOpResult::default()).collect();
+        ResultCollector { results, returned_bytes: 0, rejection: None }
+    }
+
+    /// Returns whether the operation can still affect the reply.
+    fn needs(&self, op_index: usize) -> bool {
+        op_index < self.results.len()
+    }
+
+    /// Adds the outcome of an operation that is [needed](Self::needs).
+    fn add(&mut self, op_index: usize, outcome: Result<TxnOpResult, WriteRejection>) {
+        match outcome {
+            Ok(result) => {
+                self.returned_bytes += value_len(result.previous.as_ref());
+                self.results[op_index] = result;
+                if self.returned_bytes > MAX_TXN_RESULT_BYTES {
+                    self.check_result_size();
+                }
+            }
+            Err(rejection) => {
+                self.results.truncate(op_index);
+                self.rejection = Some(rejection);
+            }
+        }
+    }
+
+    /// Rejects the first operation at which the known results exceed the limit, if there is one.
+    fn check_result_size(&mut self) {
+        let max_bytes = MAX_TXN_RESULT_BYTES;
+        let mut bytes = 0;
+        let exceeded_at = self.results.iter().position(|result| {
+            bytes += value_len(result.previous.as_ref());
+            bytes > max_bytes
+        });
+        self.returned_bytes = bytes;
+        if let Some(op_index) = exceeded_at {
+            // Keep this result, so that the size is computed again when an earlier one is added.
+            self.results.truncate(op_index + 1);
+            self.rejection = Some(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
+        }
+    }
+}
+
+fn value_len(value: Option<&Bytes>) -> u64 {
+    value.map_or(0, |value| value.len() as u64)
+}
+
+impl<R: RowSource> TxnExecution<'_, R> {
+    /// Executes the operations, and returns the reply. Must be called only once.
     ///
     /// Once all operations have succeeded, calls `write` with each changed row and its previous
     /// value. The rows of keys come first, in key order, followed by the rows of set members. If
-    /// any operation is rejected, the reply is that rejection and `write` is not called.
+    /// any operation is rejected, the reply is the earliest rejection and `write` is not called.
     fn run(
-        mut self,
-        ops: &'a [TxnOp],
+        &mut self,
+        ops: &[TxnOp],
         mut write: impl FnMut(Row, ReplacedValue),
     ) -> Result<CommandReply, R::Error> {
-        let mut results = TxnOpResults::with_capacity(ops.len());
-        let mut result_bytes = 0;
+        let mut collector = ResultCollector::new(ops.len());
         for (op_index, op) in ops.iter().enumerate() {
-            let result = self.execute_op(op_index, op)?.and_then(|result| {
-                result_bytes += result.previous.as_ref().map_or(0, |value| value.len() as u64);
-                let bytes = result_bytes;
-                let max_bytes = MAX_TXN_RESULT_BYTES;
-                let too_large = WriteRejection::ValueTooLarge { op_index, bytes, max_bytes };
-                if bytes > max_bytes { Err(too_large) } else { Ok(result) }
-            });
-            match result {
-                Ok(result) => results.push(result),
-                Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
+            if !collector.needs(op_index) {
+                break;
             }
+            let slot = self.keys.binary_search_by(|state| state.id.cmp(&(op.keyspace, &op.key)));
+            let slot = slot.expect("invariant: every key of the transaction has a state");
+            self.execute_key(slot, ops, &mut collector)?;
+        }
+        let ResultCollector { results, rejection, .. } = collector;
+        if let Some(rejection) = rejection {
+            return Ok(CommandReply::Rejected(rejection));
         }
         // Determine the revision to report in the reply. It is normally this entry's revision.
         // However, a set update that adds and removes nothing leaves the set at its old revision
@@ -669,11 +748,13 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         // among those sets.
         let written = self.keys.iter().filter_map(|state| state.written.as_ref());
         let revision = written.clone().map(|stored| stored.modified).max().unwrap_or(self.revision);
-        let members = self.members.into_changed_rows(written, self.revision);
-        for KeyState { id: (keyspace, key), replaced, written, .. } in self.keys {
+        let members = std::mem::take(&mut self.members).into_changed_rows(written, self.revision);
+        for state in &mut self.keys {
+            let (keyspace, key) = state.id;
+            let written = state.written.take();
             if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
                 let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
-                write(row, replaced);
+                write(row, state.replaced);
             }
         }
         for (row, replaced) in members {
@@ -682,50 +763,52 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         Ok(CommandReply::Written { revision, results })
     }
 
-    /// Reads the current state of the operation's key and executes the operation. The outer `Err`
-    /// means that storage could not be read. The inner `Err` means that the operation was rejected.
-    fn execute_op(
+    /// Reads the row of `self.keys[slot]` and executes all operations on that key, unless that has
+    /// been done already. Fails if storage cannot be read.
+    fn execute_key(
         &mut self,
-        op_index: usize,
-        op: &'a TxnOp,
-    ) -> Result<Result<TxnOpResult, WriteRejection>, R::Error> {
-        let slot = self.keys.binary_search_by(|state| state.id.cmp(&(op.keyspace, &op.key)));
-        let slot = slot.expect("invariant: every key of the transaction has a state");
-        // Earlier writes in this transaction take precedence over stored rows.
-        let buffered = self.keys[slot].written.as_ref();
-        plant!(EarlierOperationsInvisible, let buffered = None);
-        let before = match buffered {
-            Some(stored) => Some(stored.clone()),
-            None => self.read_stored(slot)?.inspect(|stored| {
-                // This hashes the whole value, and only a write needs the result. A read-only
-                // action writes only if the value has expired.
-                if !op.action.is_read_only() || !stored.is_live_at(self.time.reached_ms) {
-                    self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
-                }
-            }),
-        };
-        if let (Action::UpdateSet(update), Some(before)) = (&op.action, &before) {
-            self.members.load(update, before, self.revision, self.rows)?;
-        }
-        Ok(self.apply_op(op_index, &op.action, slot, before))
-    }
-
-    /// Returns the stored value of `self.keys[slot]`. A repeated key is read only once, unless the
-    /// cached values would take more memory than the largest reply.
-    fn read_stored(&mut self, slot: usize) -> Result<Option<StoredValue>, R::Error> {
-        let state = &mut self.keys[slot];
-        if state.cached.is_some() {
-            return Ok(state.cached.clone());
-        }
-        let (keyspace, key) = state.id;
+        slot: usize,
+        ops: &[TxnOp],
+        collector: &mut ResultCollector,
+    ) -> Result<(), R::Error> {
+        let op_indexes = std::mem::take(&mut self.keys[slot].op_indexes);
+        let Some(&first_op) = op_indexes.first() else { return Ok(()) };
+        let (keyspace, key) = self.keys[slot].id;
         let stored = self.rows.stored_value(keyspace, key)?;
-        let value = stored.as_ref().and_then(|stored| stored.value.as_ref());
-        let cached_bytes = self.cached_bytes + value.map_or(0, |value| value.len() as u64);
-        if state.is_repeated && cached_bytes <= MAX_TXN_RESULT_BYTES {
-            state.cached.clone_from(&stored);
-            self.cached_bytes = cached_bytes;
+        let live = stored.as_ref().filter(|stored| stored.is_live_at(self.time.reached_ms));
+        self.keys[slot].stored_expiry = live.and_then(|live| live.expires_at);
+        self.read_bytes += value_len(live.and_then(|live| live.value.as_ref()));
+        if self.read_bytes > MAX_TXN_READ_BYTES {
+            let rejection = WriteRejection::ValueTooLarge {
+                op_index: first_op,
+                bytes: self.read_bytes,
+                max_bytes: MAX_TXN_READ_BYTES,
+            };
+            collector.add(first_op, Err(rejection));
+            return Ok(());
         }
-        Ok(stored)
+        // This hashes the whole value, and only a write needs the result. A read-only action writes
+        // only if the value has expired.
+        if let Some(stored) = &stored
+            && (live.is_none() || op_indexes.iter().any(|index| !ops[*index].action.is_read_only()))
+        {
+            self.keys[slot].replaced = ReplacedValue::new(key, stored);
+        }
+        for op_index in op_indexes {
+            if !collector.needs(op_index) {
+                break;
+            }
+            // Earlier writes in this transaction take precedence over stored rows.
+            let buffered = self.keys[slot].written.as_ref();
+            plant!(EarlierOperationsInvisible, let buffered = None);
+            let before = buffered.or(stored.as_ref()).cloned();
+            let action = &ops[op_index].action;
+            if let (Action::UpdateSet(update), Some(before)) = (action, &before) {
+                self.members.load(update, before, self.revision, self.rows)?;
+            }
+            collector.add(op_index, self.apply_op(op_index, action, slot, before));
+        }
+        Ok(())
     }
 
     /// Executes one operation against the key's stored state, and buffers the write in

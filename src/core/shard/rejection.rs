@@ -25,16 +25,16 @@ pub enum WriteRejection {
         /// its bytes. The client must then read the key to get the bytes.
         current: Option<StoredValue>,
     },
-    /// An operation would exceed the value size limit, or the transaction's results would exceed
-    /// `MAX_TXN_RESULT_BYTES` in total.
+    /// An operation would exceed the value size limit, or the transaction would exceed
+    /// `MAX_TXN_RESULT_BYTES` or `MAX_TXN_READ_BYTES`.
     #[error(
         "operation {op_index} would produce a value of {bytes} bytes; the limit is {max_bytes}"
     )]
     ValueTooLarge {
         /// The zero-based index of the rejected operation in its transaction.
         op_index: usize,
-        /// The size in bytes of the new value, or of the results up to and including this
-        /// operation.
+        /// The size in bytes of the new value, or of the results or stored values up to and
+        /// including this operation.
         bytes: u64,
         /// The limit that was exceeded, in bytes.
         max_bytes: u64,

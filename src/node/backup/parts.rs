@@ -496,6 +496,7 @@ impl BackupWorker {
                     error @ (RequestError::Invalid { .. }
                     | RequestError::TooLarge { .. }
                     | RequestError::TransactionTooLarge { .. }
+                    | RequestError::TransactionReadLimit { .. }
                     | RequestError::WrongValue { .. }
                     | RequestError::Session(_)
                     | RequestError::ConditionFailed { .. }),

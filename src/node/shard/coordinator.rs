@@ -23,7 +23,7 @@ use coterie_core::shard::command::{
 use coterie_core::shard::cross_shard::{
     MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, ReservedKeys, TransactionPlan,
 };
-use coterie_core::shard::machine::MAX_TXN_RESULT_BYTES;
+use coterie_core::shard::machine::{MAX_TXN_READ_BYTES, MAX_TXN_RESULT_BYTES};
 use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::{StoredValue, ValueKind};
 use coterie_core::shard::value::find_bound_violation;
@@ -773,6 +773,10 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             current,
             violated_bound: None,
         },
+        WriteRejection::ValueTooLarge { op_index, max_bytes: MAX_TXN_READ_BYTES, .. } => {
+            let max = MAX_TXN_READ_BYTES as usize;
+            RequestError::TransactionReadLimit { operation_index: op_index, max }
+        }
         WriteRejection::ValueTooLarge { bytes, max_bytes, .. } => RequestError::TooLarge {
             limit: match max_bytes {
                 MAX_TXN_RESULT_BYTES => "the transaction size limit",

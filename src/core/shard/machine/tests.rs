@@ -10,9 +10,10 @@ use super::properties::FailingRowSource;
 use super::*;
 use crate::raft::membership::Membership;
 use crate::shard::command::SessionTag;
+use crate::shard::cross_shard::{Priority, TransactionId};
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
-use crate::types::{ClientId, ReplicaId, Term};
+use crate::types::{ClientId, PartitionId, ReplicaId, Term};
 
 /// The maximum value size that test commands allow.
 const MAX_BYTES: u32 = 10;
@@ -528,20 +529,89 @@ fn expire_sessions_command_does_not_expire_its_own_session() {
     assert_eq!(replica.machine.sessions.len(), 1);
 }
 
-#[test]
-fn repeated_key_of_a_transaction_is_read_once() {
-    const MAX_READS: usize = 100;
-    let reads_for_checks = |checks: usize| {
-        let mut replica = replica_with_initial_state(InitialState::Value);
-        let ops = (0..checks).map(|_| check_op("k", Precondition::Present)).collect();
-        let payload = Payload::Command(write_command(30, ops).encode());
-        let index = replica.machine.applied_state().position.index.next();
-        let entry = Entry { term: Term(1), index, payload };
-        let rows =
-            FailingRowSource { table: &replica.table, remaining_reads: Cell::new(MAX_READS) };
-        let reply = replica.machine.apply(&entry, &rows).unwrap().reply;
-        assert!(matches!(reply, Some(CommandReply::Written { .. })), "{reply:?}");
-        MAX_READS - rows.remaining_reads.get()
+const MIB: u64 = 1 << 20;
+
+/// Returns `count` operations that cycle over the keys "0" to `keys - 1`.
+fn cycling_ops(action: &Action, keys: usize, count: usize) -> Vec<TxnOp> {
+    (0..count).map(|index| txn_op(&(index % keys).to_string(), action.clone())).collect()
+}
+
+/// Returns a replica in which the keys "0" to `keys - 1` have values of 1 MiB.
+fn replica_with_large_values(keys: usize, expiry: Option<Expiry>) -> InMemoryReplica {
+    let mut ops = cycling_ops(&Action::Put(vec![0; MIB as usize].into()), keys, keys);
+    ops.extend(cycling_ops(&Action::SetExpiry(expiry), keys, keys));
+    let mut replica = new_replica();
+    let command = Command { max_value_bytes: MIB as u32, ..write_command(10, ops) };
+    assert!(matches!(replica.apply_command(&command), CommandReply::Written { .. }));
+    replica
+}
+
+/// Applies `command` to a copy of the state machine. Panics if it reads more than `max_reads` rows.
+fn apply_with_max_reads(
+    replica: &InMemoryReplica,
+    command: &Command,
+    max_reads: usize,
+) -> ApplyOutcome {
+    let index = replica.machine.applied_state().position.index.next();
+    let entry = Entry { term: Term(1), index, payload: Payload::Command(command.encode()) };
+    let rows = FailingRowSource { table: &replica.table, remaining_reads: Cell::new(max_reads) };
+    replica.machine.clone().apply(&entry, &rows).unwrap()
+}
+
+/// Returns the commands that execute `ops` in one shard, and as a prepare.
+fn write_and_prepare_commands(ops: Vec<TxnOp>) -> [Command; 2] {
+    let prepare = CrossShardCommand::Prepare {
+        id: TransactionId { started: Timestamp(5), nonce: 1 },
+        home: PartitionId(0),
+        priority: Priority::default(),
+        ops: ops.iter().cloned().collect(),
     };
-    assert_eq!(reads_for_checks(5), reads_for_checks(1));
+    [write_command(30, ops), command_at(30, Operation::CrossShard(Box::new(prepare)))]
+}
+
+fn too_large_reply(op_index: usize, max_bytes: u64) -> CommandReply {
+    let bytes = max_bytes + MIB;
+    CommandReply::Rejected(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes })
+}
+
+#[test]
+fn transaction_reads_each_key_once() {
+    let replica = replica_with_large_values(32, None);
+    let ops = cycling_ops(&Action::Check(Precondition::Present), 32, 1000);
+    for command in write_and_prepare_commands(ops) {
+        let reply = apply_with_max_reads(&replica, &command, 32).reply;
+        assert!(matches!(reply, Some(CommandReply::Written { .. })), "{reply:?}");
+    }
+}
+
+#[test]
+fn transaction_stops_reading_at_the_read_limit() {
+    let replica = replica_with_large_values(40, None);
+    for action in [Action::Check(Precondition::Present), Action::Delete, Action::Put(bytes("v"))] {
+        for command in write_and_prepare_commands(cycling_ops(&action, 40, 100)) {
+            let outcome = apply_with_max_reads(&replica, &command, 33);
+            assert_eq!(outcome.reply, Some(too_large_reply(32, MAX_TXN_READ_BYTES)));
+            assert!(outcome.rows.is_empty());
+        }
+    }
+}
+
+#[test]
+fn read_limit_does_not_prevent_removal_of_expired_values() {
+    let replica = replica_with_large_values(40, Some(Expiry(1000)));
+    let ops = cycling_ops(&Action::Read, 40, 40);
+    let command = write_command(Timestamp::from_wall_ms(1000).0, ops);
+    assert_eq!(apply_with_max_reads(&replica, &command, 40).rows.len(), 40);
+}
+
+#[test]
+fn earliest_rejection_is_reported_regardless_of_key_order() {
+    let mut replica = replica_with_large_values(2, None);
+    let mut ops = cycling_ops(&Action::Read, 2, 100);
+    let reply = replica.apply_command(&write_command(20, ops.clone()));
+    assert_eq!(reply, too_large_reply(28, MAX_TXN_RESULT_BYTES));
+
+    ops[4] = check_op("0", Precondition::Absent);
+    ops[3] = check_op("missing", Precondition::Present);
+    assert_eq!(replica.apply_command(&write_command(30, ops)), condition_failed_reply(3, None));
 }

@@ -91,20 +91,15 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             return Ok(CommandReply::Rejected(WriteRejection::Conflict));
         }
         let mut rows = Vec::new();
-        let execution =
+        let mut execution =
             self.machine.start_execution(self.command, ops, self.revision, self.time_ms, self.rows);
         let reply = execution.run(ops, |row, replaced| rows.push((row, replaced)))?;
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
         let mut locks = BTreeMap::<Key, KeyLock>::new();
-        for op in ops {
-            let is_exclusive = !op.action.is_read_only();
-            if let Some(lock) = locks.get_mut(&op.key) {
-                lock.is_exclusive |= is_exclusive;
-                continue;
-            }
-            let stored = self.rows.stored_value(op.keyspace, &op.key)?.unwrap_or_default();
-            let expires_at = stored.expires_at.filter(|_| stored.is_live_at(self.time_ms));
-            locks.insert(op.key.clone(), KeyLock { is_exclusive, expires_at });
+        for state in &execution.keys {
+            let (_, key) = state.id;
+            let is_exclusive = ops.iter().any(|op| !op.action.is_read_only() && op.key == *key);
+            locks.insert(key.clone(), KeyLock { is_exclusive, expires_at: state.stored_expiry });
         }
         // Reading a key whose value has expired produces a tombstone. Write that tombstone now. If
         // it were deferred until the commit, every transaction that shares the lock would write it
@@ -164,7 +159,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             None => {
                 let command = self.command;
                 let revision = self.revision;
-                let execution =
+                let mut execution =
                     self.machine.start_execution(command, ops, revision, self.time_ms, self.rows);
                 let reply = execution.run(ops, |row, replaced| {
                     self.machine.add_changed_row(row, replaced, &mut self.changed);
