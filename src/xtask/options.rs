@@ -156,7 +156,8 @@ mod tests {
         assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
         assert_eq!(select("ci --only chaos").unwrap(), select("chaos").unwrap());
         assert_eq!(select("ci --only memory,format").unwrap(), ["format", "memory"]);
-        assert_eq!(select("ci --only cluster --skip memory").unwrap(), ["growth", "regions"]);
+        let cluster = select("ci --only cluster --skip memory").unwrap();
+        assert_eq!(cluster, ["growth", "memory-lsm", "regions"]);
         assert!(select("sim --only format").unwrap().is_empty());
     }
 

@@ -76,7 +76,10 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("cluster", "memory", "Check that nodes stay below --memory", || {
         let options = "--ignored --nocapture --test-threads 1 --skip smallest_limit";
-        cargo_test(&format!("--test cluster -- {options} memory::")).run_tests()
+        cargo_test(&format!("--test cluster -- {options} --skip lsm_node memory::")).run_tests()
+    }),
+    Step::new("cluster", "memory-lsm", "Run the same memory workloads with the LSM engine", || {
+        cargo_test("--test cluster -- --ignored --nocapture memory::lsm_node").run_tests()
     }),
     Step::new("cluster", "regions", "Cut off, kill and restart a region under load", || {
         run_script("install.sh iproute")?;
@@ -103,7 +106,15 @@ pub(crate) const STEPS: &[Step] = &[
             .env("COTERIE_RAFT_SEEDS", &env_or("COTERIE_RAFT_SEEDS", "200"))
             .run_tests()
     }),
-    Step::new("sim", "planted", "Run the slow tests of planted bugs", catch_planted_bugs),
+    Step::new(
+        "sim",
+        "planted",
+        "Catch the bugs planted in Raft, ring changes and siblings",
+        || catch_planted_bugs(&CORE_PLANTED_TESTS.join(" ")),
+    ),
+    Step::new("sim", "planted-other", "Run the other slow tests of planted bugs", || {
+        catch_planted_bugs(&format!("planted --skip {}", CORE_PLANTED_TESTS.join(" --skip ")))
+    }),
     Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
         run_crash_tests("sled")
     }),
@@ -254,6 +265,14 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 /// The features that compile planted bugs, test hooks or a clock that can be paused.
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
+/// The slow tests of planted bugs that `.ci/run` includes.
+const CORE_PLANTED_TESTS: [&str; 4] = [
+    "planted_strong_keyspace_bugs",
+    "planted_ring_change_bugs",
+    "planted_context_bugs",
+    "planted_sibling_bugs",
+];
+
 /// How many lines of output to print when the planted-bug tests fail.
 const FAILURE_LINES_SHOWN: usize = 100;
 
@@ -349,12 +368,12 @@ fn simulate(kind: &str, seeds: &str) -> Result {
         .run_tests()
 }
 
-/// Runs the planted-bug tests that `cargo test` ignores, and prints the seed that caught each bug.
+/// Runs the slow planted-bug tests that match `filters`, and prints the seed that caught each bug.
 /// The panics that the bugs cause are expected, so other output is shown only on failure.
-fn catch_planted_bugs() -> Result {
+fn catch_planted_bugs(filters: &str) -> Result {
     let mut output = Vec::new();
-    let arguments = "--test simulation planted -- --ignored --nocapture";
-    let result = cargo_test(arguments).env("RUST_BACKTRACE", "0").run_tests_with_output(|line| {
+    let arguments = format!("--test simulation -- --ignored --nocapture {filters}");
+    let result = cargo_test(&arguments).env("RUST_BACKTRACE", "0").run_tests_with_output(|line| {
         if line.contains("was caught by") || line.starts_with("test ") {
             println!("{line}");
         }
