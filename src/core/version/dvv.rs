@@ -40,10 +40,14 @@
 //!
 //! # Pruning
 //!
-//! To bound its size, old incarnations are pruned from a row's version vector. The pruned row no
-//! longer shows that it has replaced the values of those incarnations. If it is merged with a
-//! replica that still has such a value, the value reappears as a sibling. Pruning never loses a
-//! value.
+//! The replica that accepts a write prunes old incarnations from the row's version vector. The
+//! pruned row no longer shows that it has replaced the values of those incarnations. If it is
+//! merged with a replica that still has such a value, the value reappears as a sibling. Pruning
+//! never loses a value.
+//!
+//! Pruning does not bound the size of a replicated row's vector. The other replicas keep the
+//! entries, and [`Siblings::merged_with`] restores them. The vector therefore grows by 16 bytes for
+//! each incarnation that writes the key, until the row is reaped.
 
 mod codec;
 #[cfg(test)]
@@ -69,9 +73,9 @@ pub const MAX_SIBLINGS: usize = 50;
 /// siblings are stored in one row. The limit does not apply if the key has only one value.
 pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 
-/// The size limit of a row's version vector, which has one entry per writer (incarnation). A write
-/// prunes entries beyond this limit, least recently active first. The entry of a writer that still
-/// has a value in the row is never pruned.
+/// The pruning threshold of a row's version vector, which has one entry per writer (incarnation). A
+/// write prunes entries beyond it, least recently active first. The entry of a writer that still
+/// has a value in the row is never pruned. This is not a size limit: merges restore pruned entries.
 pub const MAX_INCARNATIONS: usize = 32;
 
 /// The number of bits of the content hash in a sibling row's `Version`. Such a row has no single
