@@ -35,7 +35,9 @@ jobs:
           - chaos
           - ci --only cluster,integration
           - nightly --only advisories,install
+          - nightly --only churn,small-memory
           - nightly --only fuzz
+          - nightly --only idle,large-shard
           - nightly --only large-cluster
           - nightly --only sim-operations-long
           - nightly --only sim-rollbacks
