@@ -11,7 +11,7 @@ use crate::hint_log::entry::HINTS_DIR;
 use crate::wal::WAL_DIR;
 
 /// The name and the first bytes of each pre-release file that has a fixed name.
-const FILE_SIGNATURES: [(&str, &[u8]); 7] = [
+const FILE_SIGNATURES: [(&str, &[u8]); 8] = [
     ("identity.json", b"{\"format\":"),
     // In format 1, all strong keyspaces shared one Raft group per partition.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":1,"),
@@ -21,6 +21,8 @@ const FILE_SIGNATURES: [(&str, &[u8]); 7] = [
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":3,"),
     // In format 4, the digest of a shard did not count the values with a TTL.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":4,"),
+    // In format 5, Raft commands and prepared transactions had older encodings.
+    ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":5,"),
     ("data-keys", b"CoterKEY"),
     // A format byte, and the high bytes of a big-endian LSN. Both engines wrote this file.
     ("engine/checkpoint-mark", b"\x01\0\0"),
@@ -97,7 +99,8 @@ mod tests {
 
     #[test]
     fn any_single_prerelease_file_is_detected() {
-        let cases: [(&str, &[u8]); 9] = [
+        let cases: [(&str, &[u8]); 10] = [
+            ("identity.json", br#"{"magic":"COTR-IDN","format":5,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":4,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":3,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":2,"crc32c":"#),

@@ -7,6 +7,8 @@ use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait
 use futures_util::future::join_all;
 use tonic::Code;
 
+use crate::redis::RespConnection;
+
 /// Regression test: a Raft log must be compacted when it takes too many bytes, even if it has few
 /// entries. Logs used to be compacted by entry count only, so each group kept up to 256 large
 /// values in memory and rewrote them at every checkpoint.
@@ -44,7 +46,7 @@ fn burst_of_appends_to_large_values_is_limited() {
     let node = &cluster.nodes[0];
     let create = ["keyspace", "create", "firm", "--mode", "strong", "--shards", "1"];
     assert_eq!(run_coterie_cli(node, &create).0, 0);
-    let keys = || (0..9).map(|number| format!("key{number}"));
+    let keys = || (0..4).map(|number| format!("key{number}"));
     let headers = [("content-type", "application/octet-stream")];
     let value = vec![7; VALUE_BYTES];
     for key in keys() {
@@ -76,4 +78,47 @@ fn burst_of_appends_to_large_values_is_limited() {
         assert_eq!(reply.expect_status(200).json()["value_bytes"], VALUE_BYTES + accepted + 1);
         Ok(())
     });
+}
+
+/// Regression test: a transaction could rewrite 27 large values in one entry, which stopped all other
+/// writes on a small node. A transaction with more appends was rejected even if they were tiny.
+#[test]
+fn transaction_is_limited_by_the_real_size_of_its_writes() {
+    const VALUE_BYTES: usize = 1_000_000;
+    const LARGE_KEYS: usize = 27;
+    let cluster = Cluster::start_with(1, &["--replication-factor=1", "--request-timeout=60s"]);
+    let node = &cluster.nodes[0];
+    let create = ["keyspace", "create", "firm", "--mode", "strong", "--shards", "16"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    let headers = [("content-type", "application/octet-stream")];
+    let value = vec![7; VALUE_BYTES];
+    let large: Vec<String> = (0..LARGE_KEYS).map(|number| format!("large{number}")).collect();
+    for key in &large {
+        node.http_request("PUT", &format!("/v1/firm/{key}"), &headers, &value).expect_status(200);
+    }
+
+    let grpc = node.grpc_clients();
+    let append_to = |keys: &[String]| {
+        let append = |key: &String| v1::Operation {
+            key: key.clone(),
+            action: Some(Action::Append(Bytes::from("x"))),
+            ..Default::default()
+        };
+        let operations = keys.iter().map(append).collect();
+        let request =
+            v1::TransactRequest { keyspace: "firm".to_owned(), operations, session: None };
+        grpc.block_on(grpc.kv().transact(request)).map(drop).map_err(|status| status.code())
+    };
+    assert_eq!(append_to(&large), Err(Code::OutOfRange));
+    let mut connection = RespConnection::open(node.spec.client_address);
+    assert_eq!(connection.call("SELECT firm"), "+OK");
+    // The prepares exceed the node's read budget, so some of them must be resent.
+    assert_eq!(connection.call(format!("EXISTS {}", large.join(" "))), ":27");
+
+    let small: Vec<String> = (0..100).map(|number| format!("small{number}")).collect();
+    assert_eq!(append_to(&small), Ok(()));
+    assert_eq!(append_to(&large[..4]), Ok(()));
+    for key in &large[..4] {
+        assert_eq!(connection.call(format!("STRLEN {key}")), ":1000001");
+    }
 }

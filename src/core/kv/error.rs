@@ -74,20 +74,17 @@ pub enum RequestError {
         /// The limit, in bytes.
         max: usize,
     },
-    /// A transaction could exceed its size limit, because it writes values whose size is not known
-    /// in advance.
+    /// The keys and values that a transaction writes are too large in total.
     #[error(
-        "request too large: the transaction could write {got} bytes, which exceeds the transaction \
-         size limit ({max} bytes), because each key with an append or a TTL change \
-         counts as --max-value-size ({max_value_bytes} bytes); split the transaction"
+        "request too large: the transaction would write at least {got} bytes, which exceeds the \
+         transaction write limit ({max} bytes); an append or a TTL change writes the whole value; \
+         split the transaction"
     )]
     TransactionTooLarge {
         /// The limit, in bytes.
         max: usize,
-        /// The upper bound on the size of the transaction's keys and values, in bytes.
+        /// The size of the writes, in bytes, at the point where execution stopped.
         got: usize,
-        /// The size that is assumed for each value of unknown size, in bytes.
-        max_value_bytes: usize,
     },
     /// The response to a read is larger than the node's whole memory budget for responses.
     #[error(

@@ -362,11 +362,10 @@ impl Action {
         }
     }
 
-    /// Returns an upper bound on the size of the value that the action writes, given the maximum
-    /// value size. The rows of a set's members are not included.
-    pub fn max_result_bytes(&self, max_value_bytes: usize) -> usize {
+    /// Returns an upper bound on the bytes that the action itself contributes to the key's value.
+    /// The rows of a set's members are not included.
+    pub(crate) fn max_contributed_bytes(&self) -> usize {
         match self {
-            Action::Append(_) | Action::SetExpiry(_) | Action::SetTtl(_) => max_value_bytes,
             Action::UpdateSet(_) => MAX_SET_HEADER_BYTES,
             Action::Add(_) | Action::BoundedAdd { .. } => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
@@ -381,6 +380,11 @@ impl Action {
     /// Returns whether the action changes only the key's expiry.
     pub fn changes_only_expiry(&self) -> bool {
         matches!(self, Action::SetExpiry(_) | Action::SetTtl(_))
+    }
+
+    /// Returns whether the action stores the key's previous value again.
+    pub(crate) fn copies_value(&self) -> bool {
+        matches!(self, Action::Append(_)) || self.changes_only_expiry()
     }
 
     /// Returns whether the result includes the key's previous value.
@@ -432,7 +436,7 @@ pub enum Precondition {
     UnmodifiedSince(Revision),
 }
 
-const FORMAT: Format = Format { name: "a command", version: 4 };
+const FORMAT: Format = Format { name: "a command", version: 5 };
 
 /// The position of `timestamp` and `ttl_start_ms` in an encoded command.
 const TIME_BYTES: std::ops::Range<usize> = 1..17;

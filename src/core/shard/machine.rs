@@ -71,7 +71,7 @@ use crate::shard::collection::header::CollectionId;
 use crate::shard::command::{
     Action, Command, Operation, Precondition, SessionTag, TxnOp, max_cached_call_reply_bytes,
 };
-use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable};
+use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable, WriteSize};
 use crate::shard::digest::StateDigest;
 use crate::shard::rejection::{ValueError, WriteRejection};
 use crate::shard::replaced::ReplacedValue;
@@ -207,11 +207,12 @@ impl StateMachine {
             && command.session.is_none_or(is_new)
     }
 
-    /// Returns the keys of the rows that the committed transactions among `resolutions` write.
+    /// Returns the keys of the rows that the first committed transaction among `resolutions` writes.
+    /// An entry applies no other transaction.
     fn keys_written_by(&self, resolutions: &[Resolution]) -> Vec<(KeyspaceId, Key)> {
         let prepared =
-            resolutions.iter().filter_map(|resolution| self.transactions.committed_by(resolution));
-        let writes = prepared.flat_map(|prepared| &prepared.writes);
+            resolutions.iter().find_map(|resolution| self.transactions.committed_by(resolution));
+        let writes = prepared.into_iter().flat_map(|prepared| &prepared.writes);
         writes.map(|write| (write.keyspace, write.key.clone())).collect()
     }
 
@@ -478,6 +479,12 @@ impl StateMachine {
         let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
         let members = MemberRows::default();
+        // Reads write only the tombstones of expired values, and expiry must never be rejected. The
+        // TTL of a single value can be changed even if the value size limit has been lowered.
+        let is_exempt = matches!(command.operation, Operation::Write(_))
+            && (keys.len() == 1 || ops.iter().all(|op| op.action.is_read_only()));
+        let max_written_bytes =
+            if is_exempt { u64::MAX } else { max_txn_write_bytes(command.max_value_bytes) };
         TxnExecution {
             rows,
             revision,
@@ -486,6 +493,8 @@ impl StateMachine {
             max_value_bytes,
             keys,
             read_bytes: 0,
+            size: WriteSize::default(),
+            max_written_bytes,
             members,
         }
     }
@@ -595,6 +604,16 @@ pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 /// Like [`MAX_TXN_RESULT_BYTES`], the limit must be the same on all replicas.
 pub const MAX_TXN_READ_BYTES: u64 = 32 << 20;
 
+/// Returns the limit on the keys, values and set elements that one transaction writes in all of its
+/// shards. Each key counts once, with its final value.
+///
+/// An entry is applied atomically, so the limit must be well below the memtable backlog of a small
+/// node. The lower bound is the size of a request. The upper bound lets the rows and their copies
+/// in the change feed fit in one WAL record. See decision 0121.
+pub fn max_txn_write_bytes(max_value_bytes: u32) -> u64 {
+    (4 * u64::from(max_value_bytes)).clamp(4 << 20, 28 << 20)
+}
+
 /// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
 /// none take effect.
 ///
@@ -612,6 +631,9 @@ struct TxnExecution<'a, R> {
     keys: KeyStates<'a>,
     /// The total size of the unexpired values that have been read.
     read_bytes: u64,
+    /// What the executed keys write. For a commit, it includes the writes of the participants.
+    size: WriteSize,
+    max_written_bytes: u64,
     members: MemberRows,
 }
 
@@ -630,6 +652,8 @@ struct KeyState<'a> {
     op_indexes: SmallVec<[usize; 2]>,
     /// The expiry time of the stored value, unless it has already expired.
     stored_expiry: Option<Expiry>,
+    /// The size of the stored value as long as the key's value starts with it, and otherwise 0.
+    kept_bytes: usize,
 }
 
 impl KeyState<'_> {
@@ -643,6 +667,7 @@ impl KeyState<'_> {
                 written: None,
                 op_indexes: SmallVec::from_slice(&[op_index]),
                 stored_expiry: None,
+                kept_bytes: 0,
             });
         }
         // The sort is stable, so the operations of each key stay in order.
@@ -777,7 +802,9 @@ impl<R: RowSource> TxnExecution<'_, R> {
         let stored = self.rows.stored_value(keyspace, key)?;
         let live = stored.as_ref().filter(|stored| stored.is_live_at(self.time.reached_ms));
         self.keys[slot].stored_expiry = live.and_then(|live| live.expires_at);
-        self.read_bytes += value_len(live.and_then(|live| live.value.as_ref()));
+        let live_bytes = live.and_then(|live| live.value.as_ref()).map_or(0, Bytes::len);
+        self.keys[slot].kept_bytes = live_bytes;
+        self.read_bytes += live_bytes as u64;
         if self.read_bytes > MAX_TXN_READ_BYTES {
             let rejection = WriteRejection::ValueTooLarge {
                 op_index: first_op,
@@ -794,6 +821,7 @@ impl<R: RowSource> TxnExecution<'_, R> {
         {
             self.keys[slot].replaced = ReplacedValue::new(key, stored);
         }
+        let mut element_bytes = 0;
         for op_index in op_indexes {
             if !collector.needs(op_index) {
                 break;
@@ -807,6 +835,29 @@ impl<R: RowSource> TxnExecution<'_, R> {
                 self.members.load(update, before, self.revision, self.rows)?;
             }
             collector.add(op_index, self.apply_op(op_index, action, slot, before));
+            let state = &mut self.keys[slot];
+            let is_deleted = state.written.as_ref().is_some_and(|written| written.value.is_none());
+            if is_deleted || !(action.is_read_only() || action.copies_value()) {
+                state.kept_bytes = 0;
+            }
+            if let Action::UpdateSet(update) = action {
+                element_bytes += update.value_bytes();
+            }
+        }
+        let state = &self.keys[slot];
+        if let Some(written) = &state.written {
+            let value_bytes = written.value.as_ref().map_or(0, Bytes::len);
+            self.size.include(WriteSize {
+                written_bytes: (key.as_bytes().len() + value_bytes + element_bytes) as u64,
+                copied_bytes: state.kept_bytes as u64,
+            });
+        }
+        if self.size.written_bytes > self.max_written_bytes && collector.needs(first_op) {
+            let rejection = WriteRejection::WritesTooLarge {
+                bytes: self.size.written_bytes,
+                max_bytes: self.max_written_bytes,
+            };
+            collector.add(first_op, Err(rejection));
         }
         Ok(())
     }

@@ -39,6 +39,14 @@ pub enum WriteRejection {
         /// The limit that was exceeded, in bytes.
         max_bytes: u64,
     },
+    /// The transaction would exceed its [write limit](crate::shard::machine::max_txn_write_bytes).
+    #[error("the transaction would write at least {bytes} bytes; the limit is {max_bytes}")]
+    WritesTooLarge {
+        /// The size of the writes, in bytes, at the point where execution stopped.
+        bytes: u64,
+        /// The limit, in bytes.
+        max_bytes: u64,
+    },
     /// The operation cannot be applied to the key's current value, for example because the value
     /// has the wrong type.
     #[error("operation {op_index} cannot be applied: {problem}")]
@@ -203,6 +211,7 @@ codec_enum! { WriteRejection {
     4 => (WriteRejection::Conflict);
     5 => (WriteRejection::Session(error)) error;
     6 => (WriteRejection::Malformed { detail }) detail;
+    7 => (WriteRejection::WritesTooLarge { bytes, max_bytes }) bytes, max_bytes;
 } }
 
 codec_discriminants! { ValueError }

@@ -73,7 +73,7 @@ pub struct TxnOpResult {
     pub expires_at: Option<Expiry>,
 }
 
-const FORMAT: Format = Format { name: "a reply", version: 2 };
+const FORMAT: Format = Format { name: "a reply", version: 3 };
 
 codec_enum! { CommandReply {
     1 => (CommandReply::Written { revision, results }) revision, results;

@@ -2,14 +2,15 @@
 //!
 //! An append or a TTL change stores the whole value again, so a short command can cause megabytes
 //! of work on every replica. Replicas cannot reject a committed entry, so the leader must admit the
-//! command by that work. The estimate never affects the outcome of a command. See decision 0111.
+//! command by that work. The estimate never affects the outcome of a command. See decisions 0111
+//! and 0121.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::load::shares::UserId;
 use crate::raft::entry::{Entry, Payload};
-use crate::shard::command::{Action, Command, Operation, TxnOp};
-use crate::shard::cross_shard::{CrossShardCommand, TransactionId, TransactionTable};
+use crate::shard::command::{Command, Operation, TxnOp};
+use crate::shard::cross_shard::{CrossShardCommand, TransactionTable};
 use crate::shard::machine::StateMachine;
 use crate::shard::procedure::rows::Table;
 use crate::types::{Key, LogIndex};
@@ -37,8 +38,10 @@ pub struct Rewrites {
     max_value_bytes: usize,
     /// The owner of the transaction, if the command commits one across shards.
     transaction_user: Option<UserId>,
-    /// The transaction across shards that the command prepares or commits, if any.
-    transaction: Option<TransactionId>,
+    /// The stored data that the participants copy, if the command commits a transaction.
+    participant_bytes: usize,
+    /// Whether the command is a prepare. It stores no copies, so they count as reads.
+    is_prepare: bool,
 }
 
 /// A value that an operation of the command has written.
@@ -56,7 +59,21 @@ impl Rewrites {
         let reply_bytes = command.session.map_or(0, |tag| machine.cached_reply_bytes(tag));
         let session_bytes = reply_bytes.saturating_sub(UNCOUNTED_SESSION_BYTES);
         let ops = command.operation.ops();
-        let may_copy = session_bytes > 0 || ops.iter().any(|op| keeps_value(&op.action));
+        let step = match &command.operation {
+            Operation::CrossShard(step) => Some(&**step),
+            _ => None,
+        };
+        let mut transaction_user = None;
+        let mut participant_bytes = 0;
+        // The commit pays for the whole transaction, because a resolution must not be rejected.
+        if let Some(CrossShardCommand::Commit { id, prepared_size, .. }) = step {
+            transaction_user = Some(id.user_tag());
+            participant_bytes =
+                u32::try_from(prepared_size.copied_bytes).unwrap_or(u32::MAX) as usize;
+        }
+        let may_copy = session_bytes > 0
+            || participant_bytes > 0
+            || ops.iter().any(|op| op.action.copies_value());
         let has_several_keys = ops.iter().skip(1).any(|op| op.key != ops[0].key);
         // A duplicate is not executed. Rejecting it would hide the outcome of the original.
         if !(may_copy || has_several_keys) || machine.is_duplicate(command) {
@@ -66,23 +83,11 @@ impl Rewrites {
             extra_rows: usize::from(machine.applied_state().feed.is_enabled),
             session_bytes,
             max_value_bytes: command.max_value_bytes as usize,
+            transaction_user,
+            participant_bytes,
+            is_prepare: matches!(step, Some(CrossShardCommand::Prepare { .. })),
             ..Rewrites::default()
         };
-        if let Operation::CrossShard(step) = &command.operation {
-            match &**step {
-                // The values are stored in the prepared transaction, and again when it is resolved.
-                // The prepare pays for both, because a resolution must not be rejected.
-                CrossShardCommand::Prepare { id, .. } => {
-                    rewrites.extra_rows += 1;
-                    rewrites.transaction = Some(*id);
-                }
-                CrossShardCommand::Commit { id, .. } => {
-                    rewrites.transaction_user = Some(id.user_tag());
-                    rewrites.transaction = Some(*id);
-                }
-                _ => {}
-            }
-        }
         rewrites.count_copies(ops);
         if has_several_keys {
             let read = ops.iter().filter(|op| !rewrites.stored_copies.contains_key(&op.key));
@@ -96,7 +101,7 @@ impl Rewrites {
         for TxnOp { key, action, .. } in ops.iter().filter(|op| !op.action.is_read_only()) {
             let earlier = written.get(key).copied();
             let mut value = WrittenValue { includes_stored: false, own_bytes: 0 };
-            if keeps_value(action) {
+            if action.copies_value() {
                 // A key has one row, so the TTL of a value that is written anyway costs nothing.
                 if action.changes_only_expiry() && earlier.is_some() {
                     continue;
@@ -107,7 +112,7 @@ impl Rewrites {
                     *self.stored_copies.entry(key.clone()).or_default() += 1;
                 }
             }
-            value.own_bytes += carried_bytes(action);
+            value.own_bytes += action.max_contributed_bytes();
             written.insert(key, value);
         }
     }
@@ -117,10 +122,18 @@ impl Rewrites {
         self.stored_copies.keys().chain(&self.read_keys).cloned().collect()
     }
 
-    /// Returns the size of the stored values that the command reads without copying them, or 0 if
-    /// it has only one key. A key that is missing from `sizes` counts as a value of the maximum size.
+    /// Returns the size of the stored values that the command reads without storing them again. The
+    /// value of a command's only key counts only if a prepare copies it. A key that is missing from
+    /// `sizes` counts as a value of the maximum size.
     pub fn read_bytes(&self, sizes: &ValueSizes) -> usize {
-        self.read_keys.iter().map(|key| self.size_of(key, sizes)).sum()
+        let read: usize = self.read_keys.iter().map(|key| self.size_of(key, sizes)).sum();
+        if self.is_prepare { read + self.copied_bytes(sizes) } else { read }
+    }
+
+    fn copied_bytes(&self, sizes: &ValueSizes) -> usize {
+        let stored: usize =
+            self.stored_copies.iter().map(|(key, n)| self.size_of(key, sizes) * n).sum();
+        stored + self.own_bytes
     }
 
     fn size_of(&self, key: &Key, sizes: &ValueSizes) -> usize {
@@ -130,33 +143,14 @@ impl Rewrites {
     /// Returns the number of bytes that the command copies. A key that is missing from `sizes`
     /// counts as a value of the maximum size.
     pub fn bytes(&self, sizes: &ValueSizes) -> usize {
-        let stored: usize =
-            self.stored_copies.iter().map(|(key, n)| self.size_of(key, sizes) * n).sum();
-        (stored + self.own_bytes) * (1 + self.extra_rows) + self.session_bytes
+        let copied = if self.is_prepare { 0 } else { self.copied_bytes(sizes) };
+        (copied + self.participant_bytes) * (1 + self.extra_rows) + self.session_bytes
     }
 
     /// Returns the user to charge for a command from `sender`. The commit of a transaction across
     /// shards is sent anonymously, but its ID has a tag for the user.
     pub fn charged_user(&self, sender: UserId) -> UserId {
         self.transaction_user.unwrap_or(sender)
-    }
-
-    /// Returns the transaction across shards that the command prepares or commits, if any.
-    pub fn transaction(&self) -> Option<TransactionId> {
-        self.transaction
-    }
-}
-
-/// Returns whether the action stores the key's previous value again.
-fn keeps_value(action: &Action) -> bool {
-    matches!(action, Action::Append(_)) || action.changes_only_expiry()
-}
-
-/// Returns an upper bound on the bytes that the action itself contributes to the key's value.
-fn carried_bytes(action: &Action) -> usize {
-    match action {
-        Action::Append(suffix) => suffix.len(),
-        _ => action.max_result_bytes(0),
     }
 }
 
@@ -198,7 +192,7 @@ impl ValueGrowth {
             let Payload::Command(command) = &entry.payload else { continue };
             let Ok(command) = Command::decode_shared(command) else { continue };
             for TxnOp { key, action, .. } in command.operation.ops() {
-                self.add_write(key, carried_bytes(action), keeps_value(action));
+                self.add_write(key, action.max_contributed_bytes(), action.copies_value());
             }
             if let Operation::Effects { writes, .. } = &command.operation {
                 for (key, value) in writes.table(Table::Keys) {
@@ -260,9 +254,10 @@ mod tests {
 
     use super::*;
     use crate::shard::applied_state::AppliedState;
-    use crate::shard::command::TxnOps;
+    use crate::shard::command::{Action, TxnOps};
+    use crate::shard::cross_shard::{Priority, TransactionId, WriteSize};
     use crate::shard::sessions::SessionLimits;
-    use crate::types::{KeyspaceId, Term};
+    use crate::types::{KeyspaceId, PartitionId, Term, Timestamp};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
@@ -327,6 +322,30 @@ mod tests {
             let command = Command { max_value_bytes: 5000, ..Command::new(operation) };
             let rewrites = Rewrites::new(&command, &new_machine(false));
             assert_eq!(rewrites.read_bytes(&sizes), expected, "{command:?}");
+        }
+    }
+
+    #[test]
+    fn prepare_counts_as_a_read_and_commit_as_all_rewrites() {
+        let sizes = ValueSizes::from([(Key::from("k"), 100)]);
+        let id = TransactionId { started: Timestamp(5), nonce: 1 };
+        let ops = |action| write(vec![action]).operation.ops().iter().cloned().collect::<TxnOps>();
+        let commit = |action| CrossShardCommand::Commit {
+            id,
+            participants: Vec::new(),
+            ops: ops(action),
+            results: vec![None],
+            prepared_size: WriteSize { written_bytes: 900, copied_bytes: 700 },
+        };
+        let priority = Priority::default();
+        let prepare =
+            CrossShardCommand::Prepare { id, home: PartitionId(0), priority, ops: ops(append(1)) };
+        let cases = [(prepare, 100, 0), (commit(put(1)), 0, 700), (commit(append(1)), 0, 800)];
+        for (step, read_bytes, rewritten_bytes) in cases {
+            let command = Command::new(Operation::CrossShard(Box::new(step)));
+            let rewrites = Rewrites::new(&command, &new_machine(false));
+            assert_eq!(rewrites.read_bytes(&sizes), read_bytes, "{command:?}");
+            assert_eq!(rewrites.bytes(&sizes), rewritten_bytes, "{command:?}");
         }
     }
 

@@ -45,7 +45,7 @@ use crate::raft::membership;
 use crate::raft::quiet::PeerMonitor;
 use crate::raft::recovery::ForcedRecovery;
 use crate::raft::replica_reports::ReplicaReporter;
-use crate::raft::rewrites::rewrite_limit;
+use crate::raft::rewrites::rewrite_limit_for_command;
 use crate::raft::snapshots::Snapshots;
 use crate::raft::timers::TICK_US;
 use crate::raft::verification::on_verify_event;
@@ -273,8 +273,8 @@ impl RaftDriver {
             DriverEvent::Snapshot(from, chunk) => snapshots.on_snapshot_chunk(host, from, chunk),
             DriverEvent::SnapshotReply(reply) => snapshots.on_chunk_reply(host, &reply),
             DriverEvent::Request(group, request, requester) => {
-                if matches!(request, GroupRequest::Propose(..)) {
-                    let limit = rewrite_limit(deps, host, group);
+                if let GroupRequest::Propose(command, _) = &request {
+                    let limit = rewrite_limit_for_command(deps, host, group, command);
                     if let Some(replica) = host.groups.get_mut(&group) {
                         replica.rewrites.limit = limit;
                         replica.rewrites.last_arrival = deps.local.env.now();

@@ -12,6 +12,9 @@
 //! Other proposals may overtake a parked one. That is safe, because requests that are in flight
 //! together have no defined order: a pipeline starts a write only when the previous write of the
 //! key has finished. See decision 0111.
+//!
+//! The rewrites of a transaction across shards are all charged to its commit, so that only one
+//! leader has to admit them. Its prepares count as reads. See decision 0121.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,8 +25,8 @@ use coterie_core::load::shares::UserId;
 use coterie_core::message::RequestId;
 use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
-use coterie_core::shard::command::Command;
-use coterie_core::shard::cross_shard::TransactionId;
+use coterie_core::shard::command::{Command, Operation};
+use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
 use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
 use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, Moment, NodeId, Record};
 use coterie_storage::store::Store;
@@ -95,6 +98,39 @@ pub(super) fn rewrite_limit(deps: &RaftDriverDependencies, host: &GroupHost, id:
     free.min(MAX_REWRITE_BYTES)
 }
 
+/// Returns the [`rewrite_limit`] for `command`. It is also 0 for the commit of a transaction that a
+/// participant cannot apply without a node that is far behind.
+pub(super) fn rewrite_limit_for_command(
+    deps: &RaftDriverDependencies,
+    host: &GroupHost,
+    id: GroupId,
+    command: &Bytes,
+) -> usize {
+    let behind = deps.write_pacer.nodes_far_behind();
+    if !behind.is_empty()
+        && id != GroupId::SYSTEM
+        && let Ok(Command { operation: Operation::CrossShard(step), .. }) =
+            Command::decode_shared(command)
+        && let CrossShardCommand::Commit { participants, .. } = &*step
+    {
+        // This node may have no replica of a participant, so it relies on the shard's placement.
+        let topology = deps.topology.load();
+        let keeps_up = |node: &&NodeId| topology.up.contains(*node) && !behind.contains(*node);
+        let is_behind = |participant: &Participant| {
+            let group = GroupId::new(id.keyspace, participant.shard);
+            topology.state.groups().get(&group).is_some_and(|placement| {
+                let replicas = &placement.replicas;
+                behind.contains(&placement.preferred_leader)
+                    || replicas.values().filter(keeps_up).count() <= replicas.len() / 2
+            })
+        };
+        if participants.iter().any(is_behind) {
+            return 0;
+        }
+    }
+    rewrite_limit(deps, host, id)
+}
+
 /// Limits the rate of each user's rewrites while storage is far behind. Plain writes can keep the
 /// pressure high indefinitely, so rejecting all rewrites would starve them.
 ///
@@ -137,8 +173,6 @@ pub(crate) struct RewriteBudget {
     rate: RewriteRateLimiter,
     /// The size of the commands of parked proposals.
     parked_bytes: Slots,
-    /// The transaction across shards whose prepare or commit was charged most recently.
-    last_transaction: Mutex<Option<TransactionId>>,
 }
 
 impl RewriteBudget {
@@ -149,7 +183,6 @@ impl RewriteBudget {
             read_bytes: Slots::default(),
             rate: RewriteRateLimiter::default(),
             parked_bytes: Slots::default(),
-            last_transaction: Mutex::default(),
         })
     }
 
@@ -181,31 +214,6 @@ impl RewriteBudget {
             && cost
                 .read_bytes
                 .is_none_or(|bytes| self.read_bytes.used() + bytes <= MAX_READ_BYTES / 2)
-    }
-
-    /// Charges `cost` to `user`, or rejects the command. `transaction` is the transaction across
-    /// shards that the command prepares or commits, if any.
-    fn charge(
-        &self,
-        user: UserId,
-        cost: Cost,
-        limit: usize,
-        transaction: Option<TransactionId>,
-        now: Moment,
-    ) -> RewriteDecision {
-        let mut last_transaction = self.last_transaction.lock();
-        match self.acquire(user, cost, limit, now) {
-            Some(charge) => {
-                *last_transaction = transaction.or(*last_transaction);
-                RewriteDecision::Admit(charge)
-            }
-            // If the first prepares of a large transaction could cause the rejection of its other
-            // prepares or of its commit, every attempt would fail in the same way.
-            None if transaction.is_some() && transaction == *last_transaction => {
-                RewriteDecision::Admit(Vec::new())
-            }
-            None => RewriteDecision::Reject,
-        }
     }
 }
 
@@ -379,7 +387,8 @@ impl GroupReplica {
             return RewriteDecision::Park(keys);
         }
         let user = rewrites.charged_user(ticket.user);
-        budget.charge(user, cost, limit, rewrites.transaction(), self.rewrites.last_arrival)
+        let charge = budget.acquire(user, cost, limit, self.rewrites.last_arrival);
+        charge.map_or(RewriteDecision::Reject, RewriteDecision::Admit)
     }
 
     /// Returns the data that `command` rewrites, or `None` if this replica does not lead a shard or

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use coterie_core::kv::{Operation, Reply, Request, RequestError};
+use coterie_core::kv::{Reply, Request, RequestError};
 
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
-use crate::shard::coordinator::{MAX_TRANSACTION_BYTES, check_result_size};
 
 /// Serves key-value requests.
 pub struct KvService {
@@ -42,10 +41,6 @@ async fn execute(admitted: Admitted<'_>, request: &Request) -> Result<Reply, Req
         }
         ResolvedKeyspace::Strong(keyspace) => {
             let strong = admitted.strong_coordinator(keyspace);
-            if let Operation::Transact(operations) = &request.operation {
-                let max_value_bytes = strong.limits.max_value_bytes;
-                check_result_size(operations, max_value_bytes, MAX_TRANSACTION_BYTES)?;
-            }
             let mut request = request.clone();
             request.options.timeout = Some(admitted.timeout);
             strong.serve(request).await?

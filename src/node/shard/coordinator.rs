@@ -41,46 +41,9 @@ use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_wri
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 use crate::shard::transactions::TransactionCoordinator;
 
-/// Maximum size of the keys and values that one transaction may write. They must fit into a single
+/// Maximum size of the keys and values that one request may carry. They must fit into a single
 /// message between nodes.
 pub(crate) const MAX_TRANSACTION_BYTES: usize = MAX_ROW_BYTES / 2;
-
-/// Rejects a transaction whose resulting rows could exceed `max` bytes and therefore be too large
-/// for one WAL record.
-///
-/// The result of an append is not known in advance, so it is assumed to have the maximum value
-/// size. An operation that only sets an expiry does not change the value, so the size estimated
-/// from earlier operations on the same key still applies. The elements of set updates are rows of
-/// their own.
-pub(crate) fn check_result_size(
-    operations: &[(Key, Action)],
-    max_value_bytes: usize,
-    max: usize,
-) -> Result<(), RequestError> {
-    let mut sizes: BTreeMap<&Key, usize> = BTreeMap::new();
-    let mut element_bytes = 0;
-    for (key, action) in operations {
-        if matches!(action, Action::UpdateSet(_)) {
-            element_bytes += action.value_bytes();
-        }
-        let max_size = sizes.entry(key).or_default();
-        if *max_size == 0 || !action.changes_only_expiry() {
-            *max_size = action.max_result_bytes(max_value_bytes).max(*max_size);
-        }
-    }
-    let key_bytes: usize = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
-    let size = key_bytes + element_bytes;
-    if size <= max {
-        return Ok(());
-    }
-    let is_estimate = operations.iter().any(|(key, action)| {
-        sizes[key] == max_value_bytes && action.max_result_bytes(usize::MAX) == usize::MAX
-    });
-    Err(match is_estimate {
-        true => RequestError::TransactionTooLarge { max, got: size, max_value_bytes },
-        false => RequestError::TooLarge { limit: "the transaction size limit", max, got: size },
-    })
-}
 
 /// Rejects a transaction across shards that has too many distinct keys.
 fn check_cross_shard_key_count(operations: &[TxnOp]) -> Result<(), RequestError> {
@@ -786,6 +749,10 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             max: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             got: usize::try_from(bytes).unwrap_or(usize::MAX),
         },
+        WriteRejection::WritesTooLarge { bytes, max_bytes } => RequestError::TransactionTooLarge {
+            max: usize::try_from(max_bytes).unwrap_or(usize::MAX),
+            got: usize::try_from(bytes).unwrap_or(usize::MAX),
+        },
         WriteRejection::WrongValue { op_index, problem } => {
             RequestError::WrongValue { operation_index: Some(op_index), problem }
         }
@@ -812,10 +779,6 @@ mod tests {
     use coterie_core::types::KeyspaceId;
 
     use super::*;
-
-    fn keyed_action(key: &str, action: Action) -> (Key, Action) {
-        (Key::from(key), action)
-    }
 
     #[test]
     fn undecodable_response_is_neither_a_result_nor_a_rejection() {
@@ -854,43 +817,11 @@ mod tests {
     }
 
     #[test]
-    fn elements_of_all_set_updates_count_against_the_limits() {
+    fn elements_of_all_set_updates_count_against_the_limit() {
         let add = (0..1000).map(|number| Bytes::from(format!("{number:04}"))).collect();
         let update = Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() });
-        let check_size = |count| {
-            check_result_size(&vec![keyed_action("k", update.clone()); count], 1 << 20, 10_000)
-        };
-        assert_eq!(check_size(2), Ok(()));
-        assert!(matches!(check_size(3), Err(RequestError::TooLarge { .. })));
         let operation = TxnOp { keyspace: KeyspaceId(1), key: Key::from("k"), action: update };
         assert_eq!(check_set_element_count(&vec![operation.clone(); 10]), Ok(()));
         assert!(check_set_element_count(&vec![operation; 11]).is_err());
-    }
-
-    #[test]
-    fn result_size_check_counts_each_appended_key_once_at_max_value_size() {
-        let append = |key| keyed_action(key, Action::Append(Bytes::from_static(b"x")));
-        let put = |key| keyed_action(key, Action::Put(Bytes::from_static(b"12345")));
-        let same_key: Vec<_> = (0..1000).map(|_| append("k")).collect();
-        assert_eq!(check_result_size(&same_key, 100, 101), Ok(()));
-        let puts_and_deletes = [put("a"), put("b"), keyed_action("c", Action::Delete)];
-        assert_eq!(check_result_size(&puts_and_deletes, 100, 13), Ok(()));
-        let set_expiry = |key| keyed_action(key, Action::SetExpiry(None));
-        let fits = |operations: &[_]| check_result_size(operations, 100, 12).is_ok();
-        assert!(
-            fits(&[put("a"), set_expiry("a"), put("b"), set_expiry("b")]),
-            "an expiry keeps the size of the preceding put"
-        );
-        assert!(
-            !fits(&[keyed_action("a", Action::Read), set_expiry("a")]),
-            "an expiry on a value of unknown size"
-        );
-        let two = [append("a"), put("a"), append("b")];
-        let rejected =
-            RequestError::TransactionTooLarge { max: 201, got: 202, max_value_bytes: 100 };
-        assert_eq!(check_result_size(&two, 100, 201), Err(rejected));
-        assert_eq!(check_result_size(&two, 100, 202), Ok(()));
-        let exact = check_result_size(&puts_and_deletes, 100, 12);
-        assert!(matches!(exact, Err(RequestError::TooLarge { got: 13, .. })), "{exact:?}");
     }
 }

@@ -105,7 +105,10 @@ async fn forget(
     let resolve = |(shard, resolutions)| async move {
         let group = GroupId::new(home.keyspace, shard);
         let reply = send_step(client, group, CrossShardCommand::Resolve(resolutions)).await;
-        reply.is_err().then_some(shard)
+        // If several transactions were still prepared, the participant has applied only one. It
+        // recovers the others itself.
+        let is_confirmed = matches!(reply, Ok(CommandReply::Written { .. }));
+        (!is_confirmed).then_some(shard)
     };
     let failures = join_all(by_participant.into_iter().map(resolve)).await;
     let unconfirmed: BTreeSet<PartitionId> = failures.into_iter().flatten().collect();

@@ -4,6 +4,7 @@
 //! [`coterie_core::shard::cross_shard`] describes the protocol. The coordinator stores nothing.
 //! Whatever it leaves unfinished is completed by [`super::transaction_recovery`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -80,8 +81,7 @@ impl<'a> TransactionCoordinator<'a> {
         priority: Priority,
     ) -> Result<TransactionResult, RequestError> {
         let id = self.new_transaction_id();
-        let prepares = self.plan.participants().map(|shard| self.prepare(id, priority, shard));
-        let replies: Result<Vec<_>, _> = join_all(prepares).await.into_iter().collect();
+        let replies = self.prepare_all(id, priority).await;
         let prepared = replies.map(|replies| self.plan.combine_prepares(replies));
         if !matches!(prepared, Ok(Ok(_))) {
             self.resolve_in_background(id, &[]);
@@ -113,6 +113,43 @@ impl<'a> TransactionCoordinator<'a> {
         let now_ms = self.clock.corrected_wall_ms();
         let fence = Timestamp(self.client.transaction_fence.load(Ordering::Relaxed));
         TransactionId::new(now_ms, fence, self.user, self.client.env.random())
+    }
+
+    /// Prepares all participants, and returns their replies in the order of the shards.
+    ///
+    /// The prepares of a transaction can use up a leader's read budget, so that it rejects the
+    /// remaining ones. A new attempt would fail in the same way. The rejected prepares are therefore
+    /// resent once the others have been applied, as long as each round prepares another shard.
+    async fn prepare_all(
+        &self,
+        id: TransactionId,
+        priority: Priority,
+    ) -> Result<Vec<CommandReply>, RequestError> {
+        let mut replies = BTreeMap::new();
+        let mut remaining: Vec<PartitionId> = self.plan.participants().collect();
+        while !remaining.is_empty() {
+            let shards = std::mem::take(&mut remaining);
+            let mut prepares = Vec::new();
+            for shard in &shards {
+                prepares.push(self.prepare(id, priority, *shard));
+            }
+            let results = join_all(prepares).await;
+            let has_progressed = results.iter().any(Result::is_ok);
+            let is_rejected =
+                results.iter().any(|result| matches!(result, Ok(CommandReply::Rejected(_))));
+            for (shard, result) in shards.into_iter().zip(results) {
+                let is_overloaded = matches!(result, Err(RequestError::GroupOverloaded { .. }));
+                if is_overloaded && is_rejected {
+                    // Report the other shard's rejection, which takes precedence over a conflict.
+                    replies.insert(shard, CommandReply::Rejected(WriteRejection::Conflict));
+                } else if is_overloaded && has_progressed {
+                    remaining.push(shard);
+                } else {
+                    replies.insert(shard, result?);
+                }
+            }
+        }
+        Ok(replies.into_values().collect())
     }
 
     async fn prepare(

@@ -161,8 +161,8 @@ fn large_values_across_shards_are_read_atomically_and_writes_are_not_split() {
     let large = keys("{large}", 5);
     let pairs: String = large.split(' ').map(|key| format!(" {key} {value}")).collect();
     assert_eq!(client.call(format!("MSET{pairs}")), "+OK");
-    // The first key determines the home shard of a transaction, which has higher limits. At least
-    // one of these keys is in another shard than the large values.
+    // The first key determines the home shard of a transaction, which may return more data. At
+    // least one of these keys is in another shard than the large values.
     for first in ["a", "b", "c"] {
         for padding in [keys("missing", 1), keys("missing", 96)] {
             let all = format!("{first} {large} {padding}");
@@ -187,8 +187,11 @@ fn large_values_across_shards_are_read_atomically_and_writes_are_not_split() {
     }
     let first = rejected.expect("one key is in another shard than the large values");
     check_mget_is_atomic(&cluster.nodes[0], first, &large);
-    // The same values fit in the home shard.
-    assert_eq!(client.call(format!("MSET{pairs} a v b v c v")), "+OK");
+    // The limit applies to the home shard too, but not to a command in one shard.
+    let reply = reply_line(&mut client, &format!("MSET{pairs} a v b v c v"));
+    assert!(reply.starts_with("-ERR request too large"), "{reply}");
+    assert_eq!(client.call(format!("MSET{pairs}")), "+OK");
+    assert_eq!(client.call("MSET a v b v c v"), "+OK");
     let values = client.pipeline(&format!("MGET {large} a b c"));
     assert!(values == format!("[{} v v v]", [value.as_str(); 5].join(" ")), "{values:.100}");
     // A value that no shard accepts still fails the whole command.

@@ -80,11 +80,12 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
     };
     let error = lease.put("untagged", "ours").await.expect_err("the key is in another shard");
     assert!(error.to_string().contains("must have the same hash tag"), "{error}");
-    let mut extra_keys = 0;
-    while lease.put(format!("web:{{7}}:{extra_keys}"), "ours").await.is_ok() {
-        extra_keys += 1;
+    for number in 0..30 {
+        lease.put(format!("web:{{7}}:{number}"), "ours").await.expect("small values fit");
     }
-    assert_eq!(extra_keys, 24, "a lease holds at most 26 keys and must survive a rejected put");
+    // The lease must survive a rejected put.
+    let oversized = "x".repeat((1 << 20) + 1);
+    lease.put("web:{7}:large".to_owned(), oversized).await.expect_err("the value is too large");
     // Wait until renewals have moved the keys' expiry forward by more than a full TTL. Without
     // renewals, the keys would have expired by then.
     let target_ms = expiry_ms().await + TTL.as_millis() as u64;

@@ -103,8 +103,8 @@ fn watch_delivers_in_order_and_resumes_from_token() {
 fn large_transaction_is_watched_in_parts_and_its_oversized_read_is_rejected() {
     const KEYS: [&str; 6] = ["b0", "b1", "b2", "b3", "b4", "b5"];
     // The values exceed both the budget of 8 MiB and the default message limit of gRPC. In JSON,
-    // each of them exceeds the budget on its own.
-    let arguments = ["--partitions=8", "--max-pending-bytes=8MiB", "--max-value-size=2MiB"];
+    // each of them exceeds the budget on its own. They fit in the write limit of 9 MiB.
+    let arguments = ["--partitions=8", "--max-pending-bytes=8MiB", "--max-value-size=2304KiB"];
     let cluster = Cluster::start_with(1, &arguments);
     let node = &cluster.nodes[0];
     let create = ["keyspace", "create", NAME, "--mode=strong", "--shards=1", "--feed-retention=1h"];

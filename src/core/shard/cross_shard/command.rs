@@ -10,7 +10,8 @@ use crate::types::{PartitionId, Revision, Timestamp};
 /// One step of a transaction across shards, as a command for one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrossShardCommand {
-    /// Evaluates a participant's operations and locks their keys. The reply has their results.
+    /// Evaluates a participant's operations and locks their keys. The reply is
+    /// [`CrossShardReply::Prepared`] or a rejection.
     ///
     /// A duplicate that arrives after the transaction has been resolved is prepared again. It is
     /// then discarded, because the decision names the revision of the original.
@@ -37,6 +38,9 @@ pub enum CrossShardCommand {
         /// One element for each operation of the transaction: the result from its participant, or
         /// `None` for the next of `ops`. The home shard caches all results in the client's session.
         results: Vec<Option<TxnOpResult>>,
+        /// What all participants together will write. The home shard applies the write limit to the
+        /// whole transaction, and its leader admits the whole transaction's rewrites.
+        prepared_size: WriteSize,
     },
     /// Caches a participant's rejection in the client's session on the home shard, unless the
     /// session has a reply already. The rejection may have been caused by an earlier attempt of
@@ -54,6 +58,9 @@ pub enum CrossShardCommand {
         shard: PartitionId,
     },
     /// Applies or discards prepared transactions. Those that are not prepared are skipped.
+    ///
+    /// An entry applies at most one transaction, so that the write limit bounds its rows. It stops
+    /// before a second one, and the reply is then [`CrossShardReply::PartlyResolved`].
     Resolve(Vec<Resolution>),
     /// Removes decisions whose participants have all resolved them.
     Forget(Vec<TransactionId>),
@@ -81,6 +88,22 @@ pub struct Participant {
     pub prepared_at: Revision,
 }
 
+/// The amount of data that a transaction, or a part of it, writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteSize {
+    /// The bytes that count toward the [write limit](crate::shard::machine::max_txn_write_bytes).
+    pub written_bytes: u64,
+    /// The part of `written_bytes` that appends and TTL changes copy from stored values.
+    pub copied_bytes: u64,
+}
+
+impl WriteSize {
+    pub(in crate::shard) fn include(&mut self, other: WriteSize) {
+        self.written_bytes = self.written_bytes.saturating_add(other.written_bytes);
+        self.copied_bytes = self.copied_bytes.saturating_add(other.copied_bytes);
+    }
+}
+
 /// The reply to a [`CrossShardCommand`] that does not return the results of operations alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrossShardReply {
@@ -99,6 +122,17 @@ pub enum CrossShardReply {
     Recovered(Option<Revision>),
     /// The shard's activity.
     Activity(TransactionActivity),
+    /// The participant has locked its keys.
+    Prepared {
+        /// The revision of the prepare.
+        revision: Revision,
+        /// One result for each of the participant's operations.
+        results: Vec<TxnOpResult>,
+        /// What the participant will write if the transaction commits.
+        size: WriteSize,
+    },
+    /// Some transactions of a [`CrossShardCommand::Resolve`] are still prepared.
+    PartlyResolved,
 }
 
 impl CrossShardCommand {
@@ -113,8 +147,8 @@ impl CrossShardCommand {
 
 codec_enum! { CrossShardCommand {
     1 => (CrossShardCommand::Prepare { id, home, priority, ops }) id, home, priority, ops;
-    2 => (CrossShardCommand::Commit { id, participants, ops, results })
-        id, participants, ops, results;
+    2 => (CrossShardCommand::Commit { id, participants, ops, results, prepared_size })
+        id, participants, ops, results, prepared_size;
     3 => (CrossShardCommand::Reject(rejection)) rejection;
     4 => (CrossShardCommand::Recover { id, shard }) id, shard;
     5 => (CrossShardCommand::Resolve(resolutions)) resolutions;
@@ -128,12 +162,15 @@ codec_enum! { CrossShardReply {
     2 => (CrossShardReply::Fenced(fence)) fence;
     3 => (CrossShardReply::Recovered(committed)) committed;
     4 => (CrossShardReply::Activity(activity)) activity;
+    5 => (CrossShardReply::Prepared { revision, results, size }) revision, results, size;
+    6 => (CrossShardReply::PartlyResolved);
 } }
 
 codec_structs! {
     TransactionId { started, nonce }
     Resolution { id, committed }
     Participant { shard, prepared_at }
+    WriteSize { written_bytes, copied_bytes }
     TransactionActivity { last_commit, prepared }
 }
 

@@ -22,7 +22,7 @@
 //! then on rejects every commit with a start time at or below the fence. Forgetting a decision
 //! raises the fence too. A transaction is therefore decided at most once, whatever the clocks show.
 //!
-//! See `docs/internals/transactions.md` and decisions 0069 and 0112 in `docs/decisions`.
+//! See `docs/internals/transactions.md` and decisions 0069, 0112 and 0121 in `docs/decisions`.
 
 mod command;
 mod plan;
@@ -32,7 +32,7 @@ mod table;
 use std::fmt;
 
 pub(super) use self::command::check_commit_results;
-pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution};
+pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution, WriteSize};
 pub use self::plan::{PreparedParts, TransactionPlan};
 pub use self::queue::{LockQueue, Priority, Reservation, ReservedKeys};
 pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};
@@ -43,8 +43,7 @@ use crate::types::{Revision, Timestamp};
 /// The maximum number of distinct keys in a transaction across shards.
 pub const MAX_CROSS_SHARD_KEYS: usize = 100;
 
-/// The maximum size of the values that a transaction writes to one participant, and of the values
-/// that it reads from all participants. It must be the same on all replicas.
+/// The maximum size of the values that all participants of a transaction return together.
 pub const MAX_CROSS_SHARD_BYTES: u64 = 4_000_000;
 
 /// The bits of [`TransactionId::started`] that hold the user's tag.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::shard::command::{TxnOp, TxnOps};
 use crate::shard::cross_shard::{
-    CrossShardCommand, MAX_CROSS_SHARD_BYTES, Participant, Priority, ReservedKeys, TransactionId,
+    CrossShardCommand, CrossShardReply, MAX_CROSS_SHARD_BYTES, Participant, Priority, ReservedKeys,
+    TransactionId, WriteSize,
 };
 use crate::shard::rejection::WriteRejection;
 use crate::shard::reply::{CommandReply, TxnOpResult};
@@ -18,6 +19,8 @@ pub struct PreparedParts {
     pub participants: Vec<Participant>,
     /// One element for each operation, which is `None` for those of the home shard.
     pub results: Vec<Option<TxnOpResult>>,
+    /// What the participants will write in total.
+    pub size: WriteSize,
 }
 
 /// The operations of a transaction, grouped by shard.
@@ -82,10 +85,14 @@ impl<'a> TransactionPlan<'a> {
         let mut combined = vec![None; self.ops.len()];
         let mut participants = Vec::new();
         let mut rejections = Vec::new();
+        let mut total = WriteSize::default();
         for (shard, reply) in self.participants().zip(replies) {
             let indexes = &self.indexes[&shard];
             match reply {
-                CommandReply::Written { revision, results } if results.len() == indexes.len() => {
+                CommandReply::CrossShard(CrossShardReply::Prepared { revision, results, size })
+                    if results.len() == indexes.len() =>
+                {
+                    total.include(size);
                     participants.push(Participant { shard, prepared_at: revision });
                     for (index, result) in indexes.iter().zip(results) {
                         combined[*index] = Some(result);
@@ -108,7 +115,7 @@ impl<'a> TransactionPlan<'a> {
         if bytes > max_bytes {
             return Err(WriteRejection::ValueTooLarge { op_index: 0, bytes, max_bytes });
         }
-        Ok(PreparedParts { participants, results: combined })
+        Ok(PreparedParts { participants, results: combined, size: total })
     }
 
     /// Returns the command for the home shard, given the result of [`Self::combine_prepares`].
@@ -119,7 +126,13 @@ impl<'a> TransactionPlan<'a> {
             results.iter_mut().flatten().for_each(|result| result.previous = None);
         }
         let participants = prepared.participants.clone();
-        CrossShardCommand::Commit { id, participants, ops: self.ops_of(self.home), results }
+        CrossShardCommand::Commit {
+            id,
+            participants,
+            ops: self.ops_of(self.home),
+            results,
+            prepared_size: prepared.size,
+        }
     }
 
     fn ops_of(&self, shard: PartitionId) -> TxnOps {

@@ -32,7 +32,7 @@ const MEMBER_OVERHEAD_BYTES: usize = 112;
 /// The longest pause. It bounds the effect of a pause that was dated by a wrong clock.
 const MAX_PAUSE_MS: u64 = 10_000;
 
-const FORMAT: Format = Format { name: "the state of a transaction", version: 2 };
+const FORMAT: Format = Format { name: "the state of a transaction", version: 3 };
 
 // The first byte of a row's key. An ID follows, except for the marks. The keys thus have 1 or 17
 // bytes, and those of sessions have 8 or 16.
@@ -75,12 +75,17 @@ pub(in crate::shard) struct PreparedTransaction {
 pub(in crate::shard) struct PreparedWrite {
     pub(in crate::shard) keyspace: KeyspaceId,
     pub(in crate::shard) key: Key,
+    /// The new row, without the first `copied_bytes` of its value.
     pub(in crate::shard) stored: StoredValue,
+    /// The size of the key's stored value if the new value starts with it, as after an append or a
+    /// TTL change, and otherwise 0. The key's exclusive lock keeps that value from changing, and
+    /// from being removed when it expires.
+    pub(in crate::shard) copied_bytes: usize,
 }
 
 impl PreparedTransaction {
-    /// Returns the size of the values that the transaction writes.
-    pub(in crate::shard) fn value_bytes(&self) -> usize {
+    /// Returns the size of the values and suffixes that the transaction holds.
+    fn value_bytes(&self) -> usize {
         let values = self.writes.iter().filter_map(|write| write.stored.value.as_ref());
         values.map(|value| value.len()).sum()
     }
@@ -137,7 +142,7 @@ struct Marks {
 
 codec_structs! {
     PreparedTransaction { home, locks, writes }
-    PreparedWrite { keyspace, key, stored }
+    PreparedWrite { keyspace, key, stored, copied_bytes }
     KeyLock { is_exclusive, expires_at }
     Marks { fence, last_commit, paused_until_ms }
 }
@@ -231,7 +236,9 @@ impl TransactionTable {
         let writers = self.locks.get(key).into_iter().flatten().filter(|(_, it)| it.is_exclusive);
         let mut writes = writers.flat_map(|(id, _)| &self.prepared[id].state.writes);
         let write = writes.find(|it| it.keyspace != KeyspaceId::ELEMENTS && it.key == *key);
-        write.and_then(|write| write.stored.value.as_ref()).map_or(0, |value| value.len())
+        write.map_or(0, |write| {
+            write.copied_bytes + write.stored.value.as_ref().map_or(0, |value| value.len())
+        })
     }
 
     /// Returns whether a prepared transaction locks any key in the range.

@@ -10,7 +10,7 @@ use super::properties::FailingRowSource;
 use super::*;
 use crate::raft::membership::Membership;
 use crate::shard::command::SessionTag;
-use crate::shard::cross_shard::{Priority, TransactionId};
+use crate::shard::cross_shard::{CrossShardReply, Priority, TransactionId};
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
 use crate::types::{ClientId, PartitionId, ReplicaId, Term};
@@ -404,11 +404,11 @@ fn malformed_command_is_rejected_with_reason() {
     let mut replica = new_replica();
     let mut too_long = write_command(1, vec![put_op("k", "v")]).encode().to_vec();
     too_long.push(0);
-    let unknown = "a command has format version 3, which this binary does not support";
+    let unknown = "a command has format version 4, which this binary does not support";
     let cases = [
         (vec![], "a command is missing"),
-        (vec![4, 2], "Command.timestamp is missing"),
-        (vec![3, 0], unknown),
+        (vec![5, 2], "Command.timestamp is missing"),
+        (vec![4, 0], unknown),
     ];
     for (bytes, detail) in
         cases.into_iter().chain([(too_long, "1 trailing bytes after the end of the data")])
@@ -538,11 +538,13 @@ fn cycling_ops(action: &Action, keys: usize, count: usize) -> Vec<TxnOp> {
 
 /// Returns a replica in which the keys "0" to `keys - 1` have values of 1 MiB.
 fn replica_with_large_values(keys: usize, expiry: Option<Expiry>) -> InMemoryReplica {
-    let mut ops = cycling_ops(&Action::Put(vec![0; MIB as usize].into()), keys, keys);
-    ops.extend(cycling_ops(&Action::SetExpiry(expiry), keys, keys));
     let mut replica = new_replica();
-    let command = Command { max_value_bytes: MIB as u32, ..write_command(10, ops) };
-    assert!(matches!(replica.apply_command(&command), CommandReply::Written { .. }));
+    for put in cycling_ops(&Action::Put(vec![0; MIB as usize].into()), keys, keys) {
+        let set_expiry = TxnOp { action: Action::SetExpiry(expiry), ..put.clone() };
+        let command =
+            Command { max_value_bytes: MIB as u32, ..write_command(10, vec![put, set_expiry]) };
+        assert!(matches!(replica.apply_command(&command), CommandReply::Written { .. }));
+    }
     replica
 }
 
@@ -580,8 +582,54 @@ fn transaction_reads_each_key_once() {
     let ops = cycling_ops(&Action::Check(Precondition::Present), 32, 1000);
     for command in write_and_prepare_commands(ops) {
         let reply = apply_with_max_reads(&replica, &command, 32).reply;
-        assert!(matches!(reply, Some(CommandReply::Written { .. })), "{reply:?}");
+        assert!(is_success(reply.as_ref()), "{reply:?}");
     }
+}
+
+fn is_success(reply: Option<&CommandReply>) -> bool {
+    matches!(
+        reply,
+        Some(
+            CommandReply::Written { .. }
+                | CommandReply::CrossShard(CrossShardReply::Prepared { .. })
+        )
+    )
+}
+
+#[test]
+fn transaction_stops_executing_at_the_write_limit() {
+    let replica = replica_with_large_values(6, None);
+    let action = Action::SetTtl(1000);
+    for command in write_and_prepare_commands(cycling_ops(&action, 6, 12)) {
+        let outcome = apply_with_max_reads(&replica, &command, 4);
+        let rejection = WriteRejection::WritesTooLarge { bytes: 4 * (MIB + 1), max_bytes: 4 * MIB };
+        assert_eq!(outcome.reply, Some(CommandReply::Rejected(rejection)));
+        assert!(outcome.rows.is_empty());
+    }
+    // Each key counts once, and deleted values do not count.
+    for ops in [cycling_ops(&action, 3, 12), cycling_ops(&Action::Delete, 6, 6)] {
+        for command in write_and_prepare_commands(ops) {
+            assert!(is_success(apply_with_max_reads(&replica, &command, 6).reply.as_ref()));
+        }
+    }
+}
+
+#[test]
+fn write_limit_grows_with_the_value_size_limit() {
+    let limits = [0, 1 << 20, 2 << 20, 16 << 20, u32::MAX].map(max_txn_write_bytes);
+    assert_eq!(limits, [4, 4, 8, 28, 28].map(|mib| mib * MIB));
+}
+
+#[test]
+fn write_limit_does_not_apply_to_a_single_key_or_to_expiry() {
+    // Even the tombstone of this key exceeds the limit.
+    let key = "k".repeat(5 << 20);
+    let mut replica = new_replica();
+    let put = vec![put_op(&key, "v"), txn_op(&key, Action::SetExpiry(Some(Expiry(1000))))];
+    assert!(is_success(Some(&replica.apply_command(&write_command(10, put)))));
+    let reads = vec![txn_op(&key, Action::Read), txn_op("other", Action::Read)];
+    let expire = write_command(Timestamp::from_wall_ms(1000).0, reads);
+    assert_eq!(apply_with_max_reads(&replica, &expire, 2).rows.len(), 1);
 }
 
 #[test]

@@ -9,12 +9,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::{Command, TxnOp};
 use crate::shard::cross_shard::{
-    CrossShardCommand, CrossShardReply, KeyLock, MAX_CROSS_SHARD_BYTES, Participant,
-    PreparedTransaction, PreparedWrite, Resolution, TransactionId,
+    CrossShardCommand, CrossShardReply, KeyLock, Participant, PreparedTransaction, PreparedWrite,
+    Resolution, TransactionId, WriteSize,
 };
 use crate::shard::machine::{ApplyOutcome, StateMachine};
 use crate::shard::rejection::WriteRejection;
@@ -40,8 +42,14 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let revision = self.revision;
         let reply = match step {
             CrossShardCommand::Prepare { id, home, ops, .. } => self.prepare(*id, *home, ops)?,
-            CrossShardCommand::Commit { id, participants, ops, results } => {
-                CommandReply::CrossShard(self.commit(*id, participants, ops, results)?)
+            CrossShardCommand::Commit { id, participants, ops, results, prepared_size } => {
+                CommandReply::CrossShard(self.commit(
+                    *id,
+                    participants,
+                    ops,
+                    results,
+                    *prepared_size,
+                )?)
             }
             CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
                 let reply = CommandReply::Rejected(rejection.clone());
@@ -53,10 +61,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             CrossShardCommand::Recover { id, shard } => {
                 CommandReply::CrossShard(CrossShardReply::Recovered(self.recover(*id, *shard)))
             }
-            CrossShardCommand::Resolve(resolutions) => {
-                self.resolve(resolutions)?;
-                CommandReply::without_results(revision)
-            }
+            CrossShardCommand::Resolve(resolutions) => self.resolve(resolutions)?,
             CrossShardCommand::Forget(ids) => {
                 self.machine.transactions.forget(ids, revision, &mut self.changed);
                 CommandReply::without_results(revision)
@@ -96,10 +101,12 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let reply = execution.run(ops, |row, replaced| rows.push((row, replaced)))?;
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
         let mut locks = BTreeMap::<Key, KeyLock>::new();
+        let mut kept_bytes = BTreeMap::new();
         for state in &execution.keys {
             let (_, key) = state.id;
             let is_exclusive = ops.iter().any(|op| !op.action.is_read_only() && op.key == *key);
             locks.insert(key.clone(), KeyLock { is_exclusive, expires_at: state.stored_expiry });
+            kept_bytes.insert((state.id.0, key.clone()), state.kept_bytes);
         }
         // Reading a key whose value has expired produces a tombstone. Write that tombstone now. If
         // it were deferred until the commit, every transaction that shares the lock would write it
@@ -107,19 +114,11 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let (expired, writes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|(row, _)| {
             row.keyspace != KeyspaceId::ELEMENTS && !locks[&row.key].is_exclusive
         });
-        let writes = writes.into_iter().map(|(row, _)| to_prepared_write(row)).collect();
-        let prepared = PreparedTransaction { home, locks, writes };
-        let bytes = prepared.value_bytes() as u64;
-        let max_bytes = MAX_CROSS_SHARD_BYTES;
-        if bytes > max_bytes {
-            let op_index = 0;
-            return Ok(CommandReply::Rejected(WriteRejection::ValueTooLarge {
-                op_index,
-                bytes,
-                max_bytes,
-            }));
-        }
-        // The size is known only after execution, because a short append stores the whole value.
+        let writes = writes.into_iter().map(|(row, _)| {
+            let copied_bytes = kept_bytes.remove(&(row.keyspace, row.key.clone())).unwrap_or(0);
+            to_prepared_write(row, copied_bytes)
+        });
+        let prepared = PreparedTransaction { home, locks, writes: writes.collect() };
         if !self.machine.transactions.fits_in_share(id, &prepared) {
             return Ok(CommandReply::Rejected(WriteRejection::Conflict));
         }
@@ -127,7 +126,11 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             self.machine.add_changed_row(row, replaced, &mut self.changed);
         }
         self.machine.transactions.prepare(id, prepared, self.revision, &mut self.changed);
-        Ok(CommandReply::Written { revision: self.revision, results })
+        Ok(CommandReply::CrossShard(CrossShardReply::Prepared {
+            revision: self.revision,
+            results: results.into_vec(),
+            size: execution.size,
+        }))
     }
 
     fn commit(
@@ -136,6 +139,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         participants: &[Participant],
         ops: &[TxnOp],
         prepared: &[Option<TxnOpResult>],
+        prepared_size: WriteSize,
     ) -> Result<CrossShardReply, R::Error> {
         let conflict = CommandReply::Rejected(WriteRejection::Conflict);
         let transactions = &self.machine.transactions;
@@ -161,6 +165,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
                 let revision = self.revision;
                 let mut execution =
                     self.machine.start_execution(command, ops, revision, self.time_ms, self.rows);
+                execution.size = prepared_size;
                 let reply = execution.run(ops, |row, replaced| {
                     self.machine.add_changed_row(row, replaced, &mut self.changed);
                 })?;
@@ -193,23 +198,41 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         participant.map(|participant| participant.prepared_at)
     }
 
-    fn resolve(&mut self, resolutions: &[Resolution]) -> Result<(), R::Error> {
+    fn resolve(&mut self, resolutions: &[Resolution]) -> Result<CommandReply, R::Error> {
         let mut replaced = BTreeMap::new();
-        for (keyspace, key) in self.machine.keys_written_by(resolutions) {
-            let stored = self.rows.stored_value(keyspace, &key)?.unwrap_or_default();
-            let value = match keyspace == KeyspaceId::ELEMENTS {
-                true => ReplacedValue::of_element(&key, &stored),
-                false => ReplacedValue::new(&key, &stored),
+        // The values that prepared writes extend. They are read before any state changes.
+        let mut prefixes = BTreeMap::new();
+        let transactions = &self.machine.transactions;
+        let first_commit = resolutions.iter().find(|it| transactions.committed_by(it).is_some());
+        let applied = first_commit.and_then(|resolution| transactions.committed_by(resolution));
+        for write in applied.into_iter().flat_map(|prepared| &prepared.writes) {
+            let stored = self.rows.stored_value(write.keyspace, &write.key)?.unwrap_or_default();
+            let value = match write.keyspace == KeyspaceId::ELEMENTS {
+                true => ReplacedValue::of_element(&write.key, &stored),
+                false => ReplacedValue::new(&write.key, &stored),
             };
-            replaced.insert((keyspace, key), value);
+            replaced.insert((write.keyspace, write.key.clone()), value);
+            if let Some(prefix) = stored.value.filter(|_| write.copied_bytes > 0) {
+                prefixes.insert(write.key.clone(), prefix);
+            }
         }
         let revision = self.revision;
         for resolution in resolutions {
             let is_committed = self.machine.transactions.committed_by(resolution).is_some();
+            if is_committed && first_commit != Some(resolution) {
+                return Ok(CommandReply::CrossShard(CrossShardReply::PartlyResolved));
+            }
             let prepared =
                 self.machine.transactions.release(resolution.id, revision, &mut self.changed);
             let Some(prepared) = prepared.filter(|_| is_committed) else { continue };
-            for PreparedWrite { keyspace, key, stored } in prepared.writes {
+            for PreparedWrite { keyspace, key, mut stored, copied_bytes } in prepared.writes {
+                if copied_bytes > 0 {
+                    // The locked value is missing only if corruption has destroyed it. The suffix
+                    // alone would be a value that no client wrote.
+                    let Some(prefix) = prefixes.remove(&key) else { continue };
+                    let suffix = stored.value.unwrap_or_default();
+                    stored.value = Some(Bytes::from([&prefix[..], &suffix[..]].concat()));
+                }
                 // The writes take effect now, so they get this revision and not that of the prepare.
                 let record = StoredValue { modified: revision, ..stored }.to_record();
                 let replaced = replaced.remove(&(keyspace, key.clone())).unwrap_or_default();
@@ -218,7 +241,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             }
             self.machine.transactions.record_commit(revision, &mut self.changed);
         }
-        Ok(())
+        Ok(CommandReply::without_results(revision))
     }
 
     /// Returns the cached reply if the command is a retry, or a rejection if it must not be executed.
@@ -234,10 +257,15 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
     }
 }
 
-fn to_prepared_write(row: Row) -> PreparedWrite {
+/// Converts a row whose value starts with `copied_bytes` of the key's stored value.
+fn to_prepared_write(row: Row, copied_bytes: usize) -> PreparedWrite {
     let stored = StoredValue::from_record(&row.record);
-    let stored = stored.expect("invariant: the state machine's rows are valid");
-    PreparedWrite { keyspace: row.keyspace, key: row.key, stored }
+    let mut stored = stored.expect("invariant: the state machine's rows are valid");
+    if copied_bytes > 0 {
+        // A slice would keep the whole value in memory.
+        stored.value = stored.value.map(|value| Bytes::copy_from_slice(&value[copied_bytes..]));
+    }
+    PreparedWrite { keyspace: row.keyspace, key: row.key, stored, copied_bytes }
 }
 
 /// Converts the reply to the home shard's operations into the reply to the whole transaction.

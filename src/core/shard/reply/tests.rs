@@ -60,6 +60,8 @@ fn any_rejection() -> impl Strategy<Value = WriteRejection> {
         (0..100_usize, numbers()).prop_map(|(op_index, (bytes, max_bytes))| {
             WriteRejection::ValueTooLarge { op_index, bytes, max_bytes }
         }),
+        numbers()
+            .prop_map(|(bytes, max_bytes)| WriteRejection::WritesTooLarge { bytes, max_bytes }),
         (0..100_usize, select(&ValueError::ALL[..]))
             .prop_map(|(op_index, problem)| WriteRejection::WrongValue { op_index, problem }),
         numbers().prop_map(|(sequence, usable_start_ms)| {
@@ -137,7 +139,7 @@ fn decode_error_reports_unknown_version_or_kind() {
     let decode = |bytes: &[u8]| CommandReply::decode(bytes).map_err(|error| error.to_string());
     let expected = "a reply has format version 1, which this binary does not support";
     assert_eq!(decode(&[1, 1]), Err(expected.to_owned()));
-    assert_eq!(decode(&[2, 99]), Err("a reply has unknown value 99".to_owned()));
+    assert_eq!(decode(&[3, 99]), Err("a reply has unknown value 99".to_owned()));
 }
 
 #[test]
@@ -186,7 +188,7 @@ fn reply_encoding_is_stable() {
         CommandReply::Written { revision: Revision(7), results: vec![minimal, full].into() };
     let expected = [
         // The format version, the kind, the revision and the number of results.
-        &[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2][..],
+        &[3, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2][..],
         // The minimal result.
         &[1, 0, 5, 0, 0, 0, 0, 0],
         // The full result.

@@ -8,7 +8,7 @@ use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
-use coterie_core::shard::cross_shard::{CrossShardCommand, Priority, TransactionId};
+use coterie_core::shard::cross_shard::{CrossShardCommand, Priority, TransactionId, WriteSize};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{KeyspaceId, Term, Timestamp};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
@@ -254,41 +254,42 @@ fn rewrites_in_all_groups_share_one_budget() {
     assert_eq!(rejected, 8);
 }
 
+/// Regression test: prepares used to be charged, so attempts that were admitted by different leaders
+/// could keep each other from committing.
 #[test]
-fn transaction_is_not_rejected_because_of_its_own_prepares() {
+fn rewrites_across_shards_are_charged_only_to_the_commit() {
+    const VALUE_BYTES: u64 = 512 << 10;
     let [first, second] = GROUPS;
     let mut node = TestNode::new();
     let op = |action| TxnOp { keyspace: first.keyspace, key: "k".into(), action };
     for group in GROUPS {
-        node.propose_write(group, vec![op(Action::Put(vec![7; 512 << 10].into()))]);
+        node.propose_write(group, vec![op(Action::Put(vec![7; VALUE_BYTES as usize].into()))]);
+        // Storage is far behind, so one rewrite of this value uses up the user's rate.
+        node.host.groups.get_mut(&group).unwrap().rewrites.limit = 0;
     }
-    // Each prepare exceeds the whole budget.
-    let mut is_rejected = |group: GroupId, nonce: u64| {
-        let prepare = CrossShardCommand::Prepare {
-            id: TransactionId::new(1, Timestamp(0), UserId::ANONYMOUS, nonce),
-            home: GroupId::for_test(5).shard,
-            priority: Priority::default(),
-            ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
-        };
-        let mut response = node.propose_operation(group, Operation::CrossShard(Box::new(prepare)));
+    let id = |nonce: u64| TransactionId::new(1, Timestamp(0), UserId::ANONYMOUS, nonce);
+    let prepare = |nonce: u64| CrossShardCommand::Prepare {
+        id: id(nonce),
+        home: second.shard,
+        priority: Priority::default(),
+        ops: vec![op(Action::Append(Bytes::from("x")))].into(),
+    };
+    let commit = |nonce: u64| CrossShardCommand::Commit {
+        id: id(nonce),
+        participants: Vec::new(),
+        ops: vec![op(Action::Delete)].into(),
+        results: vec![None],
+        prepared_size: WriteSize { written_bytes: VALUE_BYTES, copied_bytes: VALUE_BYTES },
+    };
+    let mut is_rejected = |group: GroupId, step: CrossShardCommand| {
+        let mut response = node.propose_operation(group, Operation::CrossShard(Box::new(step)));
         response.try_recv() == Ok(Err(ForwardRejection::Overloaded))
     };
-    assert!(!is_rejected(first, 1));
-    assert!(is_rejected(second, 2));
-    assert!(!is_rejected(second, 1));
-
-    let mut is_commit_rejected = |nonce: u64| {
-        let commit = CrossShardCommand::Commit {
-            id: TransactionId::new(1, Timestamp(0), UserId::ANONYMOUS, nonce),
-            participants: Vec::new(),
-            ops: vec![op(Action::Append(Bytes::from("x"))); 20].into(),
-            results: vec![None; 20],
-        };
-        let mut response = node.propose_operation(second, Operation::CrossShard(Box::new(commit)));
-        response.try_recv() == Ok(Err(ForwardRejection::Overloaded))
-    };
-    assert!(is_commit_rejected(2));
-    assert!(!is_commit_rejected(1));
+    for nonce in 1..=3 {
+        assert!(!is_rejected(first, prepare(nonce)));
+    }
+    assert!(!is_rejected(second, commit(2)));
+    assert!(is_rejected(second, commit(3)));
 }
 
 /// Regression test: groups used to keep writing regardless of the flush backlog.

@@ -188,10 +188,13 @@ impl Scope<'_> {
         let check_input =
             |bytes| check_size("the transaction size limit", MAX_TRANSACTION_BYTES, bytes);
         match self {
-            Scope::KeyValue(request) => request.try_for_each_key(|key, value_bytes| {
-                check_key(key.as_bytes())?;
-                check_size("--max-value-size", limits.max_value_bytes, value_bytes)
-            }),
+            Scope::KeyValue(request) => {
+                request.try_for_each_key(|key, value_bytes| {
+                    check_key(key.as_bytes())?;
+                    check_size("--max-value-size", limits.max_value_bytes, value_bytes)
+                })?;
+                check_input(usize::try_from(self.cost().bytes).unwrap_or(usize::MAX))
+            }
             Scope::Key { key, input_bytes, largest_value_bytes, .. } => {
                 check_key(key.as_bytes())?;
                 check_size("--max-value-size", limits.max_value_bytes, largest_value_bytes)?;

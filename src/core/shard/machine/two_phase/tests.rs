@@ -1,5 +1,3 @@
-use bytes::Bytes;
-
 use super::*;
 use crate::listing::KeyRange;
 use crate::load::shares::UserId;
@@ -35,7 +33,9 @@ fn prepare_with_id(replica: &mut InMemoryReplica, id: TransactionId, action: Act
     let priority = Priority::default();
     let reply =
         step(replica, CrossShardCommand::Prepare { id, home: PartitionId(0), priority, ops });
-    let CommandReply::Written { revision, .. } = reply else { panic!("{reply:?}") };
+    let CommandReply::CrossShard(CrossShardReply::Prepared { revision, .. }) = reply else {
+        panic!("{reply:?}")
+    };
     revision
 }
 
@@ -44,9 +44,14 @@ fn resolve(replica: &mut InMemoryReplica, committed: Option<Revision>) {
 }
 
 fn commit(replica: &mut InMemoryReplica) -> CrossShardReply {
+    commit_with_size(replica, WriteSize::default())
+}
+
+fn commit_with_size(replica: &mut InMemoryReplica, prepared_size: WriteSize) -> CrossShardReply {
     let participants = vec![Participant { shard: SHARD, prepared_at: Revision(7) }];
     let ops = [op(Action::Add(1))].into();
-    let command = CrossShardCommand::Commit { id: ID, participants, ops, results: vec![None] };
+    let command =
+        CrossShardCommand::Commit { id: ID, participants, ops, results: vec![None], prepared_size };
     let reply = step(replica, command);
     assert_eq!(CommandReply::decode(&reply.encode()).as_ref(), Ok(&reply));
     let CommandReply::CrossShard(reply) = reply else { panic!("{reply:?}") };
@@ -158,14 +163,17 @@ fn prepare_until_conflict(
         if reply == CONFLICT {
             return ids;
         }
-        assert!(matches!(reply, CommandReply::Written { .. }), "{reply:?}");
+        assert!(
+            matches!(reply, CommandReply::CrossShard(CrossShardReply::Prepared { .. })),
+            "{reply:?}"
+        );
         ids.push(id);
     }
 }
 
 #[test]
 fn one_user_cannot_fill_the_prepared_transactions() {
-    let largest = MAX_CROSS_SHARD_BYTES as usize;
+    let largest = 4_000_000;
     // Three quarters of the table are 6,291,456 bytes.
     for (bytes, count) in [(largest, 1), (1_000_000, 6), (100_000, 62)] {
         let mut replica = new_replica();
@@ -233,4 +241,81 @@ fn duplicate_commit_is_not_applied_even_after_the_decision_is_forgotten() {
     step(&mut home, CrossShardCommand::Forget(vec![ID]));
     assert_eq!(commit(&mut home), CrossShardReply::Fenced(ID.started));
     assert_eq!(value(&home), Some("1".into()));
+}
+
+#[test]
+fn prepared_write_omits_the_stored_value_that_it_keeps() {
+    const EXPIRY_MS: u64 = 1000;
+    let append = || Action::Append("+".into());
+    let persist = || Action::SetExpiry(None);
+    let cases = [
+        (vec![append(), Action::Read, append(), persist()], "stored++", 6),
+        (vec![persist()], "stored", 6),
+        (vec![Action::Put("new".into()), append()], "new+", 0),
+        (vec![Action::Delete, append()], "+", 0),
+        (vec![Action::SetExpiry(Some(Expiry(0))), append()], "+", 0),
+    ];
+    for (actions, expected, copied_bytes) in cases {
+        let mut replica = new_replica();
+        let put = [Action::Put("stored".into()), Action::SetExpiry(Some(Expiry(EXPIRY_MS)))];
+        apply(&mut replica, Operation::Write(put.into_iter().map(op).collect()));
+        let ops = actions.into_iter().map(op).collect();
+        let priority = Priority::default();
+        let prepare = CrossShardCommand::Prepare { id: ID, home: PartitionId(0), priority, ops };
+        let reply = step(&mut replica, prepare);
+        assert_eq!(CommandReply::decode(&reply.encode()).as_ref(), Ok(&reply));
+        let CommandReply::CrossShard(CrossShardReply::Prepared { revision, size, .. }) = reply
+        else {
+            panic!("{reply:?}")
+        };
+        assert_eq!(size, WriteSize { written_bytes: 1 + expected.len() as u64, copied_bytes });
+
+        replica.machine = replica.table.restore_state_machine(SessionLimits::default());
+        let table = replica.machine.transactions();
+        assert_eq!(table.prepared_value_bytes(&Key::from("k")), expected.len());
+        let prepared = table.committed_by(&Resolution { id: ID, committed: Some(revision) });
+        let suffix = prepared.unwrap().writes[0].stored.value.clone();
+        assert_eq!(suffix, Some(Bytes::from(&expected[copied_bytes as usize..])));
+
+        // The lock keeps the stored value from being removed after its expiry.
+        let timestamp = Timestamp::from_wall_ms(EXPIRY_MS);
+        let expire = Command::new(Operation::Write([op(Action::Read)].into()));
+        assert_eq!(replica.apply_command(&Command { timestamp, ..expire }), CONFLICT);
+        resolve(&mut replica, Some(revision));
+        assert_eq!(value(&replica), Some(Bytes::from(expected)));
+    }
+}
+
+#[test]
+fn commit_applies_the_write_limit_to_the_whole_transaction() {
+    let max_bytes = 4 << 20;
+    // The home shard writes two bytes.
+    let fitting = WriteSize { written_bytes: max_bytes - 2, copied_bytes: 0 };
+    let reply = commit_with_size(&mut new_replica(), fitting);
+    assert!(matches!(reply, CrossShardReply::Decided { is_committed: true, .. }), "{reply:?}");
+
+    let mut home = new_replica();
+    let rejection = WriteRejection::WritesTooLarge { bytes: max_bytes + 1, max_bytes };
+    let reply = Box::new(CommandReply::Rejected(rejection));
+    assert_eq!(
+        commit_with_size(&mut home, WriteSize { written_bytes: max_bytes - 1, ..fitting }),
+        CrossShardReply::Decided { is_committed: false, reply }
+    );
+    assert_eq!(value(&home), None);
+    assert_eq!(recover(&mut home), CommandReply::CrossShard(CrossShardReply::Recovered(None)));
+}
+
+#[test]
+fn entry_applies_at_most_one_prepared_transaction() {
+    let mut replica = new_replica();
+    let resolutions = [0, 1].map(|nonce| {
+        let id = TransactionId { nonce, ..ID };
+        Resolution { id, committed: Some(prepare_with_id(&mut replica, id, Action::Read)) }
+    });
+    let resolve_both = CrossShardCommand::Resolve(resolutions.to_vec());
+    let reply = step(&mut replica, resolve_both.clone());
+    assert_eq!(reply, CommandReply::CrossShard(CrossShardReply::PartlyResolved));
+    assert_eq!(replica.machine.transactions().activity().prepared, 1);
+    assert!(matches!(step(&mut replica, resolve_both), CommandReply::Written { .. }));
+    assert!(!replica.machine.transactions().has_pending());
 }
