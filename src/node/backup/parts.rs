@@ -778,22 +778,21 @@ impl BackupWorker {
             request: None,
         };
         let mut session = new_session(strong.clock.corrected_wall_ms());
-        let mut rows = rows.into_iter().peekable();
-        while rows.peek().is_some() {
+        let mut remaining = rows.as_slice();
+        let mut max_rows = TRANSACTION_ROWS;
+        'batches: while !remaining.is_empty() {
             let mut bytes = 0;
-            let next = || {
-                rows.next_if(|operations| {
-                    let is_first = bytes == 0;
-                    let operation_bytes = |(key, action): &(Key, Action)| {
-                        let overhead_bytes = action.set_element_count() * ROW_OVERHEAD_BYTES;
-                        key.0.len() + action.value_bytes() + overhead_bytes
-                    };
-                    bytes += operations.iter().map(operation_bytes).sum::<usize>();
-                    is_first || bytes <= TRANSACTION_BYTES
-                })
+            let fits = |operations: &&Vec<(Key, Action)>| {
+                let is_first = bytes == 0;
+                let operation_bytes = |(key, action): &(Key, Action)| {
+                    let overhead_bytes = action.set_element_count() * ROW_OVERHEAD_BYTES;
+                    key.0.len() + action.value_bytes() + overhead_bytes
+                };
+                bytes += operations.iter().map(operation_bytes).sum::<usize>();
+                is_first || bytes <= TRANSACTION_BYTES
             };
-            let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
-            let batch: Vec<_> = batch.collect();
+            let count = remaining.iter().take(max_rows).take_while(fits).count();
+            let batch: Vec<(Key, Action)> = remaining[..count].concat();
             self.wait_for_shard_capacity(GroupId::new(strong.keyspace.id, partition), bytes).await;
             for attempt in 1.. {
                 let request = fenced_transaction(strong.keyspace, &batch, fence, session);
@@ -807,6 +806,13 @@ impl BackupWorker {
                     {
                         fence = self.acquire_restore_fence(strong.keyspace, partition, run).await?;
                     }
+                    // The rows replace or delete large values, such as those of a base backup.
+                    Err(BackupJobError::Request(RequestError::TransactionReadLimit { .. }))
+                        if count > 1 =>
+                    {
+                        max_rows = count / 2;
+                        continue 'batches;
+                    }
                     // Sending the transaction again in a new session is safe. If an earlier attempt
                     // was applied, it modified the keys after the fence, so the condition fails.
                     Err(BackupJobError::Request(RequestError::Session(
@@ -816,6 +822,7 @@ impl BackupWorker {
                     Err(error) => return Err(error),
                 }
             }
+            remaining = &remaining[count..];
         }
         Ok(())
     }

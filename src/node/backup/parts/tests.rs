@@ -223,6 +223,30 @@ async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
     node.stop().await;
 }
 
+/// An incremental backup can replace or delete any number of large values of its base.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_replaces_values_that_exceed_the_read_limit_of_a_transaction() {
+    const VALUE_BYTES: usize = 1_000_000;
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    fixture.create_keyspace("small", Mode::Strong, MergeStrategy::Lww).await;
+    let large = fixture.create_keyspace("large", Mode::Strong, MergeStrategy::Lww).await;
+    let count = coterie_core::shard::machine::MAX_TXN_READ_BYTES as usize / VALUE_BYTES + 1;
+    let keys: Vec<String> = (0..count).map(|number| format!("{{t}}{number}")).collect();
+    let put = |value: Bytes| Operation::Put { value, ttl: None };
+    for key in &keys {
+        execute_operation(node, "small", key, put(Bytes::from("v"))).await;
+        execute_operation(node, "large", key, put(Bytes::from(vec![7; VALUE_BYTES]))).await;
+    }
+    let shard = Partitioning::new(SHARDS).unwrap().partition_for_key(&Key::from("{t}")).0;
+    let part = fixture.back_up_partition("whole", "small", shard, None).await;
+    fixture.restore_partition("whole", &part, large).await;
+    for key in &keys {
+        assert_eq!(read_value(node, "large", key).await.map(|value| value.len()), Some(1), "{key}");
+    }
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
     const PAIRS: usize = 150;
