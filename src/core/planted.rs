@@ -305,6 +305,8 @@ pub enum PlantedBug {
     TransactionFenceIgnored,
     /// Bug: a home shard reports a committed transaction as cancelled to a recovering participant.
     RecoveryIgnoresDecision,
+    /// Bug: a participant applies an append or a TTL change without the value that it extends.
+    ResolutionDropsStoredValue,
     /// Bug: a decision is removed before all participants have applied the transaction.
     DecisionForgottenEarly,
     /// Bug: a client's retry of a committed transaction across shards commits again.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use coterie_core::kv::{Guarantee, Operation, Reply, Request, RequestOptions};
 use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::{Action, SessionTag};
-use coterie_core::types::{ClientId, Key, Moment};
+use coterie_core::types::{ClientId, Expiry, Key, Moment};
 use coterie_proto::v1::BackupRequest;
 use coterie_test_support::parallel::map_in_parallel;
 use coterie_test_support::rng::SimRng;
@@ -323,6 +323,43 @@ fn planted_transaction_bugs_are_caught() {
         }
     }
     assert!(missed.is_empty(), "{missed:?} were not caught in {MAX_SEEDS} seeds");
+}
+
+/// Appends to all ledgers and changes their expiry, in transactions across shards. Returns whether
+/// every ledger has the expected value and expiry after each transaction.
+async fn participants_keep_the_values_that_they_extend() -> bool {
+    let mut rng = SimRng::new(1);
+    let cluster = start_cluster(&rng).await;
+    let expiry = Some(Expiry(cluster.machine(0).wall_ms() + 3_600_000));
+    let steps = [
+        (Action::Append("1,".into()), "1,", None),
+        (Action::SetExpiry(expiry), "1,", expiry),
+        (Action::Append("2,".into()), "1,2,", expiry),
+        (Action::SetExpiry(None), "1,2,", None),
+    ];
+    let on_all_ledgers = |action: Action| {
+        let operations = (0..ACCOUNTS).map(|account| (ledger_key(account), action.clone()));
+        transaction(operations.collect(), None)
+    };
+    let mut holds = true;
+    for (action, value, expires_at) in steps {
+        send(&cluster, on_all_ledgers(action), &mut rng).await.expect("no faults");
+        let read = send(&cluster, on_all_ledgers(Action::Read), &mut rng).await.expect("no faults");
+        assert_eq!(read.results.len(), ACCOUNTS);
+        holds &= read.results.iter().all(|result| {
+            result.previous.as_deref() == Some(value.as_bytes()) && result.expires_at == expires_at
+        });
+    }
+    cluster.shut_down();
+    holds
+}
+
+#[test]
+fn appends_and_ttl_changes_across_shards_keep_the_stored_values() {
+    assert_detects_planted_bug(
+        PlantedBug::ResolutionDropsStoredValue,
+        participants_keep_the_values_that_they_extend,
+    );
 }
 
 /// Takes a full backup and incremental ones during transfers. Returns whether each of them, once

@@ -230,6 +230,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
                     // The locked value is missing only if corruption has destroyed it. The suffix
                     // alone would be a value that no client wrote.
                     let Some(prefix) = prefixes.remove(&key) else { continue };
+                    plant!(ResolutionDropsStoredValue, let prefix = Bytes::new());
                     let suffix = stored.value.unwrap_or_default();
                     stored.value = Some(Bytes::from([&prefix[..], &suffix[..]].concat()));
                 }
