@@ -557,6 +557,8 @@ impl GroupReplica {
     }
 
     fn append_held_proposals(&mut self, responses: &mut Responses) {
+        // A parked range delete is older than the held ones.
+        self.append_parked_range_delete(responses);
         for proposal in self.leader_calls().scheduler.take_held_proposals() {
             match proposal {
                 HeldProposal::Request(_, requester, _) if requester.has_stopped_waiting() => {}

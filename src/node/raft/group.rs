@@ -40,7 +40,9 @@ use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
 use crate::raft::report::GroupStatus;
 use crate::raft::reservations::Reservations;
-use crate::raft::rewrites::{ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision};
+use crate::raft::rewrites::{
+    ParkReason, ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision,
+};
 use crate::raft::shrinks::PendingShrink;
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
@@ -322,16 +324,25 @@ impl GroupReplica {
         if self.backlog.is_full() {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         }
-        let charge = match self.admit_rewrites(&command, &ticket) {
+        let decision = self.admit_rewrites(&command, &ticket);
+        let is_range_delete = matches!(decision, RewriteDecision::RangeDelete);
+        let charge = match decision {
             RewriteDecision::Admit(charge) => charge,
             RewriteDecision::Park(keys) => {
-                return self.rewrites.park(command, requester, ticket, keys);
+                return self.rewrites.park(command, requester, ticket, ParkReason::Sizes(keys));
             }
+            RewriteDecision::RangeDelete if self.rewrites.unapplied_range_delete.is_some() => {
+                return self.rewrites.park(command, requester, ticket, ParkReason::RangeDelete);
+            }
+            RewriteDecision::RangeDelete => Vec::new(),
             RewriteDecision::Reject => return Some((requester, Err(ForwardRejection::Overloaded))),
         };
         match self.raft.propose(command) {
             Ok(position) => {
                 self.rewrites.on_appended(position.index, charge);
+                if is_range_delete {
+                    self.rewrites.unapplied_range_delete = Some(position.index);
+                }
                 self.pending.add_proposal(position, requester, ticket.share);
                 None
             }
@@ -441,7 +452,15 @@ impl GroupReplica {
             return Ok(());
         }
         self.apply_committed_entries(store, effects)?;
-        self.serve_reads(store, effects)
+        self.serve_reads(store, effects)?;
+        if self.calls_holding_proposals().is_none()
+            && self.append_parked_range_delete(&mut effects.responses)
+        {
+            // Replicate the new entry in this step. Applying it needs a fetch, so the nested call
+            // appends no other one.
+            return self.handle_ready(store, effects);
+        }
+        Ok(())
     }
 
     /// Records that applied changes are durable and visible in the store.

@@ -15,6 +15,9 @@
 //!
 //! The rewrites of a transaction across shards are all charged to its commit, so that only one
 //! leader has to admit them. Its prepares count as reads. See decision 0121.
+//!
+//! The work of a range delete is unknown until it is applied, and all later entries wait for it. A
+//! leader therefore has at most one unapplied range delete, and parks the others in a second queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,6 +30,7 @@ use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
+use coterie_core::shard::machine::StateMachine;
 use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
 use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, Moment, NodeId, Record};
 use coterie_storage::store::Store;
@@ -239,10 +243,20 @@ pub(super) enum RewriteDecision {
     Admit(Vec<Slot>),
     /// The proposal must be parked until the sizes of these keys' values have been fetched.
     Park(Vec<Key>),
+    /// The command is a range delete. It must be parked while another one is unapplied.
+    RangeDelete,
     Reject,
 }
 
-/// A proposal that waits for the sizes of the values that it rewrites.
+/// What a parked proposal waits for.
+pub(super) enum ParkReason {
+    /// The sizes of the values of these keys.
+    Sizes(Vec<Key>),
+    /// The shard's earlier range deletes.
+    RangeDelete,
+}
+
+/// A proposal that waits outside the log.
 struct ParkedProposal {
     command: Bytes,
     requester: Requester,
@@ -262,9 +276,13 @@ pub(super) struct RewriteAdmission {
     /// The charges of the unapplied entries.
     charges: BTreeMap<LogIndex, Vec<Slot>>,
     growth: ValueGrowth,
-    /// The parked proposals, in arrival order.
+    /// The proposals that wait for sizes, in arrival order.
     parked: VecDeque<ParkedProposal>,
     is_fetching: bool,
+    /// The index of the range delete that this leader has appended and not applied yet.
+    pub(super) unapplied_range_delete: Option<LogIndex>,
+    /// The range deletes that wait for `unapplied_range_delete`, in arrival order.
+    parked_range_deletes: VecDeque<ParkedProposal>,
 }
 
 impl RewriteAdmission {
@@ -277,6 +295,8 @@ impl RewriteAdmission {
             growth: ValueGrowth::default(),
             parked: VecDeque::new(),
             is_fetching: false,
+            unapplied_range_delete: None,
+            parked_range_deletes: VecDeque::new(),
         }
     }
 
@@ -298,6 +318,7 @@ impl RewriteAdmission {
             charge.remove();
         }
         self.growth.on_applied(applied);
+        self.unapplied_range_delete = self.unapplied_range_delete.filter(|index| *index > applied);
     }
 
     /// Parks a proposal. Returns the rejection to send if too many are parked.
@@ -306,14 +327,18 @@ impl RewriteAdmission {
         command: Bytes,
         requester: Requester,
         ticket: ProposalTicket,
-        keys: Vec<Key>,
+        reason: ParkReason,
     ) -> Option<(Requester, GroupResult)> {
         let bytes = command.len().max(MIN_PROPOSAL_SHARE_BYTES);
         let slots = &self.budget.parked_bytes;
         let Some(memory) = slots.acquire_many(ticket.user, bytes, MAX_UNCOMMITTED_BYTES) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         };
-        self.parked.push_back(ParkedProposal {
+        let (queue, keys) = match reason {
+            ParkReason::Sizes(keys) => (&mut self.parked, keys),
+            ParkReason::RangeDelete => (&mut self.parked_range_deletes, Vec::new()),
+        };
+        queue.push_back(ParkedProposal {
             command,
             requester,
             ticket,
@@ -326,9 +351,12 @@ impl RewriteAdmission {
 
     /// Discards a peer's proposal if it is parked.
     pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
-        self.parked.retain(|parked| {
-            !matches!(parked.requester, Requester::Peer(from, id) if from == node && id == request)
-        });
+        let is_other = |parked: &ParkedProposal| match parked.requester {
+            Requester::Peer(from, id) => from != node || id != request,
+            Requester::Local(_) => true,
+        };
+        self.parked.retain(is_other);
+        self.parked_range_deletes.retain(is_other);
     }
 
     /// Rejects all parked proposals. None of them is in the log.
@@ -336,7 +364,8 @@ impl RewriteAdmission {
         &mut self,
         rejection: ForwardRejection,
     ) -> Vec<(Requester, GroupResult)> {
-        self.parked.drain(..).map(|parked| (parked.requester, Err(rejection))).collect()
+        let proposals = self.parked.drain(..).chain(self.parked_range_deletes.drain(..));
+        proposals.map(|parked| (parked.requester, Err(rejection))).collect()
     }
 
     /// Returns the total charge in the node's budget.
@@ -345,9 +374,10 @@ impl RewriteAdmission {
         self.budget.rewritten_bytes.used()
     }
 
-    /// Frees the unused capacity of the queue of parked proposals.
+    /// Frees the unused capacity of the queues of parked proposals.
     pub(super) fn shrink_to_fit(&mut self) {
         self.parked.shrink_to_fit();
+        self.parked_range_deletes.shrink_to_fit();
     }
 }
 
@@ -359,9 +389,13 @@ impl GroupReplica {
         ticket: &ProposalTicket,
     ) -> RewriteDecision {
         plant!(RewritesNotCharged, return RewriteDecision::Admit(Vec::new()));
-        let Some(rewrites) = self.rewrites_of(command) else {
+        let Some((command, machine)) = self.decode_as_leader(command) else {
             return RewriteDecision::Admit(Vec::new());
         };
+        if matches!(command.operation, Operation::DeleteRange { .. }) {
+            return RewriteDecision::RangeDelete;
+        }
+        let rewrites = Rewrites::new(&command, machine);
         let keys = rewrites.keys();
         let store = &self.rewrites.budget.store;
         let mut sizes = self.sizes_in_overlay(&keys);
@@ -391,12 +425,12 @@ impl GroupReplica {
         charge.map_or(RewriteDecision::Reject, RewriteDecision::Admit)
     }
 
-    /// Returns the data that `command` rewrites, or `None` if this replica does not lead a shard or
-    /// the command is malformed.
-    fn rewrites_of(&self, command: &Bytes) -> Option<Rewrites> {
+    /// Returns the decoded `command` and the state machine that will apply it, or `None` if this
+    /// replica does not lead a shard or the command is malformed.
+    fn decode_as_leader(&self, command: &Bytes) -> Option<(Command, &StateMachine)> {
         match &self.machine {
             GroupStateMachine::Strong(machine) if self.raft.is_leader() => {
-                Some(Rewrites::new(&Command::decode_shared(command).ok()?, machine))
+                Some((Command::decode_shared(command).ok()?, &**machine))
             }
             _ => None,
         }
@@ -429,6 +463,9 @@ impl GroupReplica {
             self.rewrites.charges.clear();
             self.rewrites.growth = ValueGrowth::default();
         }
+        if !self.raft.is_leader() {
+            self.rewrites.unapplied_range_delete = None;
+        }
         while self.rewrites.parked.front().is_some_and(|it| it.ticket.fetched_sizes.is_some())
             && let Some(parked) = self.rewrites.parked.pop_front()
         {
@@ -448,6 +485,29 @@ impl GroupReplica {
         }
         let request = FetchRequest::Sizes(self.fetches.start_fetch(self.overlay.published), keys);
         effects.fetches.push(RowFetch { group: self.id, replica: self.replica, request });
+    }
+
+    /// Appends the oldest parked range delete that still has a requester, unless another one is
+    /// unapplied. Returns whether it has appended one. A former leader redirects all of them.
+    ///
+    /// Must not be called while proposals are held for a turn.
+    pub(super) fn append_parked_range_delete(
+        &mut self,
+        responses: &mut Vec<(Requester, GroupResult)>,
+    ) -> bool {
+        while self.rewrites.unapplied_range_delete.is_none()
+            && let Some(parked) = self.rewrites.parked_range_deletes.pop_front()
+        {
+            let ParkedProposal { command, requester, ticket, .. } = parked;
+            if requester.has_stopped_waiting() {
+                continue;
+            }
+            match self.append_proposal(command, requester, ticket) {
+                Some(rejection) => responses.push(rejection),
+                None => return true,
+            }
+        }
+        false
     }
 
     /// Passes fetched sizes to the parked proposals. The overlay must still have the rows that were

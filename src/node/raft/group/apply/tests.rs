@@ -249,7 +249,7 @@ fn range_delete_sees_stored_and_recently_applied_rows() {
     replica.propose_transaction(&[("b/1", Action::Delete), put("b/3"), put("b/4")]);
     replica.propose_operation(delete_range());
     replica.propose_transaction(&[put("b/5")]);
-    replica.propose_operation(delete_range());
+    let _response = replica.propose_operation(delete_range());
     replica.step_until_idle();
     while !replica.fetches.is_empty() {
         let fetched = replica.run_fetches();
@@ -789,4 +789,52 @@ fn rewrites_of_flushed_values_are_admitted_by_their_fetched_size() {
     assert!((40..99).contains(&rejected), "{rejected}");
     assert_eq!(replica.stored_value("large").unwrap().len(), MAX_FETCHED_BYTES + 99 - rejected);
     assert_eq!(replica.stored_value("small").unwrap().len(), 100);
+}
+
+fn delete_prefix(prefix: &str) -> Operation {
+    Operation::DeleteRange {
+        keys: Box::new(KeyRange::with_prefix(prefix.as_bytes())),
+        atomic: false,
+    }
+}
+
+#[test]
+fn range_deletes_enter_the_log_one_at_a_time_and_other_commands_overtake_them() {
+    let mut replica = TestReplica::new();
+    let keys = ["first", "abandoned", "cancelled", "second", "third"];
+    replica.propose_transaction(&keys.map(|key| (key, append_action("1"))));
+    replica.step_and_write_changes();
+    let _first = replica.propose_operation(delete_prefix("first"));
+    drop(replica.propose_operation(delete_prefix("abandoned")));
+    let command = Command::new(delete_prefix("cancelled")).encode();
+    let peer = Requester::Peer(NodeId(2), RequestId(7));
+    assert!(replica.group.propose(command, UserId(1), peer).is_none());
+    let _second = replica.propose_operation(delete_prefix("second"));
+    let _third = replica.propose_operation(delete_prefix("third"));
+    replica.propose_append("write", "1");
+    replica.group.rewrites.cancel_request(NodeId(2), RequestId(7));
+    replica.step_until_idle();
+    for deleted in ["first", "second", "third"] {
+        assert!(replica.stored_value(deleted).is_some(), "{deleted}");
+        let fetched = replica.run_fetches();
+        replica.deliver_fetches(fetched);
+        assert_eq!(replica.stored_value(deleted), None, "{deleted}");
+        assert!(replica.stored_value("write").is_some(), "a write waits for one range delete");
+    }
+    assert!(replica.fetches.is_empty());
+    assert!(replica.stored_value("abandoned").is_some());
+    assert!(replica.stored_value("cancelled").is_some());
+    assert!(replica.responses.iter().all(Result::is_ok));
+}
+
+#[test]
+fn former_leader_redirects_parked_range_deletes() {
+    let mut replica = TestReplica::new();
+    let _responses = ["a", "b", "c"].map(|key| replica.propose_operation(delete_prefix(key)));
+    replica.step_until_idle();
+    replica.group.raft.step_down();
+    replica.step_until_idle();
+    let is_redirect =
+        |response: &&GroupResult| matches!(response, Err(ForwardRejection::NotLeader { .. }));
+    assert_eq!(replica.responses.iter().filter(is_redirect).count(), 2);
 }
