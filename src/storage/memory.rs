@@ -23,6 +23,7 @@ pub struct MemoryDisk {
     /// The contents of the engine that was opened last.
     open: Mutex<Weak<RwLock<EngineContents>>>,
     applied_bytes: AtomicU64,
+    lookups: AtomicU64,
 }
 
 impl MemoryDisk {
@@ -35,6 +36,11 @@ impl MemoryDisk {
     /// derives the duration of a flush from it.
     pub fn applied_bytes(&self) -> u64 {
         self.applied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of single-key reads that engines on this disk have served.
+    pub fn lookups(&self) -> u64 {
+        self.lookups.load(Ordering::Relaxed)
     }
 
     /// Returns whether the row is durable.
@@ -140,6 +146,7 @@ impl Engine for MemoryEngine {
     }
 
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
+        self.disk.lookups.fetch_add(1, Ordering::Relaxed);
         let image = self.image.read();
         Ok(image.partition_rows(location).and_then(|rows| rows.get(key).cloned()))
     }

@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
+use coterie_core::shard::machine::MAX_TXN_READ_BYTES;
 use coterie_core::shard::rewrites::ValueSizes;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision, cost_bytes,
@@ -49,6 +51,9 @@ pub(crate) struct KeysToFetch {
     pub(crate) later: Vec<(KeyspaceId, Key)>,
     /// The range that the next command deletes, if it is a range delete.
     pub(crate) range: Option<Box<RangeToFetch>>,
+    /// The group's time at the next command, if it is a transaction. The values that are unexpired
+    /// at that time count toward [`MAX_TXN_READ_BYTES`].
+    pub(crate) transaction_time_ms: Option<u64>,
 }
 
 /// The rows that were fetched for unapplied commands.
@@ -181,12 +186,19 @@ impl KeysToFetch {
         let range = self.range.map(|range| range.read(store, group).map(Box::new)).transpose()?;
         let mut fetched = FetchedRows { range, ..FetchedRows::default() };
         let mut bytes = 0;
+        let mut live_bytes = 0;
         let required = self.next.len();
-        // Read all keys of the next command, and prefetch for later commands until the size limit
+        // Read the keys of the next command, and prefetch for later commands until the size limit
         // is reached.
         for (index, (keyspace, key)) in self.next.into_iter().chain(self.later).enumerate() {
             let is_full = bytes >= MAX_FETCHED_BYTES;
             if is_full && index >= required {
+                break;
+            }
+            // The transaction will be rejected before it needs this row. Truncation also lets it
+            // read any missing row directly, so it never waits for another fetch.
+            if live_bytes > MAX_TXN_READ_BYTES {
+                fetched.is_truncated = true;
                 break;
             }
             let row = match store.read_monotonic(group.location_of(keyspace), &key) {
@@ -194,6 +206,14 @@ impl KeysToFetch {
                 // Keep a corruption error, so that it surfaces in the command that needs the row.
                 row => row,
             };
+            if keyspace == group.keyspace
+                && let Some(time_ms) = self.transaction_time_ms
+                && let Ok(Some(record)) = &row
+                && let Ok(stored) = StoredValue::from_record(record)
+                && stored.is_live_at(time_ms)
+            {
+                live_bytes += stored.value.map_or(0, |value| value.len() as u64);
+            }
             fetched.is_truncated = is_full;
             if !is_full {
                 let value = row.as_ref().ok().and_then(|row| row.as_ref()?.value.as_ref());

@@ -182,6 +182,19 @@ impl GroupStateMachine {
         }
     }
 
+    /// Returns the group's time when `entry` is applied next, if the entry executes operations on
+    /// keys. Other entries have no read limit.
+    pub(crate) fn transaction_time_ms(&self, entry: &Entry) -> Option<u64> {
+        let (GroupStateMachine::Strong(machine), Payload::Command(command)) =
+            (self, &entry.payload)
+        else {
+            return None;
+        };
+        let command = Command::decode_shared(command).ok()?;
+        let time_ms = machine.applied_state().time_ms.max(command.timestamp.wall_ms());
+        (!command.operation.ops().is_empty()).then_some(time_ms)
+    }
+
     pub(crate) fn applied_state(&self) -> &AppliedState {
         match self {
             GroupStateMachine::Strong(machine) => machine.applied_state(),

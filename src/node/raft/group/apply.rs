@@ -180,6 +180,8 @@ impl GroupReplica {
             if index == 0 { &mut missing.next } else { &mut missing.later }.extend(keys);
         }
         let next = self.backlog.entries.front();
+        missing.transaction_time_ms =
+            next.and_then(|entry| self.machine.transaction_time_ms(entry));
         missing.range = next.and_then(|entry| self.machine.range_read_by(entry)).map(|keys| {
             let overlay = self.overlay.rows_in(self.id.keyspace, &keys);
             let overlay = overlay.map(|(key, record)| (key.clone(), record.clone())).collect();

@@ -17,6 +17,7 @@ use coterie_core::shard::command::{
     Action, Command, Operation, Precondition, SessionTag, SetUpdate, TxnOp,
 };
 use coterie_core::shard::expiry::ExpiryScanEvent;
+use coterie_core::shard::machine::MAX_TXN_READ_BYTES;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
     ClientId, Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId,
@@ -837,4 +838,45 @@ fn former_leader_redirects_parked_range_deletes() {
     let is_redirect =
         |response: &&GroupResult| matches!(response, Err(ForwardRejection::NotLeader { .. }));
     assert_eq!(replica.responses.iter().filter(is_redirect).count(), 2);
+}
+
+#[test]
+fn fetch_stops_at_the_read_limit_unless_the_values_have_expired() {
+    let disk = MemoryDisk::new();
+    let mut replica = TestReplica::with_engine(Arc::new(MemoryEngine::open(Arc::clone(&disk))));
+    let within_limit = MAX_TXN_READ_BYTES / MAX_FETCHED_BYTES as u64;
+    let count = within_limit + 10;
+    let keys: Vec<String> = (0..count).map(|number| format!("key-{number}")).collect();
+    for key in &keys {
+        let actions =
+            [Action::Put(vec![7; MAX_FETCHED_BYTES].into()), Action::SetExpiry(Some(Expiry(1000)))];
+        replica.propose_transaction(&actions.map(|action| (key.as_str(), action)));
+        replica.step_and_write_changes();
+    }
+    replica.flush_memtable();
+    let delete = |key: &String| TxnOp {
+        keyspace: KEYSPACE,
+        key: Key::from(key.as_str()),
+        action: Action::Delete,
+    };
+    for (time_ms, expected_lookups) in [(999, within_limit + 1), (1000, count)] {
+        let operation = Operation::Write(keys.iter().map(delete).collect());
+        // The default value size limit is 0, so the leader admits the command without a fetch.
+        let command =
+            Command { timestamp: Timestamp::from_wall_ms(time_ms), ..Command::new(operation) };
+        let requester = Requester::Peer(NodeId(2), RequestId(time_ms));
+        assert!(replica.group.propose(command.encode(), UserId(1), requester).is_none());
+        replica.step_until_idle();
+        let before = disk.lookups();
+        let fetched = replica.run_fetches();
+        assert_eq!(disk.lookups() - before, expected_lookups, "at {time_ms} ms");
+        replica.responses.clear();
+        replica.deliver_fetches(fetched);
+        assert!(replica.fetches.is_empty());
+        let [Ok(GroupResponse::Proposed(reply))] = replica.responses.as_slice() else {
+            panic!("expected one reply, got {:?}", replica.responses)
+        };
+        let is_rejected = matches!(CommandReply::decode(reply), Ok(CommandReply::Rejected(_)));
+        assert_eq!(is_rejected, expected_lookups < count, "at {time_ms} ms");
+    }
 }
