@@ -11,7 +11,7 @@ use crate::load::shares::UserId;
 use crate::raft::entry::{Entry, Payload};
 use crate::shard::command::{Command, Operation, TxnOp};
 use crate::shard::cross_shard::{CrossShardCommand, TransactionTable};
-use crate::shard::machine::StateMachine;
+use crate::shard::machine::{StateMachine, max_txn_write_bytes};
 use crate::shard::procedure::rows::Table;
 use crate::types::{Key, LogIndex};
 
@@ -40,8 +40,9 @@ pub struct Rewrites {
     transaction_user: Option<UserId>,
     /// The stored data that the participants copy, if the command commits a transaction.
     participant_bytes: usize,
-    /// Whether the command is a prepare. It stores no copies, so they count as reads.
-    is_prepare: bool,
+    /// How much of its copies the command can store: its write limit, or 0 for a prepare. The
+    /// other copies count as reads.
+    max_stored_bytes: usize,
 }
 
 /// A value that an operation of the command has written.
@@ -79,13 +80,17 @@ impl Rewrites {
         if !(may_copy || has_several_keys) || machine.is_duplicate(command) {
             return Rewrites::default();
         }
+        let max_stored_bytes = match step {
+            Some(CrossShardCommand::Prepare { .. }) => 0,
+            _ => max_txn_write_bytes(command.max_value_bytes) as usize,
+        };
         let mut rewrites = Rewrites {
             extra_rows: usize::from(machine.applied_state().feed.is_enabled),
             session_bytes,
             max_value_bytes: command.max_value_bytes as usize,
             transaction_user,
             participant_bytes,
-            is_prepare: matches!(step, Some(CrossShardCommand::Prepare { .. })),
+            max_stored_bytes,
             ..Rewrites::default()
         };
         rewrites.count_copies(ops);
@@ -123,11 +128,11 @@ impl Rewrites {
     }
 
     /// Returns the size of the stored values that the command reads without storing them again. The
-    /// value of a command's only key counts only if a prepare copies it. A key that is missing from
-    /// `sizes` counts as a value of the maximum size.
+    /// value of a command's only key counts only if its copies cannot be stored. A key that is
+    /// missing from `sizes` counts as a value of the maximum size.
     pub fn read_bytes(&self, sizes: &ValueSizes) -> usize {
         let read: usize = self.read_keys.iter().map(|key| self.size_of(key, sizes)).sum();
-        if self.is_prepare { read + self.copied_bytes(sizes) } else { read }
+        read + self.copied_bytes(sizes).saturating_sub(self.max_stored_bytes)
     }
 
     fn copied_bytes(&self, sizes: &ValueSizes) -> usize {
@@ -143,7 +148,7 @@ impl Rewrites {
     /// Returns the number of bytes that the command copies. A key that is missing from `sizes`
     /// counts as a value of the maximum size.
     pub fn bytes(&self, sizes: &ValueSizes) -> usize {
-        let copied = if self.is_prepare { 0 } else { self.copied_bytes(sizes) };
+        let copied = self.copied_bytes(sizes).min(self.max_stored_bytes);
         (copied + self.participant_bytes) * (1 + self.extra_rows) + self.session_bytes
     }
 
@@ -347,6 +352,17 @@ mod tests {
             assert_eq!(rewrites.read_bytes(&sizes), read_bytes, "{command:?}");
             assert_eq!(rewrites.bytes(&sizes), rewritten_bytes, "{command:?}");
         }
+    }
+
+    #[test]
+    fn copies_beyond_the_write_limit_count_as_reads() {
+        let keys = ["a", "b", "c"].map(Key::from);
+        let sizes: ValueSizes = keys.iter().map(|key| (key.clone(), 2 << 20)).collect();
+        let ops = keys.into_iter().map(|key| TxnOp { keyspace: KEYSPACE, key, action: append(1) });
+        let command = Command::new(Operation::Write(ops.collect()));
+        let rewrites = Rewrites::new(&command, &new_machine(false));
+        assert_eq!(rewrites.bytes(&sizes), 4 << 20);
+        assert_eq!(rewrites.read_bytes(&sizes), 2 << 20);
     }
 
     #[test]

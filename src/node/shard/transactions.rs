@@ -82,7 +82,8 @@ impl<'a> TransactionCoordinator<'a> {
     ) -> Result<TransactionResult, RequestError> {
         let id = self.new_transaction_id();
         let replies = self.prepare_all(id, priority).await;
-        let prepared = replies.map(|replies| self.plan.combine_prepares(replies));
+        let max_value_bytes = self.command.max_value_bytes;
+        let prepared = replies.map(|replies| self.plan.combine_prepares(replies, max_value_bytes));
         if !matches!(prepared, Ok(Ok(_))) {
             self.resolve_in_background(id, &[]);
         }

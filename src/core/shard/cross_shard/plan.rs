@@ -7,6 +7,7 @@ use crate::shard::cross_shard::{
     CrossShardCommand, CrossShardReply, MAX_CROSS_SHARD_BYTES, Participant, Priority, ReservedKeys,
     TransactionId, WriteSize,
 };
+use crate::shard::machine::max_txn_write_bytes;
 use crate::shard::rejection::WriteRejection;
 use crate::shard::reply::{CommandReply, TxnOpResult};
 use crate::shard::sessions::SessionLimits;
@@ -74,13 +75,16 @@ impl<'a> TransactionPlan<'a> {
     }
 
     /// Combines the replies to the prepares, which are in the order of [`Self::participants`].
+    /// `max_value_bytes` is the command's value size limit, which determines the write limit.
     ///
     /// # Errors
     /// Returns the rejection of the earliest operation. A conflict is returned only if no operation
-    /// was rejected for another reason, because a retry would then be pointless.
+    /// was rejected for another reason and the prepared writes are within the limit, because a retry
+    /// would otherwise be pointless.
     pub fn combine_prepares(
         &self,
         replies: Vec<CommandReply>,
+        max_value_bytes: u32,
     ) -> Result<PreparedParts, WriteRejection> {
         let mut combined = vec![None; self.ops.len()];
         let mut participants = Vec::new();
@@ -107,7 +111,15 @@ impl<'a> TransactionPlan<'a> {
         let rank = |rejection: &WriteRejection| {
             (*rejection == WriteRejection::Conflict, rejection.op_index())
         };
-        if let Some(rejection) = rejections.into_iter().min_by_key(rank) {
+        let rejection = rejections.into_iter().min_by_key(rank);
+        // The home shard applies the limit too, but a busy leader might never admit the commit.
+        let max_bytes = max_txn_write_bytes(max_value_bytes);
+        if total.written_bytes > max_bytes
+            && matches!(rejection, None | Some(WriteRejection::Conflict))
+        {
+            return Err(WriteRejection::WritesTooLarge { bytes: total.written_bytes, max_bytes });
+        }
+        if let Some(rejection) = rejection {
             return Err(rejection);
         }
         let bytes = returned_bytes(&combined) as u64;
@@ -143,4 +155,38 @@ impl<'a> TransactionPlan<'a> {
 fn returned_bytes(results: &[Option<TxnOpResult>]) -> usize {
     let values = results.iter().flatten().filter_map(|result| result.previous.as_ref());
     values.map(|value| value.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::command::Action;
+    use crate::types::{KeyspaceId, Revision};
+
+    #[test]
+    fn prepares_that_exceed_the_write_limit_together_are_rejected_without_a_commit() {
+        let keys = ["a", "b", "c", "d"].map(Key::from);
+        let ops = keys.map(|key| TxnOp { keyspace: KeyspaceId(1), key, action: Action::Delete });
+        let plan = TransactionPlan::new(&ops, |key| PartitionId(key.as_bytes()[0].into()));
+        let prepared = |written_bytes: u64| {
+            CommandReply::CrossShard(CrossShardReply::Prepared {
+                revision: Revision(1),
+                results: vec![TxnOpResult::default()],
+                size: WriteSize { written_bytes, copied_bytes: 0 },
+            })
+        };
+        let max_bytes = max_txn_write_bytes(1 << 20);
+        let too_large = WriteRejection::WritesTooLarge { bytes: max_bytes + 1, max_bytes };
+        let conflict = || CommandReply::Rejected(WriteRejection::Conflict);
+        let cases = [
+            (prepared(0), prepared(0), None),
+            (prepared(0), conflict(), Some(WriteRejection::Conflict)),
+            (prepared(1), prepared(0), Some(too_large.clone())),
+            (prepared(1), conflict(), Some(too_large)),
+        ];
+        for (second, third, expected) in cases {
+            let replies = vec![prepared(max_bytes), second, third];
+            assert_eq!(plan.combine_prepares(replies, 1 << 20).err(), expected);
+        }
+    }
 }
