@@ -144,6 +144,7 @@ impl RaftDriver {
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
             self.pause_writes_after_hang(&mut events);
+            effects.is_write_paused = self.write_pause.end().is_some();
             self.host.projected_memtable_bytes =
                 self.deps.local.committer.projected_memtable_utilization().used;
             self.on_events(&mut events);
@@ -248,8 +249,11 @@ impl RaftDriver {
         let local = &self.deps.local;
         let has_ended = self.write_pause.filter_events(&local.hangs, local.env.now(), events);
         if has_ended {
-            // Schedule a step for the groups whose calls have been due during the pause.
-            for id in self.host.group_ids_matching(|group| group.calls.is_some()) {
+            // Schedule a step for the groups whose calls or range deletes waited for the pause.
+            let ids = self.host.group_ids_matching(|group| {
+                group.calls.is_some() || group.rewrites.has_parked_range_deletes()
+            });
+            for id in ids {
                 self.host.group_mut(id);
             }
         }

@@ -73,6 +73,8 @@ pub(crate) struct StepEffects {
     /// Whether the most recently processed group left committed entries unapplied because
     /// `apply_budget_bytes` ran out.
     pub(crate) is_throttled: bool,
+    /// Whether parked range deletes must stay out of the log. See [`crate::raft::write_pause`].
+    pub(crate) is_write_paused: bool,
     pub(crate) messages: Vec<(NodeId, GroupMessage)>,
     pub(crate) batch: WalBatch,
     pub(crate) responses: Vec<(Requester, GroupResult)>,
@@ -453,10 +455,11 @@ impl GroupReplica {
         }
         self.apply_committed_entries(store, effects)?;
         self.serve_reads(store, effects)?;
-        if self.calls_holding_proposals().is_none()
+        if !effects.is_write_paused
+            && self.calls_holding_proposals().is_none()
             && self.append_parked_range_delete(&mut effects.responses)
         {
-            // Replicate the new entry in this step. Applying it needs a fetch, so the nested call
+            // Replicate the new entry in this step. It is not committed yet, so the nested call
             // appends no other one.
             return self.handle_ready(store, effects);
         }

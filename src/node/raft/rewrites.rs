@@ -349,6 +349,10 @@ impl RewriteAdmission {
         None
     }
 
+    pub(super) fn has_parked_range_deletes(&self) -> bool {
+        !self.parked_range_deletes.is_empty()
+    }
+
     /// Discards a peer's proposal if it is parked.
     pub(super) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
         let is_other = |parked: &ParkedProposal| match parked.requester {

@@ -2,8 +2,8 @@
 //!
 //! After a [hang](crate::context::hangs), the cancellation of a write may still be in a socket
 //! buffer when the write reaches the driver, when its turn ends, or when the sizes of the values
-//! that it rewrites arrive. The driver therefore briefly holds back these events, and starts no
-//! turn. Raft messages, reads and cancellations are handled as usual.
+//! that it rewrites arrive. The driver therefore briefly holds back these events, starts no turn
+//! and appends no parked range delete. Raft messages, reads and cancellations are handled as usual.
 
 use coterie_core::message::{GroupRequest, RequestId};
 use coterie_core::types::{GroupId, Moment, NodeId};

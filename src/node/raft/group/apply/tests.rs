@@ -48,6 +48,7 @@ struct TestReplica {
     lsn: u64,
     values: ValueBudget,
     responses: Vec<GroupResult>,
+    is_write_paused: bool,
 }
 
 impl TestReplica {
@@ -73,8 +74,16 @@ impl TestReplica {
         };
         let group = GroupReplica::new(init, options, RewriteBudget::new(&store), 1, 0);
         let (fetches, unpublished, values, responses) = Default::default();
-        let mut replica =
-            TestReplica { store, group, fetches, unpublished, lsn: 0, values, responses };
+        let mut replica = TestReplica {
+            store,
+            group,
+            fetches,
+            unpublished,
+            lsn: 0,
+            values,
+            responses,
+            is_write_paused: false,
+        };
         for tick in 1..20 {
             replica.group.raft.tick(tick);
             replica.step_and_write_changes();
@@ -89,6 +98,7 @@ impl TestReplica {
             let values = self.values.clone();
             let mut effects =
                 StepEffects { max_record_bytes: 1 << 20, values, ..StepEffects::default() };
+            effects.is_write_paused = self.is_write_paused;
             self.group.handle_ready(&self.store, &mut effects).unwrap();
             self.responses.extend(effects.responses.into_iter().map(|(_, response)| response));
             self.fetches.append(&mut effects.fetches);
@@ -826,6 +836,33 @@ fn range_deletes_enter_the_log_one_at_a_time_and_other_commands_overtake_them() 
     assert!(replica.stored_value("abandoned").is_some());
     assert!(replica.stored_value("cancelled").is_some());
     assert!(replica.responses.iter().all(Result::is_ok));
+}
+
+#[test]
+fn parked_range_delete_can_be_cancelled_during_a_write_pause() {
+    let mut replica = TestReplica::new();
+    let keys = ["first", "cancelled", "second"];
+    replica.propose_transaction(&keys.map(|key| (key, append_action("1"))));
+    replica.step_and_write_changes();
+    let _first = replica.propose_operation(delete_prefix("first"));
+    let command = Command::new(delete_prefix("cancelled")).encode();
+    let peer = Requester::Peer(NodeId(2), RequestId(7));
+    assert!(replica.group.propose(command, UserId(1), peer).is_none());
+    let _second = replica.propose_operation(delete_prefix("second"));
+    replica.step_until_idle();
+
+    replica.is_write_paused = true;
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    assert_eq!(replica.stored_value("first"), None);
+    replica.group.rewrites.cancel_request(NodeId(2), RequestId(7));
+
+    replica.is_write_paused = false;
+    replica.step_until_idle();
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    assert!(replica.stored_value("cancelled").is_some());
+    assert_eq!(replica.stored_value("second"), None);
 }
 
 #[test]
