@@ -326,7 +326,7 @@ fn commit_whose_response_is_lost_is_applied_once() {
 /// decision. The fence then rejects the resent commit, which does not prove that the first failed.
 #[test]
 fn commit_that_is_resent_after_its_decision_was_removed_is_applied_once() {
-    assert_detects_planted_bug(PlantedBug::FencedCommitAttemptedAgain, async || {
+    let scenario = async || {
         let cluster = &start_cluster(1, 3, 4).await;
         let [(home_leader, home_key), (other_leader, other_key)] =
             find_keys_with_different_leaders(cluster).await;
@@ -353,7 +353,10 @@ fn commit_that_is_resent_after_its_decision_was_removed_is_applied_once() {
             assert_eq!(result.expect_err("the decision is lost").outcome(), Outcome::Unknown);
         }
         is_correct
-    });
+    };
+    for bug in [PlantedBug::FencedCommitAttemptedAgain, PlantedBug::TransactionFenceIgnored] {
+        assert_detects_planted_bug(bug, scenario);
+    }
 }
 
 /// The leader of the system group appends a proposal, loses its leadership and is removed from the

@@ -310,8 +310,7 @@ fn planted_transaction_bugs_are_caught() {
         (PlantedBug::PreparedKeysReadable, 68),
         (PlantedBug::WritesIgnoreLocks, 0),
         (PlantedBug::SharedLocksIgnored, 221),
-        (PlantedBug::TransactionFenceIgnored, 1398),
-        (PlantedBug::RecoveryIgnoresDecision, 721),
+        (PlantedBug::RecoveryIgnoresDecision, 741),
     ];
     let mut missed = Vec::new();
     for (bug, first) in bugs {
