@@ -22,7 +22,7 @@ sys.exit(not response.ok)' "$url$1"
 start_cluster
 export COTERIE_NODE="127.0.0.1:$port"
 "$coterie" keyspace create strong --mode strong
-for merge in siblings counter set; do "$coterie" keyspace create "$merge" --merge "$merge"; done
+for merge in siblings record; do "$coterie" keyspace create "$merge" --merge "$merge"; done
 # A listing succeeds once every shard has a leader.
 eventually fetch '/v1/strong?timeout=30s' >/dev/null
 # Give the backup endpoints something to report.

@@ -155,8 +155,9 @@ grpc_service! { Admin for AdminService as (node, origin),
             read_level: parse_default_level("read_level", request.read_level)?,
             write_level: parse_default_level("write_level", request.write_level)?,
         };
+        let default_ttl_ms = request.default_ttl_ms;
         let command =
-            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed };
+            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed, default_ttl_ms };
         let command = command.forced_if(request.force);
         let describe = |keyspace: &Keyspace, state: &SystemState, already_existed: bool| {
             check_fixed_settings(keyspace, mode, merge, shards)
@@ -177,14 +178,15 @@ grpc_service! { Admin for AdminService as (node, origin),
             write_level: parse_default_level("write_level", request.write_level)?,
         };
         let keeps_replication = replication == ReplicationOptions::default() && regions.is_empty();
-        if keeps_replication && limits == LimitOptions::default() && feed.is_empty() {
+        let default_ttl_ms = request.default_ttl_ms;
+        if keeps_replication && limits == LimitOptions::default() && feed.is_empty() && default_ttl_ms.is_none() {
             let problem = "nothing to change; set the replication factor, a quorum, a level, the \
-                           replicas per region, the leader region, a rate limit or the change \
-                           feed's retention";
+                           replicas per region, the leader region, a rate limit, the default TTL \
+                           or the change feed's retention";
             return Err(codec::invalid("replication_factor", problem).into());
         }
         check_keyspace_admin(node, &request.name, &origin)?;
-        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed };
+        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed, default_ttl_ms };
         let command = command.forced_if(request.force);
         let bypass = node.ring().bypass_for_keyspace_change(&command, request.force)?;
         if bypass.is_some() {
@@ -196,6 +198,7 @@ grpc_service! { Admin for AdminService as (node, origin),
                 && regions.apply_to(&keyspace.regions, replication) == keyspace.regions
                 && limits.apply_to(keyspace.limits) == keyspace.limits
                 && feed.apply_to(keyspace.feed) == keyspace.feed
+                && keyspace.default_ttl_ms_after(default_ttl_ms) == keyspace.default_ttl_ms
         };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(|it| to_keyspace_response(it, state));
         let response = node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?;
@@ -503,6 +506,12 @@ fn parse_keyspace_mode(name: &str) -> Result<Mode> {
 
 /// Parses a merge strategy. The empty string selects `lww`.
 fn parse_merge_strategy(name: &str) -> Result<MergeStrategy> {
+    if matches!(name, "counter" | "set") {
+        let problem = format!(
+            "there is no merge strategy {name:?}; use \"record\", which stores counters and sets"
+        );
+        return Err(codec::invalid("merge", problem));
+    }
     let found = MergeStrategy::ALL.into_iter().find(|merge| merge.name() == name);
     found.or(name.is_empty().then_some(MergeStrategy::Lww)).ok_or_else(|| {
         let hint = MergeStrategy::ALL.map(|merge| format!("{:?}", merge.name())).join(", ");
@@ -567,6 +576,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             leader_region: self.regions.leader_region.clone(),
             read_level: self.regions.read_level.to_proto(),
             write_level: self.regions.write_level.to_proto(),
+            default_ttl_ms: self.default_ttl_ms,
         }
     }
 }
@@ -657,6 +667,7 @@ mod tests {
             altered_by: Vec::new(),
             limits: KeyspaceLimits { operations_per_second: Some(9), bytes_per_second: Some(10) },
             feed: FeedSettings::default(),
+            default_ttl_ms: Some(60_000),
         })
             .to_proto();
         let expected = v1::Keyspace {
@@ -673,6 +684,7 @@ mod tests {
             shards: None,
             feed_retention_ms: None,
             feed_max_bytes: None,
+            default_ttl_ms: Some(60_000),
             ..v1::Keyspace::default()
         };
         assert_eq!(proto, expected);
@@ -694,10 +706,11 @@ mod tests {
         let siblings = Ok(MergeStrategy::Siblings);
         assert_eq!((parse_merge_strategy(""), parse_merge_strategy("siblings")), (lww, siblings));
         let error = parse_merge_strategy("newest").expect_err("invalid merge strategy").to_string();
-        assert!(
-            error.ends_with("use one of \"lww\", \"siblings\", \"counter\", \"set\""),
-            "{error}"
-        );
+        assert!(error.ends_with("use one of \"lww\", \"siblings\", \"record\""), "{error}");
+        for name in ["counter", "set"] {
+            let error = parse_merge_strategy(name).expect_err("a type of field").to_string();
+            assert!(error.contains("use \"record\""), "{error}");
+        }
     }
 
     #[test]

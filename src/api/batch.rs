@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use coterie_core::kv::{Operation, Reply};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::Key;
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
@@ -14,7 +15,7 @@ use coterie_proto::{KeyFields, v1};
 use prost::Message;
 
 use crate::codec::{self, Result, ToProto, invalid};
-use crate::error;
+use crate::{error, record};
 
 /// Returns the maximum size of a request message: a full batch, or a single value if that is
 /// larger.
@@ -29,6 +30,7 @@ pub(crate) fn max_request_bytes(limits: &Limits) -> usize {
 pub(crate) fn build_set_update(
     add: Vec<String>,
     remove: Vec<String>,
+    ttl: Option<Ttl>,
     limits: &Limits,
 ) -> Result<Operation> {
     check_item_count("add", add.len(), limits)?;
@@ -36,7 +38,7 @@ pub(crate) fn build_set_update(
     if add.is_empty() && remove.is_empty() {
         return Err(invalid("add", "add and remove are both empty; specify at least one element"));
     }
-    Ok(Operation::UpdateSet(codec::build_set_update(add, remove)))
+    Ok(Operation::UpdateSet { update: codec::build_set_update(add, remove), ttl })
 }
 
 /// Builds an item of a gRPC batch. An invalid key fails only that item.
@@ -96,6 +98,7 @@ impl BatchEncoder for BatchGetEncoder {
             found: value.exists(),
             data: value.bytes.map(Into::into),
             collection: value.collection.to_proto(),
+            fields: record::fields_to_proto(value.fields),
             siblings: reply.siblings.into_iter().map(Into::into).collect(),
             receipt: Some(reply.receipt.to_proto()),
             ..v1::BatchGetResult::default()
@@ -141,6 +144,8 @@ impl BatchEncoder for BatchPutEncoder {
 #[cfg(test)]
 mod tests {
     use coterie_core::kv::RequestError;
+    use coterie_core::shard::stored::ValueKind;
+    use coterie_core::version::fields::{FieldValue, Fields, encode_fields};
 
     use super::*;
 
@@ -176,6 +181,16 @@ mod tests {
         let put = Operation::Put { value: Bytes::new(), ttl: None };
         let written = BatchPutEncoder::encode_reply(&key, &put, Reply::default());
         assert!(written.receipt.is_some() && written.error.is_none());
+    }
+
+    #[test]
+    fn record_is_returned_as_fields_and_not_as_data() {
+        let value = Some(encode_fields(&Fields::from([(Bytes::from("n"), FieldValue::Counter(2))])));
+        let reply = Reply { value, kind: ValueKind::Fields, ..Reply::default() };
+        let get = Operation::Get { one: false };
+        let result = BatchGetEncoder::encode_reply(&Key::from("k"), &get, reply);
+        assert!(result.found && result.data.is_none());
+        assert_eq!(result.fields["n"].kind, Some(v1::field::Kind::Counter(2)));
     }
 
     #[test]

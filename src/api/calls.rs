@@ -4,7 +4,6 @@
 //! call is parsed and how its response is built, so that both ways behave the same.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
@@ -19,9 +18,9 @@ use coterie_proto::{KeyFields, select_key, v1};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Response, Status};
 
-use crate::batch;
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
 use crate::error::{error_to_status, key_not_found_status};
+use crate::{batch, record};
 
 /// A request message of the `Kv` service that becomes one request to the node.
 pub(crate) trait KeyCall {
@@ -172,8 +171,9 @@ fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>
 pub(crate) fn put_operation(
     data: Option<impl Into<Bytes>>,
     ttl_ms: Option<u64>,
+    no_ttl: bool,
 ) -> Result<Operation> {
-    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: ttl_ms.map(Duration::from_millis) })
+    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: codec::parse_ttl(ttl_ms, no_ttl)? })
 }
 
 impl KeyCall for v1::PutRequest {
@@ -183,7 +183,8 @@ impl KeyCall for v1::PutRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, &self.key_bytes, put_operation(self.data, self.ttl_ms)?, options)
+        let operation = put_operation(self.data, self.ttl_ms, self.no_ttl)?;
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
@@ -197,11 +198,12 @@ impl KeyCall for v1::PutRequest {
 impl KeyCall for v1::GetRequest {
     type Response = v1::GetResponse;
 
-    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, &self.key_bytes, Operation::Get { one: self.one }, options)
+        let operation = record::read_operation(self.one, self.fields, limits)?;
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
@@ -224,6 +226,7 @@ impl KeyCall for v1::GetRequest {
             siblings,
             elements,
             collection: value.collection.to_proto(),
+            fields: record::fields_to_proto(value.fields),
         })
     }
 }
@@ -273,7 +276,8 @@ impl KeyCall for v1::IncrementRequest {
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let bounds = codec::parse_bounds(self.min, self.max)?;
-        let operation = Operation::Increment { by: self.by.unwrap_or(1), bounds };
+        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+        let operation = Operation::Increment { by: self.by.unwrap_or(1), bounds, ttl };
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
@@ -293,12 +297,9 @@ impl KeyCall for v1::UpdateSetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(
-            self.key,
-            &self.key_bytes,
-            batch::build_set_update(self.add, self.remove, limits)?,
-            options,
-        )
+        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+        let operation = batch::build_set_update(self.add, self.remove, ttl, limits)?;
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
@@ -307,6 +308,51 @@ impl KeyCall for v1::UpdateSetRequest {
     ) -> Result<Self::Response, Status> {
         let size = reply.count.unsigned_abs();
         Ok(v1::UpdateSetResponse { key, key_bytes, size, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::UpdateRequest {
+    type Response = v1::UpdateResponse;
+
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+        let operation = record::update_operation(self.operations, ttl, limits)?;
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
+    }
+
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
+        Ok(v1::UpdateResponse {
+            key,
+            key_bytes,
+            results: reply.field_results.to_proto(),
+            receipt: Some(reply.receipt.to_proto()),
+        })
+    }
+}
+
+impl KeyCall for v1::ExpireRequest {
+    type Response = v1::ExpireResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, None)?
+            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        let missing = || invalid("ttl_ms", "missing; set ttl_ms, or no_ttl to remove the TTL");
+        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?.ok_or_else(missing)?;
+        ParsedCall::new(self.key, &self.key_bytes, Operation::Expire(ttl), options)
+    }
+
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
+        let Reply { existed, receipt, .. } = reply;
+        Ok(v1::ExpireResponse { key, key_bytes, existed, receipt: Some(receipt.to_proto()) })
     }
 }
 

@@ -20,7 +20,7 @@ use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::shard::integer::{Comparison, IntegerBounds};
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::{StoredValue, ValueKind};
-use coterie_core::time::ttl::MAX_TTL;
+use coterie_core::time::ttl::{MAX_TTL, Ttl};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
@@ -159,6 +159,18 @@ pub(crate) fn parse_bounds(min: Option<i64>, max: Option<i64>) -> Result<Integer
             Err(invalid("min", problem))
         }
         _ => Ok(IntegerBounds { min, max }),
+    }
+}
+
+/// Returns the TTL that a write specifies, if any. The node checks that it is in range.
+pub(crate) fn parse_ttl(ttl_ms: Option<u64>, no_ttl: bool) -> Result<Option<Ttl>> {
+    match (ttl_ms, no_ttl) {
+        (None, false) => Ok(None),
+        (None, true) => Ok(Some(Ttl::Never)),
+        (Some(ms), false) => Ok(Some(Ttl::After(Duration::from_millis(ms)))),
+        (Some(_), true) => {
+            Err(invalid("no_ttl", "cannot be combined with ttl_ms; set only one of them"))
+        }
     }
 }
 
@@ -453,7 +465,7 @@ pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpda
 impl ToProto<v1::OperationResult> for TxnOpResult {
     fn to_proto(self) -> v1::OperationResult {
         let result = self;
-        let ReportedValue { bytes, collection } = ReportedValue::new(result.kind, result.previous);
+        let ReportedValue { bytes, collection, .. } = ReportedValue::new(result.kind, result.previous);
         same_fields!(v1::OperationResult, result => existed count elements,
             value_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
             previous: bytes,
@@ -470,7 +482,7 @@ pub(crate) fn condition_failed_details(
     current: Option<&StoredValue>,
 ) -> v1::ConditionFailed {
     let reported = current.map(|current| ReportedValue::new(current.kind, current.value.clone()));
-    let ReportedValue { bytes: value, collection } = reported.unwrap_or_default();
+    let ReportedValue { bytes: value, collection, .. } = reported.unwrap_or_default();
     v1::ConditionFailed {
         collection: collection.to_proto(),
         operation_index: u32::try_from(operation_index).unwrap_or(u32::MAX),

@@ -45,7 +45,7 @@ pub(crate) async fn put_elements(
         expires_at: request.expires_at_ms.map(Expiry),
         elements: elements.collect::<Result<_>>()?,
     };
-    node.elements().put_elements(key, batch, options).await?;
+    node.elements().put_elements(key, batch, !request.no_ttl, options).await?;
     Ok(v1::PutElementsResponse {})
 }
 

@@ -278,7 +278,7 @@ mod tests {
             (full, Code::ResourceExhausted, 507, "disk_full"),
             (several, Code::FailedPrecondition, 409, "several_siblings"),
             (RequestError::TooManySiblings, Code::FailedPrecondition, 409, "too_many_siblings"),
-            (RequestError::SetTooLarge, Code::FailedPrecondition, 409, "set_too_large"),
+            (RequestError::RecordTooLarge, Code::FailedPrecondition, 409, "record_too_large"),
             (RequestError::OutOfRange, Code::FailedPrecondition, 409, "out_of_range"),
         ]
     }

@@ -33,8 +33,8 @@ use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
 use crate::calls::{put_operation, serve_unary};
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
-use crate::elements;
 use crate::error::error_to_status;
+use crate::{elements, record};
 
 /// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
@@ -66,6 +66,14 @@ grpc_service! { Kv for KvService as (node, origin),
     }
 
     async fn update_set(request: v1::UpdateSetRequest) -> v1::UpdateSetResponse {
+        serve_unary(node, request, origin).await?
+    }
+
+    async fn update(request: v1::UpdateRequest) -> v1::UpdateResponse {
+        serve_unary(node, request, origin).await?
+    }
+
+    async fn expire(request: v1::ExpireRequest) -> v1::ExpireResponse {
         serve_unary(node, request, origin).await?
     }
 
@@ -151,11 +159,11 @@ grpc_service! { Kv for KvService as (node, origin),
     }
 }
 
-/// Parses one item of a `BatchPut` request. A missing value fails only that item.
+/// Parses one item of a `BatchPut` request. A missing value or an invalid TTL fails only that item.
 fn parse_put_item(
-    v1::BatchPutItem { key, key_bytes, data, ttl_ms }: v1::BatchPutItem,
+    v1::BatchPutItem { key, key_bytes, data, ttl_ms, no_ttl }: v1::BatchPutItem,
 ) -> BatchItem {
-    match put_operation(data, ttl_ms) {
+    match put_operation(data, ttl_ms, no_ttl) {
         Ok(operation) => batch::parse_item(&key, &key_bytes, operation),
         Err(error) => {
             // This operation is never executed. It only determines the required permissions.
@@ -237,6 +245,7 @@ fn page_to_proto(listing: KeyPage) -> v1::ListResponse {
         let KeyFields { key, key_bytes } = KeyFields::new(row.key.as_bytes());
         same_fields!(v1::ListedRow, row => version siblings collection, key: key, key_bytes: key_bytes,
             is_set: row.kind == ValueKind::InlineSet,
+            fields: record::fields_to_proto(row.fields),
             data: row.value.map(Into::into), expires_at_ms: row.expires_at.to_proto())
     };
     let rows = listing.rows.into_iter().map(row).collect();

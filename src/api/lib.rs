@@ -20,7 +20,8 @@
 //! * `messages` limits the decoded size of gRPC requests.
 //! * `http` serves the HTTP API, the monitoring endpoints and the web console.
 //!   [`openapi_document`] describes them.
-//! * `codec`, `batch` and `inspect` convert between protobuf messages and the node's types.
+//! * `codec`, `batch`, `record` and `inspect` convert between protobuf messages and the node's
+//!   types.
 //! * `error` maps errors to gRPC and HTTP statuses.
 //!
 //! [`Request`]: coterie_core::kv::Request
@@ -44,6 +45,7 @@ mod inspect;
 mod kv;
 mod messages;
 mod pipeline;
+mod record;
 mod rejections;
 mod relay;
 pub mod server;

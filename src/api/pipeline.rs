@@ -517,6 +517,7 @@ fn parse_call(
         Put PutRequest Get GetRequest Exists ExistsRequest Delete DeleteRequest
         Increment IncrementRequest UpdateSet UpdateSetRequest Append AppendRequest
         CompareAndSet CompareAndSetRequest GetAndSet GetAndSetRequest Transact TransactRequest
+        Update UpdateRequest Expire ExpireRequest
     }
 }
 
@@ -541,7 +542,9 @@ fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
             }
         };
     }
-    single_key_calls! { Put Get Exists Delete Increment UpdateSet Append CompareAndSet GetAndSet }
+    single_key_calls! {
+        Put Get Exists Delete Increment UpdateSet Append CompareAndSet GetAndSet Update Expire
+    }
 }
 
 #[cfg(test)]

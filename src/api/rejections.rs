@@ -17,7 +17,7 @@ use crate::auth;
 use crate::http::{self, ErrorCode};
 
 /// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
-const KV_OPERATIONS: [(&str, OperationKind); 18] = [
+const KV_OPERATIONS: [(&str, OperationKind); 20] = [
     ("Append", OperationKind::Transact),
     ("BatchGet", OperationKind::Get),
     ("BatchPut", OperationKind::Put),
@@ -25,6 +25,7 @@ const KV_OPERATIONS: [(&str, OperationKind); 18] = [
     ("Delete", OperationKind::Delete),
     ("DeleteRange", OperationKind::DeleteRange),
     ("Exists", OperationKind::Exists),
+    ("Expire", OperationKind::Expire),
     ("Get", OperationKind::Get),
     ("GetAndSet", OperationKind::Transact),
     ("Increment", OperationKind::Increment),
@@ -34,6 +35,7 @@ const KV_OPERATIONS: [(&str, OperationKind); 18] = [
     ("PutElements", OperationKind::WriteCall),
     ("Scan", OperationKind::List),
     ("Transact", OperationKind::Transact),
+    ("Update", OperationKind::Update),
     ("UpdateSet", OperationKind::UpdateSet),
     ("Watch", OperationKind::Watch),
 ];

@@ -18,7 +18,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{ReplicaId, Sha256};
+use coterie_core::types::{KeyspaceId, MergeStrategy, ReplicaId, Sha256};
+use coterie_core::version::legacy::LegacyKind;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,8 +30,8 @@ use crate::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
 /// elements, which an older binary would mistake for keys. Version 4 changed the index of
-/// sorted sets.
-pub(crate) const BACKUP_FORMAT: u32 = 4;
+/// sorted sets. Version 5 added expiry versions and records, and changed the rows of siblings.
+pub(crate) const BACKUP_FORMAT: u32 = 5;
 
 /// The oldest format version that this binary reads. Version 1 was used only before the first
 /// release.
@@ -124,6 +125,30 @@ pub struct BackupKeyspace {
     /// the backup that was being restored.
     #[serde(rename = "lacks")]
     pub restoring_from: Option<String>,
+}
+
+impl BackupKeyspace {
+    /// Returns the definition that a restore recreates. The counter and set keyspaces of old backups
+    /// become record keyspaces.
+    pub fn keyspace_to_restore(&self) -> Keyspace {
+        let mut keyspace = self.keyspace.clone();
+        if let Some(LegacyKind::Counter | LegacyKind::Set) = legacy_row_kind(keyspace.id) {
+            keyspace.id = KeyspaceId::from_parts(keyspace.id.number(), MergeStrategy::Record);
+        }
+        keyspace
+    }
+}
+
+/// Returns the kind of rows that the backed-up keyspace `id` has if its backup predates format 5,
+/// or `None` if their format has not changed. Each row shows whether it is in the old format.
+pub fn legacy_row_kind(id: KeyspaceId) -> Option<LegacyKind> {
+    // In those formats, the top four bits of the ID held the merge strategy.
+    match id.0 >> 28 {
+        1 => Some(LegacyKind::Siblings),
+        2 => Some(LegacyKind::Counter),
+        3 => Some(LegacyKind::Set),
+        _ => None,
+    }
 }
 
 /// The backup of one partition of one keyspace, written by one node.
@@ -381,9 +406,9 @@ mod tests {
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 5] {
+        for other in [1, 6] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 4");
+                format!("b/x has format version {other}, but this binary supports only version 5");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

@@ -2,9 +2,10 @@
 //! `scan` and the preload stage of `bench`.
 #![allow(clippy::disallowed_methods, reason = "the CLI does not run in simulations")]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie_client::{ClientError, Element};
+use coterie_client::{ClientError, Element, Field};
 use coterie_node::config::units::human_size;
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_primitives::backoff::BackoffPolicy;
@@ -34,6 +35,16 @@ pub(crate) fn is_back_pressure(error: &ClientError) -> bool {
 /// Returns the size of the member and the value of an element.
 pub(crate) fn element_bytes(element: &Element) -> usize {
     element.member.iter().chain(&element.value).map(|bytes| bytes.len()).sum()
+}
+
+/// Returns the size of the names and the contents of a record's fields.
+pub(crate) fn fields_bytes(fields: &BTreeMap<String, Field>) -> usize {
+    let content_bytes = |field: &Field| match field {
+        Field::Value(value) => value.len(),
+        Field::Counter(_) => size_of::<i64>(),
+        Field::Set(elements) => elements.iter().map(String::len).sum(),
+    };
+    fields.iter().map(|(name, field)| name.len() + content_bytes(field)).sum()
 }
 
 /// Exponential backoff that gives up after a period without progress.

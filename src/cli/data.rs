@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_client::{
-    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Value as Found,
+    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Ttl, Value as Found,
 };
 use coterie_core::types::Key;
 use coterie_proto::v1;
@@ -14,12 +14,14 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::field_args::FieldArgs;
 use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
     self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
     value_json_field,
 };
 use crate::cli::positive_duration;
+use crate::cli::row_format::fields_json;
 
 /// Timeout for the status request that translates the node IDs in a [`Receipt`] (the metadata of a
 /// response) to node names. If the timeout expires, the IDs are printed instead.
@@ -46,10 +48,15 @@ pub(crate) enum DataCommand {
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Increment a counter. Requires a counter or strong keyspace.
+    /// Change or remove the TTL of a key. Fails if the key does not exist.
+    Expire(ExpireArgs),
+    /// Change the fields of a record. The flags can be repeated, and are applied atomically and in
+    /// order. Requires a record keyspace.
+    Update(UpdateArgs),
+    /// Increment a counter. Requires a record or strong keyspace.
     #[command(visible_alias = "incr")]
     Increment(IncrementArgs),
-    /// Add elements to a set or remove them. Requires a set or strong keyspace.
+    /// Add elements to a set or remove them. Requires a record or strong keyspace.
     UpdateSet(UpdateSetArgs),
     /// Append to a value, creating the key if needed. Requires a strong keyspace.
     Append(KeyValueArgs),
@@ -71,6 +78,8 @@ pub(crate) async fn run(
             run_exists_command(cluster, target, read, out).await
         }
         DataCommand::Delete { target, write } => delete(cluster, target, write, out).await,
+        DataCommand::Expire(args) => expire(cluster, args, out).await,
+        DataCommand::Update(args) => update(cluster, args, out).await,
         DataCommand::Increment(args) => increment(cluster, args, out).await,
         DataCommand::UpdateSet(args) => update_set(cluster, args, out).await,
         DataCommand::Append(args) => append(cluster, args, out).await,
@@ -85,9 +94,49 @@ pub(crate) struct PutArgs {
     entry: KeyValueArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Expire the key after this time, such as 30s or 2h (at most 3650d) [default: never].
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
-    ttl: Option<Duration>,
+    #[command(flatten)]
+    expiry: TtlArg,
+}
+
+#[derive(Debug, clap::Args)]
+struct TtlArg {
+    /// Expire the key after this time, such as 30s or 2h (at most 3650d), or never with `none`
+    /// [default: the keyspace's default TTL if the write creates or replaces the key, and otherwise
+    /// no change].
+    #[arg(long, value_name = "DURATION|none", value_parser = parse_ttl)]
+    ttl: Option<Ttl>,
+}
+
+fn parse_ttl(text: &str) -> anyhow::Result<Ttl> {
+    if text == "none" { Ok(Ttl::Never) } else { positive_duration(text).map(Ttl::After) }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ExpireArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// The new TTL, such as 30s or 2h (at most 3650d), or `none` to remove the expiry.
+    #[arg(value_name = "DURATION|none", value_parser = parse_ttl)]
+    ttl: Ttl,
+    /// Wait until the change is durable on these replicas: one, quorum, all, local_one,
+    /// local_quorum or each_quorum [default: the keyspace's setting].
+    #[arg(long, conflicts_with = "w")]
+    level: Option<Level>,
+    /// Wait until the change is durable on this number of replicas (W).
+    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    w: Option<u32>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpdateArgs {
+    #[command(flatten)]
+    changes: FieldArgs,
+    #[command(flatten)]
+    target: KeyArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    expiry: TtlArg,
 }
 
 #[derive(Debug, clap::Args)]
@@ -133,6 +182,9 @@ pub(crate) struct GetArgs {
     target: KeyArgs,
     #[command(flatten)]
     read: ReadArgs,
+    /// Print only this field of a record. Can be repeated.
+    #[arg(long = "field", value_name = "FIELD")]
+    fields: Vec<String>,
     /// Fail if the key has more than one sibling.
     #[arg(long)]
     one: bool,
@@ -276,6 +328,8 @@ pub(crate) struct IncrementArgs {
     max: Option<i64>,
     #[command(flatten)]
     write: WriteArgs,
+    #[command(flatten)]
+    expiry: TtlArg,
 }
 
 #[derive(Debug, clap::Args)]
@@ -291,6 +345,8 @@ pub(crate) struct UpdateSetArgs {
     target: KeyArgs,
     #[command(flatten)]
     write: WriteArgs,
+    #[command(flatten)]
+    expiry: TtlArg,
 }
 
 async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
@@ -299,7 +355,8 @@ async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Re
     let WriteArgs { level, w, sloppy, context } = args.write;
     let value = read_value_from_arg_or_stdin(value.as_deref())?;
     let put = cluster.client()?.keyspace(target.keyspace.name).put(&key, value);
-    let receipt = put.level(level).w(w).sloppy(sloppy).context(context).ttl(args.ttl).await;
+    let put = put.ttl(args.expiry.ttl.unwrap_or_default());
+    let receipt = put.level(level).w(w).sloppy(sloppy).context(context).await;
     let receipt =
         replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
     print_receipt(out, "written", &key, &receipt)
@@ -320,12 +377,40 @@ async fn delete(
     print_receipt(out, "deleted", &key, &receipt)
 }
 
+async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs, out: OutputFormat) -> Result<()> {
+    let key = args.target.key.decode()?;
+    let request = cluster.client()?.keyspace(args.target.keyspace.name).expire(&key, args.ttl);
+    let result = request.level(args.level).w(args.w).await.map_err(write_error_to_failure)?;
+    if !result.existed {
+        return Err(key_not_found_failure(&key));
+    }
+    let summary = if args.ttl == Ttl::Never { "TTL removed" } else { "TTL changed" };
+    let receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
+    print_receipt(out, summary, &key, &receipt)
+}
+
+async fn update(cluster: &ClusterEndpoints, args: UpdateArgs, out: OutputFormat) -> Result<()> {
+    let WriteArgs { level, w, sloppy, context } = args.write;
+    let key = args.target.key.decode()?;
+    let request = cluster.client()?.keyspace(args.target.keyspace.name).update(&key);
+    let request = args.changes.add_to(request).ttl(args.expiry.ttl.unwrap_or_default());
+    let request = request.level(level).w(w).sloppy(sloppy).context(context);
+    let mut result = request.await.map_err(write_error_to_failure)?;
+    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
+    let json = || {
+        let mut body = key_response_json(&key, None, &result.receipt);
+        body["field_results"] = json!(result.results);
+        body
+    };
+    out.print_result(json, || format_receipt("updated", &result.receipt))
+}
+
 async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Result<()> {
     let key = args.target.key.decode()?;
     let get = cluster.client()?.keyspace(&args.target.keyspace.name).get(&key);
     let read = &args.read;
     let get = get.level(read.level).r(read.r).context(&read.context);
-    let get = get.consistency(read.consistency()).fail_on_siblings(args.one);
+    let get = get.consistency(read.consistency()).fail_on_siblings(args.one).fields(&args.fields);
     match get.await.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
         Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, out, &found),
         Some(Found { collection: Some(collection), receipt, .. }) => {
@@ -465,6 +550,7 @@ async fn increment(
     let key = args.target.key.decode()?;
     let request = cluster.client()?.keyspace(args.target.keyspace.name).increment(&key, args.by);
     let request = request.level(level).w(w).sloppy(sloppy).context(context);
+    let request = request.ttl(args.expiry.ttl.unwrap_or_default());
     let mut result =
         request.min(args.min).max(args.max).await.map_err(conditional_write_failure)?;
     result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
@@ -483,7 +569,7 @@ async fn update_set(
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&key);
-    let update = update.insert(args.add).remove(args.remove);
+    let update = update.insert(args.add).remove(args.remove).ttl(args.expiry.ttl.unwrap_or_default());
     let mut result = update
         .level(level)
         .w(w)
@@ -531,21 +617,29 @@ fn write_error_to_failure(error: ClientError) -> Failure {
     Failure::from_client_error(error, RequestKind::Write)
 }
 
-/// Writes the result of a read to the output file, or prints it as JSON or as raw bytes.
+/// Writes the result of a read to the output file, or prints it as JSON or as raw bytes. The raw
+/// form of a record is a JSON object.
 fn print_value(
     args: &GetArgs,
     key: &Key,
     out: OutputFormat,
-    Found { bytes: value, elements, receipt, .. }: &Found,
+    Found { bytes, elements, fields, receipt, .. }: &Found,
 ) -> Result<()> {
+    // A record may have none of the selected fields.
+    let record = (!fields.is_empty() || !args.fields.is_empty()).then(|| fields_json(fields));
+    let record_text = record.as_ref().map(ToString::to_string);
+    let value = record_text.as_ref().map_or(&bytes[..], String::as_bytes);
     if let Some(file) = &args.out {
         let written = std::fs::write(file, value);
         written.map_err(Failure::with_action_context(format_args!("write {}", file.display())))?;
         return print_receipt(out, "read", key, receipt);
     }
     if out == OutputFormat::Json {
-        let text = elements.is_empty().then(|| value_json_field(value));
+        let text = (elements.is_empty() && record.is_none()).then(|| value_json_field(value));
         let mut body = key_response_json(key, text, receipt);
+        if let Some(record) = record {
+            body["fields"] = record;
+        }
         if !elements.is_empty() {
             body["elements"] = json!(elements);
         }

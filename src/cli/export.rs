@@ -10,7 +10,7 @@ use coterie_client::{ClientError, Element, ElementPage, Keyspace, Row};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use crate::cli::bulk::{Progress, StallBackoff, element_bytes, is_back_pressure};
+use crate::cli::bulk::{Progress, StallBackoff, element_bytes, fields_bytes, is_back_pressure};
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::output::try_write_stdout;
 use crate::cli::row_format::{element_json, format_row, row_to_json};
@@ -67,7 +67,7 @@ impl<'a> Exporter<'a> {
     async fn export_key(&mut self, mut row: Row, mut page: Option<ElementPage>) -> Result<()> {
         for _ in 0..=MAX_RESTARTS {
             if row.collection.is_none() {
-                let value_bytes = row.value.as_deref().map_or(0, <[u8]>::len);
+                let value_bytes = row.value.as_deref().map_or(fields_bytes(&row.fields), <[u8]>::len);
                 return self.print(&row_to_json(&row), row.key_bytes.len() + value_bytes);
             }
             if let Some(first_page) = page {

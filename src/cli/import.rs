@@ -5,13 +5,14 @@
 //! unfinished row has therefore been imported, and `--from-line` can resume there.
 
 pub(super) mod decoder;
+mod record;
 
 use std::collections::{HashSet, VecDeque};
 use std::io::{self, BufRead};
 use std::mem;
 use std::time::Duration;
 
-use coterie_client::{ClientError, Element, Keyspace, Level, Outcome, StatusCode};
+use coterie_client::{ClientError, Element, Keyspace, Level, Outcome, StatusCode, Ttl};
 use coterie_core::shard::collection::requests::MAX_PAGE_ELEMENTS;
 use coterie_core::time::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
@@ -204,12 +205,9 @@ impl Importer {
             }
             self.concurrency = self.concurrency.div_ceil(2);
             // A bad row is reported only when it is the first unfinished row, so that the import
-            // can be resumed exactly at its line. An increment with an unknown outcome must not be
-            // sent again, so it stops the import immediately.
-            let is_counter = self.kind == "counter";
+            // can be resumed exactly at its line.
             let is_fatal = |(row, error): &(Row, ClientError)| {
-                (is_counter && error.outcome() == Outcome::Unknown)
-                    || (row.line == self.next_line && !is_temporary(error))
+                row.line == self.next_line && !is_temporary(error)
             };
             let fatal = failed.iter().position(is_fatal);
             if fatal.is_some() || !self.backoff.wait().await {
@@ -283,24 +281,23 @@ fn is_temporary(error: &ClientError) -> bool {
         )
 }
 
-/// Rejects a row whose expiry time or type a keyspace of the given `kind` cannot store.
+/// Rejects a row whose type a keyspace of the given `kind` cannot store.
 fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
     let unsupported = |field, feature: &str, supported: &str| {
         let kind = if kind == "lww" { "last-write-wins" } else { kind };
         let problem = format!(
-            "a {kind} keyspace does not support {feature}; remove the field, or import into a \
-             {supported} or strong keyspace"
+            "a {kind} keyspace does not support {feature}; import into a {supported} keyspace"
         );
         Err(ClientError::invalid_argument(field, problem))
     };
-    if row.expires_at_ms.is_some() && !matches!(kind, "lww" | "strong") {
-        return unsupported("expires_at_ms", "TTLs", "last-write-wins");
+    if !row.fields.is_empty() && kind != "record" {
+        return unsupported("fields", "records", "record");
     }
-    if row.is_set && !matches!(kind, "set" | "strong") {
-        return unsupported("is_set", "sets", "set");
+    if row.is_set && !matches!(kind, "record" | "strong") {
+        return unsupported("is_set", "sets", "record or strong");
     }
     let is_supported = |part: &CollectionPart| {
-        kind == "strong" || (kind == "set" && part.collection_type == "set")
+        kind == "strong" || (kind == "record" && part.collection_type == "set")
     };
     if row.collection.as_ref().is_some_and(|part| !is_supported(part)) {
         let problem = "the keyspace does not support this type of collection; import into a strong \
@@ -332,7 +329,9 @@ async fn import_row(
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
         return Ok(RowOutcome::Imported);
     }
-    write_row(keyspace, kind, level, row, ttl.map(|ttl| ttl.min(MAX_TTL))).await?;
+    // A key that was exported without an expiry must not get the keyspace's default TTL.
+    let new_ttl = ttl.map_or(Ttl::Never, |ttl| Ttl::After(ttl.min(MAX_TTL)));
+    write_row(keyspace, kind, level, row, new_ttl).await?;
     Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
 }
 
@@ -370,38 +369,21 @@ async fn write_row(
     kind: &str,
     level: Option<Level>,
     row: &Row,
-    ttl: Option<Duration>,
+    ttl: Ttl,
 ) -> Result<(), ClientError> {
     let Row { key, value, .. } = row;
-    let invalid = |expected| invalid_value(row, expected);
-    match kind {
-        "counter" => {
-            // A counter cannot be set directly, so add the difference from its current value.
-            let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
-            let total = number(value).ok_or_else(|| invalid("an integer"))?;
-            let current =
-                keyspace.get(key).level(level).await?.and_then(|found| number(&found.bytes));
-            if current == Some(total) {
-                return Ok(());
-            }
-            let delta = total
-                .checked_sub(current.unwrap_or(0))
-                .ok_or_else(|| invalid("reachable from the current total without overflow"))?;
-            keyspace.increment(key, delta).level(level).await.map(drop)
-        }
-        "set" => keyspace.update_set(key).insert(set_elements(row)?).level(level).await.map(drop),
-        _ => {
-            // In a siblings keyspace, read the key's context first and pass it to the put. The
-            // imported value then replaces the existing siblings instead of becoming another
-            // sibling.
-            let context = match kind {
-                "siblings" => {
-                    keyspace.get(key).level(level).await?.and_then(|found| found.receipt.context)
-                }
-                _ => None,
-            };
-            let put = keyspace.put(key, value.clone()).ttl(ttl);
-            put.context(context.unwrap_or_default()).level(level).await.map(drop)
-        }
+    if !row.fields.is_empty() {
+        return record::replace_record(keyspace, key, &row.fields, level, ttl).await;
     }
+    if row.is_set || row.collection.is_some() {
+        return record::add_to_set(keyspace, key, set_elements(row)?, level, ttl).await;
+    }
+    // In a siblings keyspace, read the key's context first and pass it to the put. The imported
+    // value then replaces the existing siblings instead of becoming another sibling.
+    let context = match kind {
+        "siblings" => keyspace.get(key).level(level).await?.and_then(|found| found.receipt.context),
+        _ => None,
+    };
+    let put = keyspace.put(key, value.clone()).ttl(ttl);
+    put.context(context.unwrap_or_default()).level(level).await.map(drop)
 }

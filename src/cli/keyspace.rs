@@ -44,7 +44,8 @@ pub(crate) enum KeyspaceCommand {
     List,
     /// Show a keyspace's settings and consistency guarantee.
     Describe(NameArg),
-    /// Change a keyspace's replicas, default quorums, leader region, rate limits or change feed.
+    /// Change a keyspace's replicas, default quorums, leader region, default TTL, rate limits or
+    /// change feed.
     Alter {
         /// The keyspace name.
         name: String,
@@ -83,9 +84,12 @@ pub(crate) enum MergeArg {
     Lww,
     /// Keep concurrent writes as siblings until a later write resolves them.
     Siblings,
-    /// Each key is a counter. Concurrent increments are all counted.
+    /// Each key has fields, which are values, counters or sets. Concurrent updates are merged.
+    Record,
+    // The server rejects these two with an error that recommends `record`.
+    #[value(hide = true)]
     Counter,
-    /// Each key is a set of strings. An add wins over a concurrent remove.
+    #[value(hide = true)]
     Set,
 }
 
@@ -123,6 +127,10 @@ pub(crate) struct KeyspaceSettingArgs {
     /// Default level of writes, instead of W. Takes the same values as --read-level.
     #[arg(long, value_name = "LEVEL", conflicts_with = "w")]
     write_level: Option<Level>,
+    /// Expire keys after this long, such as 30m, if they are created or replaced without a TTL.
+    /// `none` removes the default. Existing keys are not affected.
+    #[arg(long = "default-ttl", value_name = "DURATION|none", value_parser = parse_default_ttl_ms)]
+    default_ttl_ms: Option<u64>,
     /// Limit reads and writes per second on each node. 0 means unlimited.
     #[arg(long = "limit-operations", value_name = "COUNT")]
     operations: Option<u64>,
@@ -144,6 +152,16 @@ fn parse_region_replicas(text: &str) -> anyhow::Result<RegionReplicas> {
     let replicas: RegionReplicas = text.parse()?;
     anyhow::ensure!(!replicas.is_empty(), "list at least one region, as in eu=3,us=3, or use -n");
     Ok(replicas)
+}
+
+/// Parses the value of `--default-ttl` as milliseconds. `none` is 0, as in the API.
+fn parse_default_ttl_ms(text: &str) -> anyhow::Result<u64> {
+    if text == "none" {
+        return Ok(0);
+    }
+    let ttl = parse_duration(text)?;
+    anyhow::ensure!(!ttl.is_zero(), "a TTL is at least 1ms; use `none` for keys that never expire");
+    Ok(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl KeyspaceSettingArgs {
@@ -189,6 +207,7 @@ pub(crate) async fn run(
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
+                default_ttl_ms: settings.default_ttl_ms,
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
@@ -223,6 +242,7 @@ pub(crate) async fn run(
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
+                default_ttl_ms: settings.default_ttl_ms,
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
@@ -349,14 +369,14 @@ pub(crate) fn format_shards(shards: Option<u32>) -> String {
 }
 
 /// Formats the NOTES column of `coterie keyspace list`. It shows `weak` if R + W <= N, the merge
-/// strategy if that is not the default, and any rate limits and change feed.
+/// strategy if that is not the default, and any default TTL, rate limits and change feed.
 fn notes(keyspace: &v1::Keyspace) -> String {
     let weak = keyspace.weak.then(|| String::from("weak"));
     weak.into_iter().chain(setting_notes(keyspace)).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
-/// its leader region, rate limits and change feed, if it has them.
+/// its leader region, default TTL, rate limits and change feed, if it has them.
 fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let merge =
         Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
@@ -370,7 +390,9 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
         format!("change feed of {age} or {}", format_size(bytes))
     });
     let leaders = keyspace.leader_region.as_ref().map(|region| format!("leaders in {region}"));
-    merge.into_iter().chain(leaders).chain(limits).chain(feed)
+    let ttl = keyspace.default_ttl_ms.map(Duration::from_millis);
+    let ttl = ttl.map(|ttl| format!("default TTL of {}", format_duration(ttl)));
+    merge.into_iter().chain(leaders).chain(ttl).chain(limits).chain(feed)
 }
 
 fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
@@ -454,6 +476,15 @@ mod tests {
         let table = format_keyspaces_table(std::slice::from_ref(&limited));
         assert!(table.contains("weak, limited to 100 ops/s and 1MiB/s per node"), "{table}");
         assert_eq!(json!(limited)["limit_operations_per_second"], 100);
+    }
+
+    #[test]
+    fn default_ttl_is_parsed_and_listed() {
+        let parsed = ["2s", "none", "0s"].map(|text| parse_default_ttl_ms(text).ok());
+        assert_eq!(parsed, [Some(2000), Some(0), None]);
+        let keyspace =
+            v1::Keyspace { default_ttl_ms: Some(2000), ..sample_keyspace("k", "quorum", false) };
+        assert_eq!(notes(&keyspace), "default TTL of 2s");
     }
 
     #[test]

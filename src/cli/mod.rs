@@ -19,6 +19,7 @@ mod engine;
 mod events;
 mod export;
 mod failure;
+mod field_args;
 mod groups;
 mod help;
 mod import;
@@ -675,6 +676,11 @@ mod tests {
         "incr k -5 -k hits --w 2",
         "update-set k --add a --add b -k tags",
         "update-set k -a a -r b --context 01 -k tags",
+        "update k --set a=1 --incr n=-1 --remove b --ttl none -k users",
+        "expire k 30m --level all",
+        "expire k none",
+        "get k --field a --field b -k users",
+        "increment k --ttl 1h -k hits",
         "append k v -k orders",
         "cas k --expect-absent v -k orders",
         "watch -k orders",
@@ -745,6 +751,10 @@ mod tests {
             "cas k v",
             "increment k x",
             "update-set k",
+            "update k",
+            "expire k",
+            "expire k 0s",
+            "put k v --ttl never",
             "keyspace create k --mode weak",
             "watch",
             "watch orders",

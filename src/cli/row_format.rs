@@ -1,7 +1,9 @@
 //! Formats a key and its value as one line of text or JSON, for `scan` and `watch`, and likewise the
-//! elements of collections.
+//! fields of records and the elements of collections.
 
-use coterie_client::{Collection, Element, Row};
+use std::collections::BTreeMap;
+
+use coterie_client::{Collection, Element, Field, Row};
 use coterie_core::types::hex;
 use serde_json::{Value, json};
 
@@ -60,9 +62,25 @@ pub(super) fn element_json(element: &Element) -> Value {
     [member, value, score].into_iter().flatten().collect()
 }
 
+/// Converts the fields of a record to a JSON object, as the HTTP API does.
+pub(super) fn fields_json(fields: &BTreeMap<String, Field>) -> Value {
+    let field_json = |field: &Field| match field {
+        Field::Value(value) => match std::str::from_utf8(value) {
+            Ok(text) => json!(text),
+            Err(_) => json!({ "value_hex": hex(value) }),
+        },
+        Field::Counter(total) => json!(total),
+        Field::Set(elements) => json!(elements),
+    };
+    fields.iter().map(|(name, field)| (name.as_str(), field_json(field))).collect()
+}
+
 /// Converts a listed row to a JSON object with the same fields as the HTTP API uses.
 pub(super) fn row_to_json(row: &Row) -> Value {
     let mut body = key_value_json(&row.key_bytes, &row.version, row.value.as_deref());
+    if !row.fields.is_empty() {
+        body["fields"] = fields_json(&row.fields);
+    }
     if row.siblings > 1 {
         body["siblings"] = row.siblings.into();
     }

@@ -16,7 +16,7 @@ use crate::cli::export::Exporter;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
-use crate::cli::row_format::{format_entry, row_to_json};
+use crate::cli::row_format::{fields_json, format_entry, format_row, row_to_json};
 
 /// Maximum number of keys to fetch in one request.
 const PAGE_SIZE: u32 = 1000;
@@ -159,6 +159,10 @@ async fn print_rows(
 fn print_page(rows: &[Row], keys_only: bool, out: OutputFormat) -> Result<bool> {
     let line = |row: &Row| match out {
         OutputFormat::Json => format!("{}\n", row_to_json(row)),
+        OutputFormat::Table if !row.fields.is_empty() => {
+            let record = fields_json(&row.fields).to_string();
+            format!("{}\n", format_row(&row.key_bytes, Some(record.as_bytes())))
+        }
         OutputFormat::Table => {
             let collection = row.collection.as_ref().filter(|_| !keys_only);
             format!("{}\n", format_entry(&row.key_bytes, row.value.as_deref(), collection))

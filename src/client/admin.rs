@@ -214,6 +214,64 @@ impl Admin {
         self.send_create_request(request).await
     }
 
+    /// Creates a quorum keyspace whose keys hold [records](crate::Keyspace::update), counters and
+    /// sets, and which merges concurrent updates.
+    ///
+    /// # Errors
+    /// As for [`Admin::create_keyspace`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().create_record_keyspace("users").await?;
+    /// client.keyspace("users").update("ada").set("city", "London").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_record_keyspace(&self, name: &str) -> Result<v1::Keyspace> {
+        let request = v1::CreateKeyspaceRequest {
+            name: name.to_owned(),
+            mode: Mode::Quorum.name().to_owned(),
+            merge: "record".to_owned(),
+            ..Default::default()
+        };
+        self.send_create_request(request).await
+    }
+
+    /// Sets the default TTL of a keyspace, or removes it if `ttl` is `None`. The default applies to
+    /// writes without a TTL that create or replace a key. Existing keys keep their expiry.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if there is no such keyspace, the TTL is zero
+    /// or above ten years, the user lacks the permission, or the change cannot be confirmed in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().set_default_ttl("sessions", Some(Duration::from_secs(1800))).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn set_default_ttl(&self, name: &str, ttl: Option<Duration>) -> Result<v1::Keyspace> {
+        let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        // In the request, 0 removes the default.
+        if ttl_ms == Some(0) {
+            let problem = "must be at least 1 ms; pass `None` to remove the default TTL";
+            return Err(crate::error::ClientError::invalid_argument("ttl", problem));
+        }
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            default_ttl_ms: Some(ttl_ms.unwrap_or(0)),
+            ..Default::default()
+        };
+        Ok(self.send(request).await?.keyspace.unwrap_or_default())
+    }
+
     /// Enables the change feed of a strong keyspace, or changes its limits. The feed keeps changes
     /// on disk, so that a watch can resume after any restart. It deletes a change that is older
     /// than `retention`, or that no longer fits in `max_bytes`. A `retention` of zero disables it.

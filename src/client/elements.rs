@@ -108,9 +108,11 @@ impl PutElements {
         self
     }
 
-    /// Sets the expiry time of the collection in Unix milliseconds. By default, it never expires.
+    /// Sets the expiry time of the collection in Unix milliseconds. With `None`, it never expires.
+    /// Without this call, a new collection gets the keyspace's default TTL.
     pub fn expires_at_ms(mut self, expires_at_ms: impl Into<Option<u64>>) -> Self {
         self.call.request.expires_at_ms = expires_at_ms.into();
+        self.call.request.no_ttl = self.call.request.expires_at_ms.is_none();
         self
     }
 

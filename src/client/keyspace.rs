@@ -256,6 +256,17 @@ macro_rules! call_option {
             self
         }
     };
+    (ttl) => {
+        /// Sets the key's time to live, as a [`Duration`](std::time::Duration) or as
+        /// [`Ttl::Never`](crate::Ttl::Never). Defaults to
+        /// [`Ttl::Unspecified`](crate::Ttl::Unspecified).
+        pub fn ttl(mut self, ttl: impl Into<$crate::options::Ttl>) -> Self {
+            let ttl: $crate::options::Ttl = ttl.into();
+            self.call.request.ttl_ms = ttl.milliseconds();
+            self.call.request.no_ttl = ttl == $crate::options::Ttl::Never;
+            self
+        }
+    };
     (idempotent) => {
         /// Allows retrying the write when the outcome of an attempt is unknown. Quorum keyspaces
         /// only.

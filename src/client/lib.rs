@@ -86,6 +86,7 @@ mod options;
 mod pipeline;
 mod range_delete;
 mod read;
+mod record;
 mod relay;
 mod retry;
 mod revision;
@@ -109,7 +110,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use bytes::Bytes;
-pub use coterie_proto::v1::{Collection, Element, OperationResult, Receipt};
+pub use coterie_proto::v1::{Collection, Element, FieldResult, OperationResult, Receipt};
 use rustls::ClientConfig;
 
 pub use self::admin::{Admin, ChangeRing};
@@ -121,9 +122,10 @@ pub use self::error::{ClientError, CurrentValue, Outcome, StatusCode};
 pub use self::keyspace::Keyspace;
 pub use self::lease::Lease;
 pub use self::lock::{Lock, LockGuard};
-pub use self::options::{Consistency, Level, Mode, ParseLevelError};
+pub use self::options::{Consistency, Level, Mode, ParseLevelError, Ttl};
 pub use self::range_delete::{DeleteRange, DeletedBatch};
 pub use self::read::{Exists, Get, List, Page, Pages, Row, Value};
+pub use self::record::{Field, Update, UpdateResult};
 use self::retry::RetryPolicy;
 use self::routing::Locality;
 use self::tls::CertificateFiles;
@@ -131,9 +133,9 @@ pub use self::transport::Call;
 use self::transport::{BearerToken, bearer_token, validate_address};
 pub use self::watch::{ChangeBatch, Watch, WatchEvent, WatchStream};
 pub use self::write::{
-    Append, AppendResult, CompareAndSet, Condition, ConditionalWrite, Delete, GetAndSet,
-    GetAndSetResult, Increment, IncrementResult, Put, Transaction, TransactionResult, UpdateSet,
-    UpdateSetResult,
+    Append, AppendResult, CompareAndSet, Condition, ConditionalWrite, Delete, Expire, ExpireResult,
+    GetAndSet, GetAndSetResult, Increment, IncrementResult, Put, Transaction, TransactionResult,
+    UpdateSet, UpdateSetResult,
 };
 
 /// A client for a Coterie cluster.

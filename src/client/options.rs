@@ -1,4 +1,4 @@
-//! The keyspace modes and consistency options that requests can specify.
+//! The keyspace modes, consistency options and TTLs that requests can specify.
 
 use std::fmt;
 use std::str::FromStr;
@@ -104,6 +104,37 @@ impl FromStr for Level {
 #[error("invalid level {text:?}; use one, quorum, all, local_one, local_quorum or each_quorum")]
 pub struct ParseLevelError {
     text: String,
+}
+
+/// The time to live (TTL) of a key. A [`Duration`] converts to [`Ttl::After`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ttl {
+    /// A write that creates or replaces the key uses the keyspace's default TTL, if it has one. Any
+    /// other write keeps the key's expiry.
+    #[default]
+    Unspecified,
+    /// The key never expires, even if the keyspace has a default TTL.
+    Never,
+    /// The key expires after this time, from 1 ms to ten years. The TTL starts when a node accepts
+    /// the write, and is measured on that node's clock.
+    After(Duration),
+}
+
+impl Ttl {
+    /// Returns the value of a request's `ttl_ms` field.
+    pub(crate) fn milliseconds(self) -> Option<u64> {
+        match self {
+            Ttl::Unspecified | Ttl::Never => None,
+            Ttl::After(ttl) => Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+        }
+    }
+}
+
+impl From<Duration> for Ttl {
+    fn from(ttl: Duration) -> Ttl {
+        Ttl::After(ttl)
+    }
 }
 
 /// The consistency of a read from a strong keyspace.

@@ -1,5 +1,7 @@
 //! Reading single keys and listing a keyspace.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use coterie_proto::NOT_FOUND;
 use coterie_proto::v1;
@@ -8,6 +10,7 @@ use coterie_proto::v1::{Collection, Receipt};
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
 use crate::options::{Consistency, Level};
+use crate::record::{Field, fields_from_proto};
 use crate::transport::calls;
 
 impl Keyspace {
@@ -98,6 +101,31 @@ builders! {
 }
 
 impl Get {
+    /// Selects the fields of a record to return. By default, all are returned. Record keyspaces
+    /// only.
+    ///
+    /// Fields that the record does not have are omitted. The read fails with `wrong_value` if the
+    /// key holds a value, counter or set instead of named fields.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Field;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(users: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let user = users.get("ada").fields(["city", "logins"]).await?.unwrap_or_default();
+    /// if let Some(Field::Counter(logins)) = user.fields.get("logins") {
+    ///     println!("{logins} logins");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.call.request.fields.extend(names.into_iter().map(Into::into));
+        self
+    }
+
     /// Makes the read fail with `several_siblings` if the key has more than one value. Applies to
     /// keyspaces that keep siblings.
     pub fn fail_on_siblings(mut self, enabled: bool) -> Self {
@@ -131,6 +159,8 @@ pub struct Value {
     pub siblings: Vec<Bytes>,
     /// The elements of a set, in byte order.
     pub elements: Vec<String>,
+    /// The named fields, if the key holds a record. `bytes` is then empty.
+    pub fields: BTreeMap<String, Field>,
     /// The type and the length, if the key holds a collection. `bytes` is then empty, and
     /// [`Keyspace::list_elements`] returns the elements.
     pub collection: Option<Collection>,
@@ -149,7 +179,9 @@ fn value_from_proto(response: v1::GetResponse) -> Value {
         siblings.push(bytes.clone());
     }
     let v1::GetResponse { elements, collection, .. } = response;
-    Value { bytes, siblings, elements, collection, version: receipt.version.clone(), receipt }
+    let fields = fields_from_proto(response.fields);
+    let version = receipt.version.clone();
+    Value { bytes, siblings, elements, fields, collection, version, receipt }
 }
 
 /// One page of keys.
@@ -170,8 +202,11 @@ pub struct Row {
     pub key: String,
     /// The exact key.
     pub key_bytes: Bytes,
-    /// The value, or `None` if [`List::keys_only`] was set or the key holds a collection.
+    /// The value, or `None` if [`List::keys_only`] was set, or if the key holds named fields or a
+    /// collection.
     pub value: Option<Bytes>,
+    /// The named fields, if the key holds a record and [`List::keys_only`] was not set.
+    pub fields: BTreeMap<String, Field>,
     /// The version of the value.
     pub version: String,
     /// When the value expires, in Unix milliseconds.
@@ -290,5 +325,6 @@ fn row_from_proto(proto: v1::ListedRow) -> Row {
     let key = String::from_utf8_lossy(&key_bytes).into_owned();
     let value = data.map(Into::into);
     let siblings = siblings.unwrap_or(1);
-    Row { key, key_bytes, value, version, expires_at_ms, siblings, is_set, collection }
+    let fields = fields_from_proto(proto.fields);
+    Row { key, key_bytes, value, fields, version, expires_at_ms, siblings, is_set, collection }
 }

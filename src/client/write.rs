@@ -1,7 +1,5 @@
 //! Single-key writes, conditional writes and transactions.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
@@ -10,7 +8,7 @@ use coterie_proto::{KeyFields, v1};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
-use crate::options::Level;
+use crate::options::{Level, Ttl};
 use crate::retry::Idempotency;
 use crate::transport::calls;
 
@@ -58,6 +56,36 @@ impl Keyspace {
         Delete::for_key(self, key)
     }
 
+    /// Changes the TTL of a key, and keeps its value. Never creates a key or revives an expired one.
+    ///
+    /// Pass a [`Duration`](std::time::Duration), or [`Ttl::Never`] to remove the expiry.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect. [`Ttl::Unspecified`] is
+    /// rejected. A missing key is not an error.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !keyspace.expire("sessions/42", Duration::from_secs(1800)).await?.existed {
+    ///     println!("the session has already expired");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn expire(&self, key: impl AsRef<[u8]>, ttl: impl Into<Ttl>) -> Expire {
+        let ttl: Ttl = ttl.into();
+        let mut expire = Expire::for_key(self, key);
+        expire.call.request.ttl_ms = ttl.milliseconds();
+        expire.call.request.no_ttl = ttl == Ttl::Never;
+        expire
+    }
+
     /// Appends to the value of a key. A missing value counts as empty. Strong keyspaces only.
     ///
     /// # Errors
@@ -81,7 +109,7 @@ impl Keyspace {
         append
     }
 
-    /// Adds `by` to an integer value. Requires a `counter` keyspace or a strong keyspace.
+    /// Adds `by` to an integer value. Requires a record keyspace or a strong keyspace.
     ///
     /// # Errors
     /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
@@ -104,7 +132,7 @@ impl Keyspace {
         increment
     }
 
-    /// Updates a set. Requires a `set` keyspace or a strong keyspace.
+    /// Updates a set. Requires a record keyspace or a strong keyspace.
     ///
     /// Specify the changes with [`insert`](UpdateSet::insert) and [`remove`](UpdateSet::remove).
     ///
@@ -219,15 +247,21 @@ calls! { "coterie.v1.Kv":
     CompareAndSetRequest => v1::CompareAndSetResponse, CompareAndSet 8 key session;
     GetAndSetRequest => v1::GetAndSetResponse, GetAndSet 9 key session;
     TransactRequest => v1::TransactResponse, Transact 10 operations session;
+    ExpireRequest => v1::ExpireResponse, Expire 12 key session;
 }
 
 builders! {
     /// A request to write a value, returned by [`Keyspace::put`].
-    Put(PutRequest key level w sloppy write_context idempotent) => Receipt =
+    Put(PutRequest key level w sloppy write_context ttl idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A request to delete a key, returned by [`Keyspace::delete`].
     Delete(DeleteRequest key level w sloppy write_context idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
+    /// A request to change the TTL of a key, returned by [`Keyspace::expire`].
+    Expire(ExpireRequest key level w idempotent) => ExpireResult = |response| ExpireResult {
+        existed: response.existed,
+        receipt: response.receipt.unwrap_or_default(),
+    };
     /// A request to append to a value, returned by [`Keyspace::append`].
     Append(AppendRequest key) => AppendResult = |response| AppendResult {
         value_bytes: response.value_bytes,
@@ -244,13 +278,13 @@ builders! {
     /// In a quorum keyspace, the client retries an increment only if the failed attempt was
     /// certainly not applied. After an error with an unknown outcome, the increment may or may not
     /// have been counted.
-    Increment(IncrementRequest key level w sloppy write_context) => IncrementResult =
+    Increment(IncrementRequest key level w sloppy write_context ttl) => IncrementResult =
         |response| IncrementResult {
             total: response.total,
             receipt: response.receipt.unwrap_or_default(),
         };
     /// A request to update a set, returned by [`Keyspace::update_set`].
-    UpdateSet(UpdateSetRequest key level w sloppy write_context idempotent) => UpdateSetResult =
+    UpdateSet(UpdateSetRequest key level w sloppy write_context ttl idempotent) => UpdateSetResult =
         |response| UpdateSetResult {
             size: response.size,
             receipt: response.receipt.unwrap_or_default(),
@@ -305,15 +339,6 @@ impl From<Condition> for v1::Condition {
 }
 
 impl Put {
-    /// Sets the time to live, from 1 ms to ten years. By default, a value never expires.
-    ///
-    /// The TTL starts when a node accepts the write, and is measured on that node's clock.
-    pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
-        let ms = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.call.request.ttl_ms = ttl.into().map(ms);
-        self
-    }
-
     /// Makes the put conditional on `expect`. Unlike a compare-and-set request, a conditional put
     /// can also set a TTL. Strong keyspaces only.
     pub(crate) fn only_if(mut self, expect: Condition) -> Self {
@@ -352,6 +377,16 @@ impl Increment {
         self.call.request.max = max.into();
         self
     }
+}
+
+/// The result of [`Keyspace::expire`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExpireResult {
+    /// Whether the key existed. If not, nothing was changed.
+    pub existed: bool,
+    /// The new expiry time, the replicas involved, and the consistency guarantee that held.
+    pub receipt: Receipt,
 }
 
 /// The result of [`Keyspace::increment`].

@@ -6,7 +6,13 @@ use crate::cluster::system::command::SystemRequest;
 use crate::cluster::system::state::SystemState;
 use crate::shard::command::Command;
 use crate::shard::reply::CommandReply;
+use crate::types::{MergeStrategy, Record, Version};
+use crate::version::delta::Delta;
 use crate::version::dvv::Context;
+use crate::version::fields::decode_fields;
+use crate::version::legacy::{LegacyKind, convert_legacy_record};
+use crate::version::merging::is_valid_record;
+use crate::version::update::RowUpdate;
 
 /// Decodes `data` as each of the formats that peer frames carry as opaque bytes.
 ///
@@ -22,5 +28,13 @@ pub fn raft_entry(data: &[u8]) {
     }
     let _ = SystemRequest::decode(data);
     let _ = SystemState::decode(data);
-    let _ = Context::decode(Bytes::copy_from_slice(data));
+    let bytes = Bytes::copy_from_slice(data);
+    let _ = Context::decode(bytes.clone());
+    let _ = RowUpdate::decode(bytes.clone());
+    let _ = Delta::decode(bytes.clone());
+    let _ = decode_fields(bytes.clone());
+    let record = Record::new(Version::NONE, Some(bytes));
+    if let Some(record) = convert_legacy_record(LegacyKind::Counter, record) {
+        let _ = is_valid_record(MergeStrategy::Record, &record);
+    }
 }

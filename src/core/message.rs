@@ -33,7 +33,7 @@ pub use replica::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
     ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
     ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery,
-    TreeReply, TreeRequest, TreeResult, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.
@@ -57,7 +57,7 @@ pub enum Message {
     /// Asks an owner of the listed partitions to repair replicas that have missed writes. The sender
     /// coordinated those writes, but has no replica from which it could repair them.
     MissedWrites(Vec<MissedWrite>),
-    /// Asks a replica to apply an update to a key in a siblings, counter or set keyspace, and to
+    /// Asks a replica to apply an update to a key in a siblings or record keyspace, and to
     /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),
     /// The durable record after a CRDT update, or the reason why it was rejected.

@@ -79,6 +79,14 @@ pub enum PlantedBug {
     /// Bug: old hints are delivered even if the tombstones superseding them may already have been
     /// purged.
     HintsIgnoreReapFloor,
+    /// Bug: a change of a last-write-wins value's TTL gives the value a new version.
+    ExpireAssignsNewVersion,
+    /// Bug: Merkle trees ignore the changes of a value's TTL.
+    ExpiryVersionNotHashed,
+    /// Bug: an expired value is purged before the reap floor has passed the change of its TTL.
+    ReapIgnoresExpiryVersion,
+    /// Bug: a change of a TTL is accepted although the value was read before the reap floor rose.
+    ExpireBypassesFloor,
     /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
     ReapedBeforeSync,
     /// Bug: a node keeps the rows of a partition that it has given up, and still has them when it
@@ -121,6 +129,22 @@ pub enum PlantedBug {
     /// Bug: a counter increment keeps the node's previous subtotal next to the new one, instead of
     /// replacing it.
     OldTallyKept,
+    /// Bug: the removal of a counter records no offset, so a concurrent increment restores it.
+    OffsetNotRecorded,
+    /// Bug: an offset is subtracted from the subtotals of a counter that was created again.
+    OffsetIgnoresRun,
+    /// Bug: an offset is pruned before all owners have the removal.
+    OffsetPrunedEarly,
+    /// Bug: a replica applies a delta although it lacks earlier updates of the record.
+    DeltaAppliedAcrossGap,
+    /// Bug: an owner that has reaped a row updates it again as the same writer.
+    WriterReusedAfterReap,
+    /// Bug: the TTL of a record also applies to the entries of its expired predecessor.
+    ExpiryIgnoresSince,
+    /// Bug: the delete of a record leaves no expiry entry, so the old TTL can expire its successor.
+    DeleteLeavesNoExpiry,
+    /// Bug: a restore backdates the identities of writers, and counts their increments twice.
+    WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
     ContextLostInForwarding,
     /// Bug: a node keeps its incarnation after losing its rows. The incarnation identifies the

@@ -147,25 +147,22 @@ pub enum MergeStrategy {
     /// All concurrently written values are kept as siblings. A later write replaces the siblings
     /// that its client has observed.
     Siblings = 1,
-    /// A counter that reflects every increment, regardless of where or when it was made.
-    Counter = 2,
-    /// An observed-remove set: an element stays in the set until a client that has observed the
-    /// element removes it.
-    Set = 3,
+    /// Each key is a map of fields, which are values, counters or sets. Concurrent updates are
+    /// merged field by field.
+    Record = 2,
 }
 
 impl MergeStrategy {
     /// All strategies, indexed by discriminant.
-    pub const ALL: [MergeStrategy; 4] =
-        [MergeStrategy::Lww, MergeStrategy::Siblings, MergeStrategy::Counter, MergeStrategy::Set];
+    pub const ALL: [MergeStrategy; 3] =
+        [MergeStrategy::Lww, MergeStrategy::Siblings, MergeStrategy::Record];
 
     /// Returns the name used in the API and the CLI.
     pub fn name(self) -> &'static str {
         match self {
             MergeStrategy::Lww => "lww",
             MergeStrategy::Siblings => "siblings",
-            MergeStrategy::Counter => "counter",
-            MergeStrategy::Set => "set",
+            MergeStrategy::Record => "record",
         }
     }
 
@@ -454,18 +451,54 @@ pub struct Record {
     /// The expiry time, or `None` if the value never expires. It is part of the record and is
     /// always stored and replicated with the value.
     pub expires_at: Option<Expiry>,
+    /// The timestamp of the `Expire` request that set `expires_at`, or zero if the expiry was
+    /// written with the value. Only last-write-wins values have one. It is not below the timestamp
+    /// of `version`.
+    pub expiry_version: Timestamp,
 }
 
 impl Record {
     /// Creates a record that does not expire. A `value` of `None` creates a tombstone.
     pub fn new(version: Version, value: Option<Bytes>) -> Record {
-        Record { version, value, expires_at: None }
+        Record { version, value, expires_at: None, expiry_version: Timestamp(0) }
     }
 
     /// Returns the record with its expiry set to `expires_at`.
     #[must_use]
     pub fn with_expiry(self, expires_at: Option<Expiry>) -> Record {
         Record { expires_at, ..self }
+    }
+
+    /// Returns the record after an `Expire` request with the timestamp `expiry_version`.
+    #[must_use]
+    pub fn with_changed_expiry(
+        self,
+        expires_at: Option<Expiry>,
+        expiry_version: Timestamp,
+    ) -> Record {
+        Record { expires_at, expiry_version, ..self }
+    }
+
+    /// Returns whether an `Expire` request has set the record's expiry.
+    pub fn has_expiry_version(&self) -> bool {
+        self.expiry_version != Timestamp(0)
+    }
+
+    /// Returns the timestamp of the latest change of either the value or its expiry.
+    pub fn latest_timestamp(&self) -> Timestamp {
+        self.version.timestamp.max(self.expiry_version)
+    }
+
+    /// Returns the version by which replicas compare their copies of the record.
+    pub fn row_version(&self) -> RowVersion {
+        if !self.has_expiry_version() {
+            return self.version.into();
+        }
+        RowVersion {
+            version: self.version,
+            expiry_version: self.expiry_version,
+            changed_expiry: self.expires_at.unwrap_or(Expiry(u64::MAX)),
+        }
     }
 
     /// Returns whether the record has expired at the wall-clock time `wall_ms`.
@@ -476,6 +509,39 @@ impl Record {
     /// Returns the length of the value in bytes, or 0 for a tombstone.
     pub fn value_len(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// Identifies and orders the copies of a key: by version, and then by the latest change of the TTL.
+///
+/// Clients see only the [`Version`], which an `Expire` request does not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowVersion {
+    /// The version of the value or tombstone.
+    pub version: Version,
+    /// The record's [`Record::expiry_version`].
+    expiry_version: Timestamp,
+    /// The expiry that was set then, with `u64::MAX` for none. It breaks the tie between two nodes
+    /// that chose the same timestamp. Zero without an expiry version.
+    changed_expiry: Expiry,
+}
+
+impl RowVersion {
+    /// Returns the timestamp of the latest change of either the value or its expiry.
+    pub fn latest_timestamp(self) -> Timestamp {
+        self.version.timestamp.max(self.expiry_version)
+    }
+
+    /// Returns the expiry version and the expiry that it set, if the TTL was changed.
+    fn expiry_change(self) -> Option<(Timestamp, Expiry)> {
+        (self.expiry_version != Timestamp(0)).then_some((self.expiry_version, self.changed_expiry))
+    }
+}
+
+impl From<Version> for RowVersion {
+    /// Returns the lowest row version of `version`, which is that of a record as it was written.
+    fn from(version: Version) -> RowVersion {
+        RowVersion { version, expiry_version: Timestamp(0), changed_expiry: Expiry(0) }
     }
 }
 

@@ -14,10 +14,10 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply, GroupRequest,
     GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Write, WriteAck, WriteReply,
+    ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
 };
 use coterie_core::shard::ForwardRejection;
-use coterie_core::types::{Key, Moment, NodeId, Record};
+use coterie_core::types::{Key, Moment, NodeId};
 use coterie_core::version::merging::is_valid_record;
 use coterie_net::transport::{Inbox, SendError, Transport};
 use futures_util::future::BoxFuture;
@@ -232,12 +232,12 @@ impl CommitListener for Dispatcher {
                 attached.send_write_reply(peer, request, outcome.map(|committed| committed.stored));
             }
             ReplyTo::PeerCrdtUpdate(peer, request) => {
-                attached.reply_to_crdt_update(peer, request, extract_updated_record(outcome))
+                attached.reply_to_crdt_update(peer, request, extract_updated_row(outcome))
             }
             // Sending fails only if the local caller has stopped waiting, for example after a
             // timeout. Ignore that: the client can still read the key to find out whether the
             // update was applied.
-            ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(extract_updated_record(outcome))),
+            ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(extract_updated_row(outcome))),
             // If the caller has stopped waiting, the result is not needed.
             ReplyTo::Waiter(waiter) => drop(waiter.send(outcome.map(drop))),
             ReplyTo::Discard => {}
@@ -606,7 +606,7 @@ impl ClusterComponents {
         &self,
         peer: NodeId,
         request: RequestId,
-        outcome: Result<Record, ReplicaRejection>,
+        outcome: Result<UpdatedRow, ReplicaRejection>,
     ) {
         self.send_reply(peer, Message::CrdtUpdateReply(CrdtUpdateReply { request, outcome }));
     }
@@ -633,11 +633,11 @@ fn validate_key(key: &Key) -> Result<(), RejectReason> {
     if key.0.is_empty() { Err(RejectReason::Rejected(ReplicaRejection::Corrupt)) } else { Ok(()) }
 }
 
-/// Extracts the record written by a CRDT update.
-fn extract_updated_record(
+/// Extracts the result of a CRDT update.
+fn extract_updated_row(
     outcome: Result<CommittedWrite, ReplicaRejection>,
-) -> Result<Record, ReplicaRejection> {
+) -> Result<UpdatedRow, ReplicaRejection> {
     outcome.map(|committed| {
-        committed.record.expect("invariant: a committed CRDT update returns its record")
+        *committed.updated.expect("invariant: a committed CRDT update returns its row")
     })
 }

@@ -120,7 +120,7 @@ impl LocalNode {
     pub(crate) fn write(
         &self,
         row: Row,
-        update: Option<ClientCrdtUpdate>,
+        update: Option<Box<ClientCrdtUpdate>>,
         partition: PartitionId,
         class: TrafficClass,
         time_left: Duration,
@@ -147,7 +147,7 @@ impl LocalNode {
     /// Rejects the row only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
     /// timestamp is accepted, even if it is ahead of the local clock.
     pub(crate) fn advance_clock_past_row(&self, row: &Row) -> Result<(), ReplicaRejection> {
-        let timestamp = row.record.version.timestamp;
+        let timestamp = row.record.latest_timestamp();
         self.clock.observe_remote_timestamp(timestamp);
         match timestamp < Timestamp::MAX_PLAUSIBLE {
             true => Ok(()),
@@ -303,7 +303,7 @@ impl LocalNode {
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
         let stored = match (record, want) {
             (None, _) => None,
-            (Some(record), ReadMode::Version) => Some(RecordOrVersion::Version(record.version)),
+            (Some(record), ReadMode::Version) => Some(RecordOrVersion::Version(record.row_version())),
             (Some(record), ReadMode::Value) => {
                 let tracked = self.admission.values.track_record(record);
                 Some(RecordOrVersion::Record(tracked.map_err(|_| ReplicaRejection::Overloaded)?))

@@ -22,6 +22,8 @@ pub struct Batch {
     pub script_limits: Option<ScriptLimits>,
     /// Whether to report the keys that scripts and `SORT` access, for the audit log.
     pub is_audited: bool,
+    /// The keyspace's default TTL in milliseconds.
+    pub default_ttl_ms: Option<u64>,
 }
 
 /// A part of a batch that has one reply.

@@ -91,6 +91,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
     let script_time_ms = batch.script_limits.map_or(0, |limits| limits.max_time_ms);
     let script_time_ms = script_time_ms.saturating_add(SCRIPT_MARGIN_MS);
     transaction.set_deadline(MAX_UNIT_TIME_MS.max(script_time_ms));
+    transaction.set_default_ttl_ms(batch.default_ttl_ms);
     let mut context = Context {
         transaction,
         script_limits: batch.script_limits,

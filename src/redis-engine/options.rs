@@ -143,7 +143,20 @@ fn parse_expiry(
     expiry.ok_or_else(|| invalid_time_error(command))
 }
 
-pub(crate) fn invalid_time_error(command: &[u8]) -> CommandError {
+/// Parses the time of `EXPIRE` or one of its variants. A TTL counts from `now_ms`.
+///
+/// # Errors
+/// Fails if the time is not an integer, or is too large.
+pub fn parse_expire_time(
+    arguments: &[Argument],
+    unit: TimeUnit,
+    now_ms: u64,
+) -> Result<Expiry, CommandError> {
+    let expiry = unit.to_expiry(parse_integer(&arguments[2])?, now_ms);
+    expiry.ok_or_else(|| invalid_time_error(&arguments[0]))
+}
+
+fn invalid_time_error(command: &[u8]) -> CommandError {
     let command = to_upper(command).to_ascii_lowercase();
     CommandError::invalid(format_args!("invalid expire time in '{command}' command"))
 }

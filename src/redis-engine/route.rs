@@ -2,7 +2,7 @@
 //!
 //! The client's node dispatches commands by matching on these enums, never on command names.
 
-use coterie_core::types::MergeStrategy;
+use coterie_core::kv::error::KeyspaceFeature;
 
 use crate::time_unit::TimeUnit;
 
@@ -95,6 +95,33 @@ pub enum KeyRead {
     IsMember,
     /// Whether the set contains each of the arguments.
     AreMembers,
+    /// The members that match the options of `SSCAN`.
+    ScanMembers,
+    /// Information about the named fields of a record.
+    Hash(HashRead),
+}
+
+/// The information that a read-only command returns about a hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashRead {
+    /// The value of the field that the argument names.
+    Value,
+    /// The values of the fields that the arguments name.
+    SelectedValues,
+    /// Whether the field exists.
+    Exists,
+    /// The length of the field's value.
+    ValueLength,
+    /// The number of fields.
+    Count,
+    /// The names of all fields.
+    Names,
+    /// The values of all fields.
+    Values,
+    /// The names and values of all fields.
+    Entries,
+    /// The fields that match the options of `HSCAN`.
+    Scan,
 }
 
 /// How a command changes a key.
@@ -116,16 +143,41 @@ pub enum KeyWrite {
     AddMembers,
     /// Removes members from a set.
     RemoveMembers,
+    /// Sets fields, and counts the new ones.
+    SetFields,
+    /// Sets fields, and replies `OK`.
+    SetFieldsUncounted,
+    /// Removes fields.
+    RemoveFields,
+    /// Adds to a field.
+    IncrementField,
+    /// Sets the key's expiry time.
+    Expire(TimeUnit),
+    /// Removes the key's expiry time.
+    Persist,
 }
 
 impl QuorumOperation {
-    /// Returns the merge strategy that the keyspace must have, if only one supports the operation.
-    pub fn required_merge(self) -> Option<MergeStrategy> {
-        use KeyWrite::{AddMembers, Decrement, Increment, RemoveMembers};
+    /// Returns the feature of record keyspaces that the operation needs, or `None` if every quorum
+    /// keyspace supports it.
+    pub fn record_feature(self) -> Option<KeyspaceFeature> {
         match self {
-            QuorumOperation::Write(Increment | Decrement) => Some(MergeStrategy::Counter),
-            QuorumOperation::Write(AddMembers | RemoveMembers) => Some(MergeStrategy::Set),
-            _ => None,
+            QuorumOperation::Read(KeyRead::Hash(_)) => Some(KeyspaceFeature::GetFields),
+            QuorumOperation::Read(_) => None,
+            QuorumOperation::Write(write) => match write {
+                KeyWrite::Increment | KeyWrite::Decrement => Some(KeyspaceFeature::Increment),
+                KeyWrite::AddMembers | KeyWrite::RemoveMembers => Some(KeyspaceFeature::UpdateSet),
+                KeyWrite::SetFields
+                | KeyWrite::SetFieldsUncounted
+                | KeyWrite::RemoveFields
+                | KeyWrite::IncrementField => Some(KeyspaceFeature::UpdateFields),
+                KeyWrite::Set
+                | KeyWrite::SetWithTtl(_)
+                | KeyWrite::SetPair
+                | KeyWrite::Delete
+                | KeyWrite::Expire(_)
+                | KeyWrite::Persist => None,
+            },
         }
     }
 }

@@ -17,6 +17,8 @@ pub struct TestDatabase {
     pub script_limits: ScriptLimits,
     /// Whether to report the keys that scripts and `SORT` access, for the audit log.
     pub is_audited: bool,
+    /// The keyspace's default TTL in milliseconds.
+    pub default_ttl_ms: Option<u64>,
 }
 
 /// Splits a command at whitespace. `""` is the empty argument.
@@ -52,7 +54,7 @@ impl TestDatabase {
     /// Panics if the call is aborted.
     pub fn execute(&mut self, units: Vec<Unit>) -> BatchReply {
         let input =
-            Batch { units, script_limits: Some(self.script_limits), is_audited: self.is_audited }
+            Batch { units, script_limits: Some(self.script_limits), is_audited: self.is_audited, default_ttl_ms: self.default_ttl_ms }
                 .encode();
         let output = self.shard.transact(|transaction| RedisProcedure.execute(&input, transaction));
         let output = output.expect("the call should not be aborted");

@@ -10,7 +10,7 @@ use crate::command::{Blocked, Publication, ScriptLimits};
 use crate::reply::RespValue;
 use crate::report::{CommandReport, Failure, UnitReport};
 
-const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 3 };
+const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 4 };
 const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
@@ -30,10 +30,12 @@ impl Batch {
         units: &[Unit],
         script_limits: Option<ScriptLimits>,
         is_audited: bool,
+        default_ttl_ms: Option<u64>,
     ) -> Bytes {
         BATCH_FORMAT.encode_with(&|writer| {
             script_limits.write(writer);
             is_audited.write(writer);
+            default_ttl_ms.write(writer);
             writer.write_list(units);
         })
     }
@@ -55,6 +57,7 @@ impl Batch {
         BATCH_FORMAT.read_version(&mut reader)?;
         let _script_limits = Option::<ScriptLimits>::read(&mut reader, field)?;
         let _is_audited = bool::read(&mut reader, field)?;
+        let _default_ttl_ms = Option::<u64>::read(&mut reader, field)?;
         let mut argument_count: usize = 0;
         for _ in 0..reader.read_length(field)? {
             // The tag of `Unit::Command` is 0.
@@ -87,7 +90,7 @@ impl BatchReply {
 }
 
 codec_structs! {
-    Batch { script_limits, is_audited, units }
+    Batch { script_limits, is_audited, default_ttl_ms, units }
     ScriptLimits { max_time_ms, max_memory_bytes }
     WatchedKey { key, existed, revision }
 
@@ -146,7 +149,7 @@ mod tests {
         let watched = vec![WatchedKey { key: "k".into(), existed: true, revision: Revision(7) }];
         let transaction = Unit::Transaction { watched, commands: vec![command.clone()] };
         let units = vec![Unit::Command(command), transaction];
-        Batch { units, script_limits: Some(ScriptLimits::default()), is_audited: true }
+        Batch { units, script_limits: Some(ScriptLimits::default()), is_audited: true, default_ttl_ms: Some(5) }
     }
 
     fn example_reply() -> BatchReply {
@@ -183,7 +186,7 @@ mod tests {
     #[test]
     fn borrowed_units_are_encoded_like_a_batch() {
         let batch = example_batch();
-        assert_eq!(Batch::encode_units(&batch.units, batch.script_limits, true), batch.encode());
+        assert_eq!(Batch::encode_units(&batch.units, batch.script_limits, true, Some(5)), batch.encode());
     }
 
     #[test]

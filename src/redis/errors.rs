@@ -70,7 +70,11 @@ pub(crate) fn error_reply(error: RequestError) -> RespValue {
         ),
         RequestError::NotAvailable {
             feature:
-                KeyspaceFeature::StrongOnly(_) | KeyspaceFeature::Increment | KeyspaceFeature::UpdateSet,
+                KeyspaceFeature::StrongOnly(_)
+                | KeyspaceFeature::Increment
+                | KeyspaceFeature::UpdateSet
+                | KeyspaceFeature::UpdateFields
+                | KeyspaceFeature::GetFields,
             ..
         } => format!("ERR {error}, or select a database that --redis-databases does not map"),
         // The command may have taken effect, so use the generic `ERR` prefix. A prefix such as

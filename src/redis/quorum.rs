@@ -4,34 +4,42 @@
 //! map to a single-key request, and multi-key commands that map to one such request per key.
 //! Commands for the same partition run in order.
 //!
+//! In a record keyspace, a string is a bare value or counter, a set is a bare set, and a hash has
+//! named fields.
+//!
 //! The command table maps each command to a request, and the engine parses the command's arguments.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice::Chunks;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{IntegerBounds, Operation, Reply, RequestError};
+use coterie_core::shard::ValueError;
 use coterie_core::shard::command::SetUpdate;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::value::decode_set_elements;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Expiry, MergeStrategy};
+use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
 use coterie_node::config::PipelineOrder;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::requests::ResolvedKeyspace;
-use coterie_redis_engine::arguments::{substring, to_key, to_value};
+use coterie_redis_engine::arguments::{parse_integer, substring, to_key, to_value};
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::{Argument, CommandError};
 use coterie_redis_engine::options::{
-    StringWrite, key_groups, parse_decrement, parse_increment, parse_offsets,
+    StringWrite, key_groups, parse_decrement, parse_expire_time, parse_increment, parse_offsets,
 };
 use coterie_redis_engine::reply::{OK, RespValue};
-use coterie_redis_engine::route::{KeyRead, KeyWrite, QuorumOperation};
+use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
+use coterie_redis_engine::scan::{ScanTarget, parse_cursor};
 use coterie_redis_engine::table;
 
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
+use crate::scan::{inline_type_name, scan_entries};
 
 /// Maximum number of requests that one connection has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 128;
@@ -109,6 +117,19 @@ fn not_available(database: &Database<'_>, feature: KeyspaceFeature) -> RespValue
     ))
 }
 
+fn is_record_keyspace(database: &Database<'_>) -> bool {
+    database.layout.id.merge_strategy() == MergeStrategy::Record
+}
+
+/// Rejects a command that needs a record keyspace in any other keyspace.
+fn check_merge_strategy(database: &Database<'_>, command: &KeyCommand<'_>) -> Result<(), RespValue> {
+    let missing = command.operation.record_feature().filter(|_| !is_record_keyspace(database));
+    let Some(feature) = missing else { return Ok(()) };
+    let error = not_available(database, feature);
+    database.recorder().reject_command(command.arguments, &error);
+    Err(error)
+}
+
 /// Parses the command in `unit`. Fails if quorum keyspaces do not support it.
 fn parse_unit<'a>(database: &Database<'_>, unit: &'a Unit) -> Result<ParsedCommand<'a>, RespValue> {
     let Unit::Command(arguments) = unit else { return Err(unsupported(database, "a transaction")) };
@@ -182,6 +203,9 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
     // read needs no such check, because it has no effect.
     let operations = match command.operation {
         QuorumOperation::Read(_) => Vec::new(),
+        QuorumOperation::Write(KeyWrite::Delete) if is_record_keyspace(database) => {
+            vec![Operation::Delete]
+        }
         QuorumOperation::Write(KeyWrite::Delete) => {
             vec![Operation::Get { one: false }, Operation::Delete]
         }
@@ -214,9 +238,13 @@ async fn execute_read(
     command: &KeyCommand<'_>,
     read: KeyRead,
 ) -> Result<RespValue, RespValue> {
-    let get = Operation::Get { one: true };
+    check_merge_strategy(database, command)?;
+    // Siblings share their existence, type and expiry.
+    let one = !matches!(read, KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_));
+    let get = Operation::Get { one };
     let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
-    Ok(database.client.replies.admit(read_reply(database, command, read, current)?, true))
+    let reply = read_reply(database, command, read, current).await?;
+    Ok(database.client.replies.admit(reply, true))
 }
 
 async fn execute_write(
@@ -226,71 +254,107 @@ async fn execute_write(
 ) -> Result<RespValue, RespValue> {
     let request = build_write(database, command, write)
         .inspect_err(|error| database.recorder().reject_command(command.arguments, error))?;
-    // `DEL`, `SADD` and `SREM` read first, because they reply with the number of their changes.
-    let mut change_count = None;
-    if matches!(write, KeyWrite::Delete | KeyWrite::AddMembers | KeyWrite::RemoveMembers) {
-        let get = Operation::Get { one: write != KeyWrite::Delete };
+    check_merge_strategy(database, command)?;
+    // Read first if the reply needs something that the write does not report: whether the key had a
+    // TTL, or whether a deleted key existed. Only record keyspaces report the latter.
+    let counts_delete =
+        matches!((write, &request), (KeyWrite::Delete | KeyWrite::Expire(_), Operation::Delete));
+    let mut deletes_value = false;
+    if write == KeyWrite::Persist || (counts_delete && !is_record_keyspace(database)) {
+        let get = Operation::Get { one: false };
         let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
-        change_count = Some(match &request {
-            Operation::UpdateSet(SetUpdate { add, remove, .. }) => {
-                let members = set_members(&current)?;
-                add.difference(&members).count() + remove.intersection(&members).count()
-            }
-            _ => usize::from(current.value.is_some()),
-        });
+        if write == KeyWrite::Persist && current.receipt.expires_at.is_none() {
+            return Ok(RespValue::Integer(0));
+        }
+        deletes_value = counts_delete && current.value.is_some();
     }
-    let count = database.request(to_key(command.key), request).await.map_err(error_reply)?.count;
+    let result = database.request(to_key(command.key), request).await;
+    let reply = result.map_err(|error| write_error_reply(write, error))?;
+    let results = reply.field_results.iter();
     Ok(match write {
-        KeyWrite::Increment | KeyWrite::Decrement => RespValue::Integer(count),
-        _ => change_count.map_or(OK, RespValue::count),
+        KeyWrite::Set | KeyWrite::SetWithTtl(_) | KeyWrite::SetPair => OK,
+        KeyWrite::SetFieldsUncounted => OK,
+        KeyWrite::Delete | KeyWrite::Expire(_) | KeyWrite::Persist => {
+            RespValue::count(deletes_value || reply.existed)
+        }
+        KeyWrite::Increment | KeyWrite::Decrement => RespValue::Integer(reply.count),
+        KeyWrite::IncrementField => RespValue::Integer(results.map(|result| result.count).sum()),
+        KeyWrite::AddMembers | KeyWrite::RemoveMembers => {
+            RespValue::Integer(results.map(|result| i64::from(result.changed)).sum())
+        }
+        KeyWrite::SetFields => RespValue::count(results.filter(|result| !result.existed).count()),
+        KeyWrite::RemoveFields => RespValue::count(results.filter(|result| result.existed).count()),
     })
+}
+
+fn write_error_reply(write: KeyWrite, error: RequestError) -> RespValue {
+    match error {
+        RequestError::WrongValue {
+            problem: ValueError::NotAnInteger | ValueError::IsCollection, ..
+        } if write == KeyWrite::IncrementField => RespValue::error("ERR hash value is not an integer"),
+        error => error_reply(error),
+    }
 }
 
 /// Builds the write request for one key of a command.
 fn build_write(
     database: &Database<'_>,
-    &KeyCommand { operation, arguments, rest, .. }: &KeyCommand<'_>,
+    &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
     write: KeyWrite,
 ) -> Result<Operation, RespValue> {
-    let merge = database.layout.id.merge_strategy();
-    let require_merge = |feature| match operation.required_merge() {
-        Some(required) if required != merge => Err(not_available(database, feature)),
-        _ => Ok(()),
-    };
-    let increment = |by| {
-        let request = Operation::Increment { by, bounds: IntegerBounds::NONE };
-        require_merge(KeyspaceFeature::Increment).map(|()| request)
-    };
+    let increment = |by| Operation::Increment { by, bounds: IntegerBounds::NONE, ttl: None };
+    let update_set = |update| Operation::UpdateSet { update, ttl: None };
+    let update = |operations| Operation::Update { operations, ttl: None };
+    let on_field = |name: &Argument, action| FieldOperation { field: to_value(name), action };
     let members = || -> Result<BTreeSet<Bytes>, RespValue> {
-        require_merge(KeyspaceFeature::UpdateSet)?;
         if rest.iter().any(|member| str::from_utf8(member).is_err()) {
-            return Err(RespValue::error("ERR set members must be valid UTF-8 in a set keyspace"));
+            let message = "ERR set members must be valid UTF-8 in a record keyspace";
+            return Err(RespValue::error(message));
         }
         Ok(rest.iter().map(to_value).collect())
     };
-    match write {
+    Ok(match write {
         // Most writes have no options, and need not read the clock.
         KeyWrite::Set if rest.len() > 1 => {
             let now_ms = now_ms(database);
-            build_put(database, StringWrite::parse_set(arguments, now_ms)?, now_ms)
+            build_put(database, StringWrite::parse_set(arguments, now_ms)?, now_ms)?
         }
         KeyWrite::SetWithTtl(unit) => {
             let now_ms = now_ms(database);
-            build_put(database, StringWrite::parse_setex(arguments, unit, now_ms)?, now_ms)
+            build_put(database, StringWrite::parse_setex(arguments, unit, now_ms)?, now_ms)?
         }
-        KeyWrite::Set | KeyWrite::SetPair => {
-            Ok(Operation::Put { value: to_value(&rest[0]), ttl: None })
-        }
-        KeyWrite::Delete => Ok(Operation::Delete),
+        KeyWrite::Set | KeyWrite::SetPair => Operation::Put { value: to_value(&rest[0]), ttl: None },
+        KeyWrite::Delete => Operation::Delete,
         KeyWrite::Increment => increment(parse_increment(arguments)?),
         KeyWrite::Decrement => increment(parse_decrement(arguments)?),
-        KeyWrite::AddMembers => {
-            Ok(Operation::UpdateSet(SetUpdate { add: members()?, ..SetUpdate::default() }))
-        }
+        KeyWrite::AddMembers => update_set(SetUpdate { add: members()?, ..SetUpdate::default() }),
         KeyWrite::RemoveMembers => {
-            Ok(Operation::UpdateSet(SetUpdate { remove: members()?, ..SetUpdate::default() }))
+            update_set(SetUpdate { remove: members()?, ..SetUpdate::default() })
         }
-    }
+        KeyWrite::SetFields | KeyWrite::SetFieldsUncounted => {
+            let (pairs, []) = rest.as_chunks::<2>() else {
+                return Err(CommandError::WrongArity(table::resolve(arguments)?.name).into());
+            };
+            let operations =
+                pairs.iter().map(|[name, value]| on_field(name, FieldAction::Set(to_value(value))));
+            update(operations.collect())
+        }
+        KeyWrite::RemoveFields => {
+            update(rest.iter().map(|name| on_field(name, FieldAction::Remove)).collect())
+        }
+        KeyWrite::IncrementField => {
+            update(vec![on_field(&rest[0], FieldAction::Increment(parse_integer(&rest[1])?))])
+        }
+        KeyWrite::Expire(_) if rest.len() > 1 => {
+            return Err(unsupported(database, "EXPIRE with NX, XX, GT or LT"));
+        }
+        KeyWrite::Expire(unit) => {
+            let now_ms = now_ms(database);
+            let expiry = parse_expire_time(arguments, unit, now_ms)?;
+            ttl_until(expiry, now_ms).map_or(Operation::Delete, Operation::Expire)
+        }
+        KeyWrite::Persist => Operation::Expire(Ttl::Never),
+    })
 }
 
 /// Returns the request that writes a string. `now_ms` is the time at which `write` was parsed.
@@ -302,12 +366,17 @@ fn build_put(
     if write.reads_key() {
         return Err(unsupported(database, "SET with NX, XX, GET or KEEPTTL"));
     }
-    let ttl = write.expires_at.map(|Expiry(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
-    // An expiry time in the past deletes the key. The other kinds of keyspace reject any TTL.
-    if ttl == Some(Duration::ZERO) && database.layout.id.merge_strategy() == MergeStrategy::Lww {
-        return Ok(Operation::Delete);
-    }
-    Ok(Operation::Put { value: to_value(write.value), ttl })
+    let put = |ttl| Operation::Put { value: to_value(write.value), ttl };
+    Ok(match write.expires_at {
+        None => put(None),
+        Some(expiry) => ttl_until(expiry, now_ms).map_or(Operation::Delete, |ttl| put(Some(ttl))),
+    })
+}
+
+/// Returns the TTL that ends at an expiry time, or `None` if that time has passed. The command then
+/// deletes the key.
+fn ttl_until(Expiry(expiry_ms): Expiry, now_ms: u64) -> Option<Ttl> {
+    (expiry_ms > now_ms).then(|| Ttl::After(Duration::from_millis(expiry_ms - now_ms)))
 }
 
 fn now_ms(database: &Database<'_>) -> u64 {
@@ -315,32 +384,28 @@ fn now_ms(database: &Database<'_>) -> u64 {
 }
 
 /// Returns the reply of a read-only command, given the current state of its key.
-fn read_reply(
+async fn read_reply(
     database: &Database<'_>,
     &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
     read: KeyRead,
     current: Reply,
-) -> Result<RespValue, CommandError> {
+) -> Result<RespValue, RespValue> {
     let exists = current.value.is_some();
-    let is_set = exists && current.kind == ValueKind::InlineSet;
-    let string =
-        |value: Option<Bytes>| if is_set { Err(CommandError::WrongType) } else { Ok(value) };
+    let string = || value_of_kind(&current, ValueKind::String).map(|value| value.cloned());
     Ok(match read {
         KeyRead::Exists => RespValue::Integer(exists.into()),
         KeyRead::Type if !exists => RespValue::simple("none"),
-        KeyRead::Type => RespValue::simple(if is_set { "set" } else { "string" }),
+        KeyRead::Type => RespValue::simple(inline_type_name(current.kind)),
         KeyRead::Expiry(_) if !exists => RespValue::Integer(-2),
         KeyRead::Expiry(unit) => {
             RespValue::Integer(unit.report(current.receipt.expires_at, now_ms(database)))
         }
-        KeyRead::String => RespValue::bulk_or_null(string(current.value)?),
-        KeyRead::StringElement => {
-            RespValue::bulk_or_null(string(current.value).unwrap_or_default())
-        }
-        KeyRead::Length => RespValue::count(string(current.value)?.map_or(0, |value| value.len())),
+        KeyRead::String => RespValue::bulk_or_null(string()?),
+        KeyRead::StringElement => RespValue::bulk_or_null(string().unwrap_or_default()),
+        KeyRead::Length => RespValue::count(string()?.map_or(0, |value| value.len())),
         KeyRead::Substring => {
             let [first, last] = parse_offsets(arguments)?;
-            RespValue::Bulk(substring(&string(current.value)?.unwrap_or_default(), first, last))
+            RespValue::Bulk(substring(&string()?.unwrap_or_default(), first, last))
         }
         KeyRead::Members => {
             RespValue::Set(set_members(&current)?.into_iter().map(RespValue::Bulk).collect())
@@ -352,15 +417,67 @@ fn read_reply(
             let replies = rest.iter().map(|member| RespValue::count(members.contains(&**member)));
             RespValue::Array(replies.collect())
         }
+        KeyRead::ScanMembers => {
+            parse_cursor(&rest[0])?;
+            let entries = set_members(&current)?.into_iter().map(|member| (member, None)).collect();
+            Box::pin(scan_entries(entries, &rest[1..], ScanTarget::Members)).await?
+        }
+        KeyRead::Hash(read) => Box::pin(hash_reply(read, rest, &current)).await?,
     })
 }
 
-fn set_members(current: &Reply) -> Result<BTreeSet<Bytes>, CommandError> {
-    match &current.value {
-        None => Ok(BTreeSet::new()),
-        Some(array) if current.kind == ValueKind::InlineSet => {
-            Ok(decode_set_elements(array).map(|member| member.into_owned().into()).collect())
+/// Returns the reply of a command that reads a hash. `rest` are the arguments after the key.
+async fn hash_reply(
+    read: HashRead,
+    rest: &[Argument],
+    current: &Reply,
+) -> Result<RespValue, RespValue> {
+    let fields = hash_fields(current)?;
+    let value_of = |name: &Argument| fields.get(&**name).map(FieldValue::to_bytes);
+    Ok(match read {
+        HashRead::Value => RespValue::bulk_or_null(value_of(&rest[0])),
+        HashRead::SelectedValues => {
+            // Convert each field once, so that repeating a name does not multiply the memory.
+            let mut values = BTreeMap::new();
+            let replies = rest.iter().map(|name| {
+                RespValue::bulk_or_null(values.entry(name).or_insert_with(|| value_of(name)).clone())
+            });
+            RespValue::Array(replies.collect())
         }
-        Some(_) => Err(CommandError::WrongType),
+        HashRead::Exists => RespValue::count(fields.contains_key(&*rest[0])),
+        HashRead::ValueLength => RespValue::count(value_of(&rest[0]).map_or(0, |value| value.len())),
+        HashRead::Count => RespValue::count(fields.len()),
+        HashRead::Names => RespValue::Array(fields.keys().cloned().map(RespValue::Bulk).collect()),
+        HashRead::Values => {
+            RespValue::Array(fields.values().map(|value| RespValue::Bulk(value.to_bytes())).collect())
+        }
+        HashRead::Entries => {
+            let parts = fields.iter().flat_map(|(name, value)| [name.clone(), value.to_bytes()]);
+            RespValue::Map(parts.map(RespValue::Bulk).collect())
+        }
+        HashRead::Scan => {
+            parse_cursor(&rest[0])?;
+            let entries: Vec<_> =
+                fields.iter().map(|(name, value)| (name.clone(), Some(value.to_bytes()))).collect();
+            scan_entries(entries, &rest[1..], ScanTarget::Hash).await?
+        }
+    })
+}
+
+/// Returns the value that was read, or `None` if the key is missing. Fails if it has another kind.
+fn value_of_kind(current: &Reply, kind: ValueKind) -> Result<Option<&Bytes>, CommandError> {
+    match &current.value {
+        Some(_) if current.kind != kind => Err(CommandError::WrongType),
+        value => Ok(value.as_ref()),
     }
+}
+
+fn set_members(current: &Reply) -> Result<BTreeSet<Bytes>, CommandError> {
+    let Some(array) = value_of_kind(current, ValueKind::InlineSet)? else { return Ok(BTreeSet::new()) };
+    Ok(decode_set_elements(array).map(|member| member.into_owned().into()).collect())
+}
+
+fn hash_fields(current: &Reply) -> Result<Fields, CommandError> {
+    let Some(encoded) = value_of_kind(current, ValueKind::Fields)? else { return Ok(Fields::new()) };
+    decode_fields(encoded.clone()).ok_or_else(|| CommandError::invalid("the record is malformed"))
 }

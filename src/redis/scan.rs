@@ -45,23 +45,52 @@ impl<'a> KeyPattern<'a> {
         Ok(KeyPattern { prefix, rest })
     }
 
-    /// Returns the keys of the matching rows. Yields to other tasks periodically.
+    /// Returns the keys of the matching rows.
     async fn select(&self, rows: &[ListedRow]) -> Vec<RespValue> {
         let mut keys = Vec::new();
         let mut steps = 0;
         for row in rows {
-            let Some(rest) = row.key.0.strip_prefix(self.prefix) else { continue };
-            if glob_match(self.rest, rest) {
+            if self.matches(row.key.as_bytes(), &mut steps).await {
                 keys.push(RespValue::Bulk(row.key.to_bytes()));
-            }
-            steps += self.rest.len() * rest.len();
-            if steps > MAX_MATCH_STEPS_WITHOUT_YIELD {
-                steps = 0;
-                tokio::task::yield_now().await;
             }
         }
         keys
     }
+
+    /// Returns whether `name` matches. `steps` counts the comparisons since the last yield.
+    async fn matches(&self, name: &[u8], steps: &mut usize) -> bool {
+        let Some(rest) = name.strip_prefix(self.prefix) else { return false };
+        *steps += self.rest.len() * rest.len();
+        if *steps > MAX_MATCH_STEPS_WITHOUT_YIELD {
+            *steps = 0;
+            tokio::task::yield_now().await;
+        }
+        glob_match(self.rest, rest)
+    }
+}
+
+/// Returns the reply of `HSCAN` or `SSCAN` in a quorum keyspace. `entries` are the fields with their
+/// values, or the members. They have all been read, so they form a single page.
+pub(crate) async fn scan_entries(
+    entries: Vec<(Bytes, Option<Bytes>)>,
+    options: &[Argument],
+    target: ScanTarget,
+) -> Result<RespValue, RespValue> {
+    // Redis ignores the options if the key is missing.
+    if entries.is_empty() {
+        return Ok(scan_reply(0, Vec::new()));
+    }
+    let options = ScanOptions::parse(options, target)?;
+    let pattern = options.pattern.as_deref().map_or(Ok(KeyPattern::ALL), KeyPattern::parse)?;
+    let mut items = Vec::new();
+    let mut steps = 0;
+    for (name, value) in entries {
+        if pattern.matches(&name, &mut steps).await {
+            items.push(RespValue::Bulk(name));
+            items.extend(value.filter(|_| options.has_values).map(RespValue::Bulk));
+        }
+    }
+    Ok(scan_reply(0, items))
 }
 
 /// Iterates over the pages of a listing, for at most `--max-request-timeout`.
@@ -167,8 +196,16 @@ async fn find_cursor_key(
 fn type_name(row: &ListedRow) -> &'static str {
     match &row.collection {
         Some(collection) => collection.collection_type.name(),
-        None if row.kind == ValueKind::InlineSet => "set",
-        None => "string",
+        None => inline_type_name(row.kind),
+    }
+}
+
+/// Returns the Redis type of a value that is not the header of a collection.
+pub(crate) fn inline_type_name(kind: ValueKind) -> &'static str {
+    match kind {
+        ValueKind::InlineSet => "set",
+        ValueKind::Fields => "hash",
+        ValueKind::String | ValueKind::Collection => "string",
     }
 }
 

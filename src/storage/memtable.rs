@@ -79,7 +79,8 @@ impl Memtable {
     /// timestamps stored there.
     ///
     /// A timestamp equal to `floor` is not enough. Versions with equal timestamps are ordered by
-    /// incarnation, so the record that was stored earlier could still win.
+    /// incarnation, so the record that was stored earlier could still win. Expiry versions
+    /// are ignored here and in `floor`, because they only order the copies of one version.
     pub(crate) fn supersedes_older_data(&self, record: &Record) -> bool {
         record.version.timestamp > self.floor
     }

@@ -4,10 +4,11 @@
 //! |---|---|
 //! | 1 | format: 1, or 2 for a record with an expiry |
 //! | 4 | CRC32C of the format, the key and all following bytes, big-endian |
-//! | 1 | flags: bit 0 marks a tombstone |
+//! | 1 | flags: bit 0 marks a tombstone, and bit 1 a value with an expiry version |
 //! | 8 | timestamp, big-endian |
 //! | 8 | incarnation, big-endian |
 //! | 8 | format 2 only: expiry in Unix milliseconds, big-endian |
+//! | 8 | flag bit 1 only: expiry version, big-endian |
 //! | rest | value, empty for a tombstone |
 //!
 //! The checksum covers the key, although the key is stored separately, in order to detect an engine
@@ -50,7 +51,7 @@ pub enum CorruptRecord {
         /// The CRC32C computed from the key and the bytes that were read.
         computed: u32,
     },
-    /// The checksum is valid, but a flag other than the tombstone bit is set.
+    /// The checksum is valid, but the flags are not.
     #[error(
         "record has unknown flags {found:#04x} in its header; it is corrupt or was written by a \
          newer version"
@@ -66,14 +67,20 @@ pub fn encode(key: &Key, record: &Record) -> Bytes {
     let format = record.expires_at.map_or(FORMAT_NO_EXPIRY, |_| FORMAT_EXPIRING);
     // With the exact capacity, converting the vector to `Bytes` needs no second allocation.
     let expiry_bytes = record.expires_at.map_or(0, |_| EXPIRY_BYTES);
-    let mut stored = Vec::with_capacity(HEADER_BYTES + expiry_bytes + record.value_len());
+    let version_bytes = if record.has_expiry_version() { EXPIRY_VERSION_BYTES } else { 0 };
+    let mut stored =
+        Vec::with_capacity(HEADER_BYTES + expiry_bytes + version_bytes + record.value_len());
     stored.push(format);
     stored.extend_from_slice(&[0; 4]);
-    stored.push(if record.value.is_none() { TOMBSTONE } else { 0 });
+    let tombstone_flag = if record.value.is_none() { TOMBSTONE } else { 0 };
+    stored.push(tombstone_flag | if record.has_expiry_version() { EXPIRY_VERSION } else { 0 });
     stored.extend_from_slice(&record.version.timestamp.0.to_be_bytes());
     stored.extend_from_slice(&record.version.incarnation.0.to_be_bytes());
     if let Some(Expiry(expiry)) = record.expires_at {
         stored.extend_from_slice(&expiry.to_be_bytes());
+    }
+    if record.has_expiry_version() {
+        stored.extend_from_slice(&record.expiry_version.0.to_be_bytes());
     }
     stored.extend_from_slice(record.value.as_deref().unwrap_or_default());
     let checksum = checksum(format, key, &stored[BODY_OFFSET..]);
@@ -107,24 +114,29 @@ pub fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     let flags = rest.get_u8();
     let timestamp = Timestamp(rest.get_u64());
     let version = Version { timestamp, incarnation: Incarnation(rest.get_u64()) };
-    let expiry = (format == FORMAT_EXPIRING).then(|| rest.try_get_u64()).transpose();
-    let expiry = expiry.map_err(|_| CorruptRecord::TooShort { found: bytes.len() })?;
-    let value = match flags {
-        0 => Some(rest),
-        TOMBSTONE => None,
-        found => return Err(CorruptRecord::UnknownFlags { found }),
+    if flags & !(TOMBSTONE | EXPIRY_VERSION) != 0 {
+        return Err(CorruptRecord::UnknownFlags { found: flags });
+    }
+    let mut read_field = |is_present: bool| {
+        let field = is_present.then(|| rest.try_get_u64()).transpose();
+        field.map_err(|_| CorruptRecord::TooShort { found: bytes.len() })
     };
-    Ok(Record { version, value, expires_at: expiry.map(Expiry) })
+    let expires_at = read_field(format == FORMAT_EXPIRING)?.map(Expiry);
+    let expiry_version = Timestamp(read_field(flags & EXPIRY_VERSION != 0)?.unwrap_or(0));
+    let value = (flags & TOMBSTONE == 0).then_some(rest);
+    Ok(Record { version, value, expires_at, expiry_version })
 }
 
 const FORMAT_NO_EXPIRY: u8 = 1;
 const FORMAT_EXPIRING: u8 = 2;
 pub(super) const FORMAT_ENCRYPTED: u8 = 3;
 const TOMBSTONE: u8 = 1;
+const EXPIRY_VERSION: u8 = 2;
 /// The offset of the flags, which is the first byte after the checksum.
 const BODY_OFFSET: usize = 5;
 const HEADER_BYTES: usize = 22;
 const EXPIRY_BYTES: usize = 8;
+const EXPIRY_VERSION_BYTES: usize = 8;
 
 /// Computes a record's checksum over its key and the bytes after the checksum field. The format
 /// byte seeds the CRC, so the checksum covers it too.
@@ -145,8 +157,10 @@ mod tests {
         Record::new(version, value.map(Bytes::copy_from_slice))
     }
 
-    fn sample_records() -> [Record; 6] {
+    fn sample_records() -> [Record; 8] {
         [
+            new_record(1, 2, Some(b"value")).with_changed_expiry(Some(Expiry(77)), Timestamp(3)),
+            new_record(1, 2, Some(b"")).with_changed_expiry(None, Timestamp(3)),
             new_record(1, 2, Some(b"value")).with_expiry(Some(Expiry(77))),
             new_record(1, 2, Some(b"")).with_expiry(Some(Expiry(u64::MAX))),
             new_record(1, 2, Some(b"value")),
@@ -224,9 +238,11 @@ mod tests {
             incarnation in any::<u64>(),
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..200)),
             expiry in proptest::option::of(any::<u64>().prop_map(Expiry)),
+            expiry_version in prop_oneof![Just(0), any::<u64>()].prop_map(Timestamp),
         ) {
             let key = Key::from(Bytes::from(key));
-            let record = new_record(timestamp, incarnation, value.as_deref()).with_expiry(expiry);
+            let record = new_record(timestamp, incarnation, value.as_deref())
+                .with_changed_expiry(expiry, expiry_version);
             prop_assert_eq!(decode(&key, &encode(&key, &record)), Ok(record));
         }
     }

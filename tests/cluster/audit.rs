@@ -72,7 +72,7 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
     let node = &mut cluster.nodes[0];
     let run = |command: &str| run_coterie_cli(node, &command.split(' ').collect::<Vec<_>>()).0;
     assert_eq!(run("keyspace create s --mode strong"), 0);
-    assert_eq!(run("keyspace create c --merge counter"), 0);
+    assert_eq!(run("keyspace create c --merge record"), 0);
     wait_until("the strong keyspace serves", WAIT_TIMEOUT, || match run("put -k s cas v") {
         0 => Ok(()),
         code => Err(code),

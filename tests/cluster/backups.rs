@@ -45,11 +45,12 @@ fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<S
 
 /// One test keyspace of each kind. Each entry has the keyspace name, its options for `keyspace
 /// create`, and whether a restore preserves its row versions.
-const TEST_KEYSPACES: [(&str, &str, bool); 5] = [
+const TEST_KEYSPACES: [(&str, &str, bool); 6] = [
     ("plain", "", true),
     ("drafts", "--merge siblings", true),
-    ("hits", "--merge counter", true),
-    ("tags", "--merge set", true),
+    ("hits", "--merge record", true),
+    ("tags", "--merge record", true),
+    ("profiles", "--merge record", true),
     ("accounts", "--mode strong", false),
 ];
 
@@ -67,6 +68,10 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
                 "tags" => drop(run_expecting_success(
                     node,
                     &format!("update-set {key} -a x -a {key} -k tags"),
+                )),
+                "profiles" => drop(run_expecting_success(
+                    node,
+                    &format!("update {key} --set name=Ada --incr n=2 --add tags={key} -k profiles"),
                 )),
                 _ => wait_until("a key is written", WAIT_TIMEOUT, || {
                     let reply = node.put(&path, &format!("value {number}"));
@@ -102,6 +107,11 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
     let cluster = Cluster::start_with(3, &["--partitions=32"]);
     let [node, other, coordinator] = [0, 1, 2].map(|number| &cluster.nodes[number]);
     create_and_fill_keyspaces(node);
+    // A restore must keep changed TTLs, and must not apply the default TTL to the other keys.
+    for (keyspace, ..) in TEST_KEYSPACES {
+        run_expecting_success(node, &format!("expire k2 10d -k {keyspace}"));
+    }
+    run_expecting_success(node, "keyspace alter profiles --default-ttl 30d");
     let destination = cluster.root.path().join("backups");
     fs::create_dir(&destination).expect("a directory");
     let path = destination.display().to_string();
@@ -142,6 +152,14 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
         let expected = export_rows(node, keyspace, with_versions);
         assert_eq!(expected.len(), 29, "{keyspace}");
         assert_eq!(export_rows(restored, keyspace, with_versions), expected, "{keyspace}");
+    }
+    // The default TTL is restored too, so a new key expires.
+    run_expecting_success(restored, "update new --set name=Grace -k profiles");
+    for row in export_rows(restored, "profiles", true) {
+        let row: Value = serde_json::from_str(&row).expect("JSON");
+        let expires = row["key"] == "k2" || row["key"] == "new";
+        assert_eq!(row["expires_at_ms"].is_u64(), expires, "{row}");
+        assert!(row["fields"]["name"].is_string(), "{row}");
     }
     let default = export_rows(restored, "default", true);
     assert!(
@@ -367,8 +385,6 @@ fn import_is_idempotent() {
         let copied = export_rows(node, &format!("{keyspace}-2"), false);
         assert_eq!(copied, export_rows(node, keyspace, false), "{keyspace}");
     }
-    let (code, _, error) = cli_user.try_run("import -k hits", r#"{"key":"k","value":"many"}"#);
-    assert!(code == 2 && error.contains("\"k\" is not an integer"), "{code}: {error}");
     let keys = run_expecting_success(node, "scan -k plain --keys-only --output json");
     let (code, _, error) = cli_user.try_run("import -k plain", &keys);
     assert!(code == 2 && error.contains("line 1: missing field `value`"), "{code}: {error}");

@@ -47,11 +47,13 @@ fn bulk_commands_back_off_under_a_rate_limit() {
     run_ok(node, "keyspace create limited --limit-operations 200", "");
     assert_eq!(run_ok(node, "import -k limited", &rows(0..500, "v")), "imported 500 keys\n");
 
-    // Retried increments must be counted exactly once.
-    run_ok(node, "keyspace create hits --merge counter --limit-operations 100", "");
-    run_ok(node, "import -k hits", &rows(0..100, "7"));
+    // Retried counters must be counted exactly once.
+    run_ok(node, "keyspace create hits --merge record --limit-operations 100", "");
+    let counter = |number| json!({ "key": format!("k{number}"), "fields": { "n": 7 } }).to_string();
+    run_ok(node, "import -k hits", &(0..100).map(counter).collect::<Vec<_>>().join("\n"));
     let counters = run_ok(node, "scan -k hits", "");
-    assert_eq!(counters.lines().filter(|line| line.ends_with("\t7")).count(), 100, "{counters}");
+    let exact = counters.lines().filter(|line| line.ends_with("\t{\"n\":7}"));
+    assert_eq!(exact.count(), 100, "{counters}");
 
     run_ok(node, "keyspace create preloaded --limit-operations 200", "");
     run_ok(node, "bench -k preloaded --preload --keys 400 --operations 0 --warmup 0s", "");
@@ -112,6 +114,8 @@ fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
 
     check_interrupted_import(node);
     check_sets_and_expiry_times(node);
+    check_records(node);
+    check_default_ttl_is_not_applied(node);
 
     for command in ["scan", "delete-range --all"] {
         let (code, _, err) = run(node, &format!("{command} --cursor 00"), "");
@@ -121,23 +125,17 @@ fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
 
 /// Checks that an import never silently loses the type or the expiry time of a row.
 fn check_sets_and_expiry_times(node: &NodeProcess) {
-    run_ok(node, "keyspace create hits --merge counter", "");
-    run_ok(node, "keyspace create tags --merge set", "");
+    run_ok(node, "keyspace create tags --merge record", "");
     run_ok(node, "keyspace create firm --mode strong --shards 1", "");
     let expiring = |value: &str, expires_at_ms: u64| {
         format!("{}\n", json!({ "key": "e", "value": value, "expires_at_ms": expires_at_ms }))
     };
-    for (keyspace, value) in [("hits", "1"), ("tags", "[]")] {
-        let input = expiring(value, u64::MAX);
-        let (code, _, err) = run(node, &format!("import -k {keyspace}"), &input);
-        assert!(code == 2 && err.contains("does not support TTLs"), "{code} {err}");
-    }
     let input = expiring("past", 1) + &expiring("far", u64::MAX);
     let (code, out, err) = run(node, "import -k firm", &input);
     assert_eq!((code, out.as_str()), (0, "imported 1 keys, skipped 1 expired key\n"), "{err}");
     assert!(err.contains("the TTL of 1 key was shortened"), "{err}");
 
-    run_ok(node, "import -k tags", r#"{"key":"s","value":"[\"a\"]"}"#);
+    run_ok(node, "import -k tags", r#"{"key":"s","value":"[\"a\"]","is_set":true}"#);
     let exported = run_ok(node, "export -k tags", "");
     run_ok(node, "import -k firm", &exported);
     let copy = run_ok(node, "export -k firm --prefix s", "");
@@ -149,6 +147,68 @@ fn check_sets_and_expiry_times(node: &NodeProcess) {
     assert_eq!(node.get("/v1/tags/s").json()["elements"], json!(["a"]));
     let (code, _, err) = run(node, "import", &exported);
     assert!(code == 2 && err.contains("does not support sets"), "{code} {err}");
+}
+
+/// Returns the rows of a keyspace, without their versions.
+fn export_without_versions(node: &NodeProcess, keyspace: &str) -> Vec<Value> {
+    let parse = |line: &str| {
+        let mut row: Value = serde_json::from_str(line).expect("JSON");
+        row.as_object_mut().expect("an object").remove("version");
+        row
+    };
+    run_ok(node, &format!("export -k {keyspace}"), "").lines().map(parse).collect()
+}
+
+/// Checks that an import of records replaces existing keys, is idempotent, and round-trips.
+fn check_records(node: &NodeProcess) {
+    run_ok(node, "keyspace create users --merge record", "");
+    run_ok(node, "update ada -k users --set old=1 --add roles=old --incr logins=9 --ttl 1h", "");
+    run_ok(node, "put many bare -k users", "");
+    let many: Value = (0..600).map(|number| (format!("f{number}"), number)).collect();
+    let ada = json!({ "id": "7", "logins": -2, "photo": { "value_hex": "ff" }, "roles": ["a", "b"] });
+    // Counter keyspaces and set keyspaces exported lines like the second and the last.
+    let expected = [
+        json!({ "key": "ada", "fields": ada }),
+        json!({ "key": "counter", "value": "5" }),
+        json!({ "key": "many", "fields": many }),
+        json!({ "key": "set", "value": r#"["x"]"#, "is_set": true }),
+    ];
+    let input = expected.iter().map(Value::to_string).collect::<Vec<_>>().join("\n");
+    for _ in 0..2 {
+        run_ok(node, "import -k users", &input);
+        assert_eq!(export_without_versions(node, "users"), expected);
+    }
+    run_ok(node, "increment counter -k users", "");
+    assert_eq!(run_ok(node, "get counter -k users", ""), "6");
+
+    run_ok(node, "expire ada 1h -k users", "");
+    let exported = run_ok(node, "export -k users --prefix ada", "");
+    let expiry = || node.get("/v1/users/ada").json()["expires_at_ms"].as_u64().expect("an expiry");
+    let exported_expiry = expiry();
+    run_ok(node, "expire ada 9h -k users", "");
+    run_ok(node, "import -k users", &exported);
+    assert!(expiry().abs_diff(exported_expiry) < 60_000, "{exported}");
+    let (code, _, err) = run(node, "import -k firm", &exported);
+    assert!(code == 2 && err.contains("does not support records"), "{code} {err}");
+}
+
+/// Checks that a key that was exported without an expiry does not get one.
+fn check_default_ttl_is_not_applied(node: &NodeProcess) {
+    let value = r#"{"key":"value","value":"v"}"#;
+    let set = r#"{"key":"set","value":"[\"x\"]","is_set":true}"#;
+    let record = r#"{"key":"record","fields":{"f":"v"}}"#;
+    for (name, kind, lines) in [
+        ("brief-lww", "--merge lww", vec![value]),
+        ("brief-siblings", "--merge siblings", vec![value]),
+        ("brief-record", "--merge record", vec![value, set, record]),
+        ("brief-strong", "--mode strong --shards 1", vec![value, set]),
+    ] {
+        run_ok(node, &format!("keyspace create {name} {kind} --default-ttl 1h"), "");
+        run_ok(node, &format!("import -k {name}"), &lines.join("\n"));
+        let exported = run_ok(node, &format!("export -k {name}"), "");
+        assert_eq!(exported.lines().count(), lines.len(), "{name}: {exported}");
+        assert!(!exported.contains("expires_at_ms"), "{name}: {exported}");
+    }
 }
 
 /// Interrupts an import that is waiting for more input.

@@ -36,12 +36,12 @@ fn create_if_not_exists_accepts_only_a_matching_keyspace() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];
     for verb in ["created hits", "kept existing hits"] {
-        let (code, out, err) = run(node, "keyspace create hits --merge counter --if-not-exists");
+        let (code, out, err) = run(node, "keyspace create hits --merge record --if-not-exists");
         assert!(code == 0 && out.starts_with(verb), "{code} {out} {err}");
     }
     let (code, _, err) = run(node, "keyspace create hits --if-not-exists");
-    assert!(code == 1 && err.contains("merge strategy counter, not lww"), "{code} {err}");
-    assert_ne!(run(node, "keyspace create hits --merge counter").0, 0);
+    assert!(code == 1 && err.contains("merge strategy record, not lww"), "{code} {err}");
+    assert_ne!(run(node, "keyspace create hits --merge record").0, 0);
 }
 
 #[test]

@@ -1,11 +1,17 @@
-//! Tests of counter and set keyspaces (CRDTs).
+//! Tests of record keyspaces (CRDTs), and of TTLs in every kind of keyspace.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coterie_client::{Client, Field, Ttl};
 use coterie_proto::v1;
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
 use serde_json::{Value, json};
 
+use crate::backups::{run_expecting_failure, run_expecting_success};
+use crate::expiry::unix_time_ms;
 use crate::grpc::key_exists_via_grpc_and_cli;
 use crate::siblings::start_cluster_with_merge_strategy;
 
@@ -31,8 +37,8 @@ fn read_set_elements(node: &NodeProcess) -> Value {
 }
 
 #[test]
-fn increments_through_all_nodes_are_counted() {
-    let cluster = start_with_keyspace("hits", "counter");
+fn increments_and_field_updates_through_all_nodes_are_kept() {
+    let cluster = start_with_keyspace("hits", "record");
     assert_eq!(increment_counter(&cluster.nodes[0], "")["value"], "1");
     std::thread::scope(|scope| {
         for node in &cluster.nodes {
@@ -72,11 +78,109 @@ fn increments_through_all_nodes_are_counted() {
         "2",
         "a deleted counter must restart at zero"
     );
+    check_concurrent_field_updates(&cluster);
+    check_record_interfaces(&cluster.nodes[0]);
+}
+
+/// Updates one key from all nodes at once. Every request must succeed, and none may be lost.
+fn check_concurrent_field_updates(cluster: &Cluster) {
+    const ROUNDS: usize = 10;
+    let update_repeatedly = |node: &NodeProcess| {
+        let name = &node.spec.name;
+        for round in 1..=ROUNDS {
+            let operations = json!([
+                { "field": "total", "increment": 2 },
+                { "field": name, "set": format!("round {round}") },
+                { "field": "writers", "add_elements": [name] },
+            ]);
+            update_fields(node, "hot", &operations).expect_status(200);
+        }
+    };
+    std::thread::scope(|scope| {
+        for node in &cluster.nodes {
+            scope.spawn(move || update_repeatedly(node));
+        }
+    });
+    let names: Vec<&str> = cluster.nodes.iter().map(|node| node.spec.name.as_str()).collect();
+    let mut expected = json!({ "total": 2 * ROUNDS * names.len(), "writers": names });
+    for name in names {
+        expected[name] = json!(format!("round {ROUNDS}"));
+    }
+    for node in &cluster.nodes {
+        assert_eq!(node.get("/v1/hits/hot").expect_status(200).json()["fields"], expected);
+    }
+}
+
+fn update_fields(node: &NodeProcess, key: &str, operations: &Value) -> HttpReply {
+    let body = json!({ "operations": operations }).to_string();
+    node.http_request("POST", &format!("/v1/hits/{key}?op=update"), &[], body.as_bytes())
+}
+
+/// Updates and reads one record through the CLI, HTTP, gRPC and the Rust client.
+fn check_record_interfaces(node: &NodeProcess) {
+    let run = |line: &str| run_expecting_success(node, &format!("{line} -k hits"));
+    let run_json = |line: &str| -> Value {
+        serde_json::from_str(&run(&format!("{line} --output json"))).expect("JSON")
+    };
+    run("update ada --set old=x --remove old --remove city --set city=Paris --add roles=a");
+    assert_eq!(run_json("update ada --incr logins=2")["field_results"][0]["count"], 2);
+    assert_eq!(run("get ada"), r#"{"city":"Paris","logins":2,"roles":["a"]}"#);
+    assert_eq!(run("get ada --field missing"), "{}");
+    assert_eq!(run_json("get ada --field logins")["fields"], json!({ "logins": 2 }));
+    assert_eq!(run("scan --prefix ada"), format!("ada\t{}\n", run("get ada")));
+    assert_eq!(run("scan --prefix ada --keys-only"), "ada\n");
+
+    let operations = json!([{ "field": "photo", "set_hex": "ff" }]);
+    update_fields(node, "ada", &operations).expect_status(200);
+    let read = node.get("/v1/hits/ada?field=photo&field=city").expect_status(200).json();
+    assert_eq!(read["fields"], json!({ "city": "Paris", "photo": { "value_hex": "ff" } }));
+    assert_eq!(run_json("get ada --field photo --field city")["fields"], read["fields"]);
+
+    let grpc = node.grpc_clients();
+    let action = Some(v1::field_operation::Action::Increment(3));
+    let request = v1::UpdateRequest {
+        keyspace: "hits".to_owned(),
+        key: "ada".to_owned(),
+        operations: vec![v1::FieldOperation { field: "logins".to_owned(), action }],
+        ..Default::default()
+    };
+    let response = grpc.block_on(grpc.kv().update(request)).expect("updated").into_inner();
+    assert!(response.results[0].existed && response.results[0].count == 5, "{response:?}");
+
+    grpc.block_on(async {
+        let nodes = [node.spec.client_address.to_string()];
+        let client = Client::builder().nodes(nodes).without_discovery().connect().expect("a client");
+        let hits = client.keyspace("hits");
+        let update = hits.update("ada").add_elements("roles", ["b", "c"]);
+        let update = update.remove_elements("roles", ["a", "c"]).remove("city");
+        let updated = update.ttl(Duration::from_secs(3600)).await.expect("updated");
+        assert!(updated.results[1].changed == 2 && updated.receipt.expires_at_ms.is_some());
+        assert!(hits.expire("ada", Ttl::Never).await.expect("changed").existed);
+        let record = hits.get("ada").await.expect("read").expect("a record");
+        let expected = [
+            ("logins".to_owned(), Field::Counter(5)),
+            ("photo".to_owned(), Field::Value(vec![0xff_u8].into())),
+            ("roles".to_owned(), Field::Set(["b".to_owned()].into())),
+        ];
+        assert_eq!(record.fields, BTreeMap::from(expected));
+        assert_eq!(record.receipt.expires_at_ms, None);
+        assert_eq!(hits.list().prefix("ada").await.expect("listed").rows[0].fields, record.fields);
+
+        let admin = client.admin();
+        let created = admin.create_record_keyspace("users").await.expect("created");
+        assert_eq!(created.merge, "record");
+        for (ttl, ttl_ms) in [(Some(Duration::from_secs(2)), Some(2000)), (None, None)] {
+            let altered = admin.set_default_ttl("users", ttl).await.expect("altered");
+            assert_eq!(altered.default_ttl_ms, ttl_ms);
+        }
+    });
+    run("update ada --remove logins --remove photo --remove-element roles=b");
+    node.get("/v1/hits/ada").expect_status(404);
 }
 
 #[test]
-fn unsupported_counter_operations_are_rejected() {
-    let cluster = start_with_keyspace("hits", "counter");
+fn invalid_updates_are_rejected() {
+    let cluster = start_with_keyspace("hits", "record");
     let node = &cluster.nodes[0];
     increment_counter(node, &format!("&by={}", i64::MAX));
     let overflow =
@@ -88,14 +192,6 @@ fn unsupported_counter_operations_are_rejected() {
     let path = "/v1/hits/home?op=increment";
     let body = node.http_request("POST", path, &[], br#"{"by":5}"#).expect_status(400);
     assert!(body.text().contains("by=5"), "{}", body.text());
-    let put = node
-        .http_request("PUT", "/v1/hits/home", &[], br#"{"value":"5"}"#)
-        .expect_status(400)
-        .json();
-    assert!(
-        put["error"].as_str().is_some_and(|error| error.contains("increment and delete")),
-        "{put}"
-    );
     let other =
         node.http_request("POST", "/v1/default/k?op=increment", &[], b"").expect_status(400).json();
     assert!(
@@ -104,17 +200,99 @@ fn unsupported_counter_operations_are_rejected() {
             .is_some_and(|error| error.contains("\"default\" is last-write-wins")),
         "{other}"
     );
-    let set = node
-        .http_request("POST", "/v1/hits/k?op=update", &[], br#"{"add":["a"]}"#)
-        .expect_status(400);
-    assert!(set.text().contains("is a counter keyspace"), "{}", set.text());
+    let set = node.http_request("POST", "/v1/hits/home?op=update", &[], br#"{"add":["a"]}"#);
+    assert_eq!(set.expect_status(409).json()["code"], "wrong_value");
     let none = node.http_request("POST", "/v1/hits/k?op=update", &[], b"{}").expect_status(400);
     assert!(none.text().contains("specify at least one element"), "{}", none.text());
+    check_rejected_field_updates(node);
+}
+
+/// Checks the type rules and the limits of records. A rejected update must change nothing.
+fn check_rejected_field_updates(node: &NodeProcess) {
+    let create = json!([{ "field": "text", "set": "a" }, { "field": "set", "add_elements": ["a"] }]);
+    update_fields(node, "record", &create).expect_status(200);
+    let change = json!({ "field": "text", "set": "b" });
+    let elements: Vec<String> = (0..10_000).map(|number| number.to_string()).collect();
+    let cases = [
+        (json!([change, { "field": "text", "increment": 1 }]), 409, "wrong_value"),
+        (json!([change, { "field": "set", "increment": 1 }]), 409, "wrong_value"),
+        (json!([change, { "field": "text", "add_elements": ["a"] }]), 409, "wrong_value"),
+        (json!([change, { "field": "set", "add_elements": elements }]), 409, "record_too_large"),
+        (json!([change, { "field": "", "set": "a" }]), 400, "invalid_argument"),
+        (json!([]), 400, "invalid_argument"),
+        (json!(vec![&change; 1001]), 400, "invalid_argument"),
+    ];
+    for (index, (operations, status, code)) in cases.into_iter().enumerate() {
+        let rejected = update_fields(node, "record", &operations).expect_status(status).json();
+        assert_eq!(rejected["code"], code, "case {index}: {rejected}");
+    }
+    let fields = &node.get("/v1/hits/record").json()["fields"];
+    assert_eq!(*fields, json!({ "set": ["a"], "text": "a" }));
+
+    // Named fields and bare values do not mix.
+    let path = "/v1/hits/record?op=increment";
+    for reply in [
+        update_fields(node, "home", &create),
+        node.get("/v1/hits/home?field=text"),
+        node.http_request("POST", path, &[], b""),
+    ] {
+        assert_eq!(reply.expect_status(409).json()["code"], "wrong_value");
+    }
+}
+
+/// Crosses TTLs, the default TTL and `expire` with every kind of keyspace and its writes.
+#[test]
+fn ttls_work_in_every_kind_of_keyspace() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    // The first write of each kind replaces the key, and the others update it.
+    let kinds: [(&str, &str, &[&str]); 4] = [
+        ("lww", "--merge lww", &["put $ v"]),
+        ("siblings", "--merge siblings", &["put $ v"]),
+        ("strong", "--mode strong --shards 1", &["put $ v", "increment $", "update-set $ -a x"]),
+        (
+            "record",
+            "--merge record",
+            &["put $ v", "increment $", "update-set $ -a x", "update $ --set f=v"],
+        ),
+    ];
+    for (keyspace, flags, writes) in kinds {
+        run_expecting_success(node, &format!("keyspace create {keyspace} {flags} --default-ttl 5h"));
+        for (index, write) in writes.iter().enumerate() {
+            let check = |command: &str, key: &str, hours: Option<u64>| {
+                let key = format!("{key}{index}");
+                let line = format!("{} -k {keyspace} --timeout 20s", command.replace('$', &key));
+                run_expecting_success(node, &line);
+                assert_eq!(hours_until_expiry(node, keyspace, &key), hours, "{line}");
+            };
+            check(&format!("{write} --ttl none"), "never", None);
+            check(&format!("{write} --ttl 9h"), "explicit", Some(9));
+            check(write, "default", Some(5));
+            check("expire $ 2h", "default", Some(2));
+            check(write, "default", Some(if index == 0 { 5 } else { 2 }));
+            check("expire $ none", "default", None);
+        }
+        run_expecting_success(node, &format!("expire never0 1ms -k {keyspace}"));
+        let is_missing = || node.get(&format!("/v1/{keyspace}/never0")).status == 404;
+        wait_until("the key expires", WAIT_TIMEOUT, || is_missing().then_some(()).ok_or(keyspace));
+        run_expecting_failure(node, &format!("expire missing 1h -k {keyspace}"), "not found");
+        node.get(&format!("/v1/{keyspace}/missing")).expect_status(404);
+    }
+}
+
+/// Returns the remaining TTL of a key, rounded to hours.
+fn hours_until_expiry(node: &NodeProcess, keyspace: &str, key: &str) -> Option<u64> {
+    const HOUR_MS: u64 = 3_600_000;
+    let read = node.get(&format!("/v1/{keyspace}/{key}"));
+    // The status is 300 if the key has several siblings.
+    assert!(matches!(read.status, 200 | 300), "{}", read.text());
+    let expires_at_ms = read.json()["expires_at_ms"].as_u64()?;
+    Some((expires_at_ms + HOUR_MS / 2 - unix_time_ms()) / HOUR_MS)
 }
 
 #[test]
 fn set_updates_converge_and_concurrent_add_wins_over_remove() {
-    let cluster = start_with_keyspace("tags", "set");
+    let cluster = start_with_keyspace("tags", "record");
     update_set(&cluster.nodes[0], "", &json!({ "add": ["red", "green"] }));
     let read = cluster.nodes[1].get("/v1/tags/k").expect_status(200);
     assert_eq!(read.json()["elements"], json!(["green", "red"]));
@@ -151,7 +329,7 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
 
 #[test]
 fn set_removal_takes_effect_through_node_that_missed_the_addition() {
-    let mut cluster = start_with_keyspace("tags", "set");
+    let mut cluster = start_with_keyspace("tags", "record");
     update_set(&cluster.nodes[0], "&w=2", &json!({ "add": ["x", "y"] }));
     // For each node in turn: add a set element while the node is down, restart the node, and remove
     // the element with that node as the coordinator.

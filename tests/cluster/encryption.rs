@@ -201,12 +201,17 @@ fn commands_for_family(title: &str) -> Vec<String> {
     commands.iter().map(|command| (*command).to_owned()).collect()
 }
 
-/// Returns a CLI command that stores the secret (`$`) in a quorum keyspace.
-fn command_for_merge_strategy(merge: MergeStrategy) -> &'static str {
+/// Returns CLI commands that store the secret (`$`) in a quorum keyspace.
+fn commands_for_merge_strategy(merge: MergeStrategy) -> &'static [&'static str] {
     match merge {
-        MergeStrategy::Lww | MergeStrategy::Siblings => "put key $",
-        MergeStrategy::Counter => "increment key 1",
-        MergeStrategy::Set => "update-set key -a $",
+        MergeStrategy::Lww | MergeStrategy::Siblings => &["put key $", "expire key 1h"],
+        MergeStrategy::Record => &[
+            "put key $",
+            "update-set set -a $",
+            "update fields --set value$=$ --incr counter$=1 --add set$=$ --ttl 1h",
+            // A removed counter leaves an offset, which contains the name of the field.
+            "update fields --incr removed$=1 --remove removed$",
+        ],
     }
 }
 
@@ -240,8 +245,9 @@ fn write_every_data_type(node: &NodeProcess) {
             }
         }
         for merge in MergeStrategy::ALL {
-            let command = command_for_merge_strategy(merge).replace('$', &secret);
-            run(format!("{command} -k {}", merge.name()));
+            for command in commands_for_merge_strategy(merge) {
+                run(format!("{} -k {}", command.replace('$', &secret), merge.name()));
+            }
         }
         // A transaction across shards also stores its operations in separate transaction records.
         let puts: String = (0..8).map(|key| format!(" put key{key} {secret}")).collect();

@@ -31,8 +31,6 @@ fn error_messages_state_cause_and_remedy() {
     let keyspaces = [
         ["orders", "--mode", "strong"],
         ["carts", "--merge", "siblings"],
-        ["hits", "--merge", "counter"],
-        ["tags", "--merge", "set"],
     ];
     for [name, flag, value] in keyspaces {
         let (code, _, error) =
@@ -60,18 +58,19 @@ fn check_unsupported_option_errors(node: &NodeProcess) {
         "get k --consistency lease",
         &["consistency does not apply to quorum keyspace \"default\"", "use level"],
     );
-    for (name, merge) in [("carts", "siblings"), ("hits", "counter"), ("tags", "set")] {
-        let cause = format!("{merge} keyspace {name:?} does not support TTLs");
-        let remedy = "use a last-write-wins or strong keyspace";
-        check(&format!("put k v -k {name} --ttl 1m"), &[&cause, remedy]);
+    for name in ["default", "carts", "orders"] {
+        let cause = format!("requires a record keyspace, which {name:?} is not");
+        let remedy = "`coterie keyspace create NAME --merge record`";
+        check(&format!("update k --set f=v -k {name}"), &[&cause, remedy]);
+        check(&format!("get k --field f -k {name}"), &[&cause, remedy]);
     }
 }
 
 fn check_unsupported_operation_errors(node: &NodeProcess) {
     let keyspace = "\"default\" is last-write-wins";
     let cases = [
-        ("increment k", "increment requires a counter or strong keyspace", "--merge counter"),
-        ("update-set k --add a", "set update requires a set or strong keyspace", "--merge set"),
+        ("increment k", "increment requires a record or strong keyspace", "--merge record"),
+        ("update-set k --add a", "set update requires a record or strong keyspace", "--merge record"),
         ("lock k -- true", "a lock requires a strong keyspace", "--mode strong"),
         ("cas k --expect-value a b", "requires a strong keyspace", "--mode strong"),
         ("append k v", "append requires a strong keyspace", "--mode strong"),
@@ -90,7 +89,7 @@ fn check_unsupported_operation_errors(node: &NodeProcess) {
     // matching.
     let error = error.replace('\\', "");
     for part in
-        ["-ERR increment requires a counter", keyspace, "--merge counter", "--redis-databases"]
+        ["-ERR increment requires a record", keyspace, "--merge record", "--redis-databases"]
     {
         assert!(error.contains(part), "{error}");
     }

@@ -47,8 +47,8 @@ fn post_expecting_success(node: &NodeProcess, path: &str, body: &str) {
 fn check_inspection_in_each_keyspace_kind(node: &NodeProcess) {
     let kinds = [
         "carts --merge=siblings",
-        "hits --merge=counter",
-        "tags --merge=set",
+        "hits --merge=record",
+        "tags --merge=record",
         "firm --mode=strong",
     ];
     for kind in kinds {

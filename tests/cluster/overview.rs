@@ -145,7 +145,7 @@ fn viewing_hot_keys_requires_read_permission() {
 fn status_command_counts_each_key_once_and_top_command_shows_load() {
     let cluster = Cluster::start_with(3, &["--partitions=8"]);
     let node = &cluster.nodes[0];
-    for args in [["orders", "--mode", "strong"], ["hits", "--merge", "counter"]] {
+    for args in [["orders", "--mode", "strong"], ["hits", "--merge", "record"]] {
         assert_eq!(run_coterie_cli(node, &[&["keyspace", "create"], &args[..]].concat()).0, 0);
     }
     for key in 10..30 {

@@ -223,7 +223,7 @@ fn console_shows_untrusted_values_and_backups() {
     run_cli(node, &["keyspace", "create", "carts", "--merge", "siblings"]);
     put_raw("/v1/carts/ada", b"tea");
     put_raw("/v1/carts/ada", b"\xfe");
-    run_cli(node, &["keyspace", "create", "tags", "--merge", "set"]);
+    run_cli(node, &["keyspace", "create", "tags", "--merge", "record"]);
     run_cli(node, &["update-set", "post", "--add", MARKUP, "-k", "tags"]);
     run_cli(node, &["keyspace", "create", "jobs", "--mode", "strong", "--shards", "1"]);
     let mut redis = crate::redis::RespConnection::open(node.spec.client_address);

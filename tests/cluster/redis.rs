@@ -6,10 +6,12 @@
 
 mod blocking;
 mod databases;
+mod default_ttl;
 mod differential;
 mod failures;
 mod order;
 mod pubsub;
+mod records;
 mod rejections;
 mod retries;
 mod scripts;

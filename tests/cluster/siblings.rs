@@ -140,16 +140,6 @@ fn context_from_other_key_or_keyspace_is_rejected() {
     let read =
         node.get(&format!("/v1/carts/k?context={context}&level=one")).expect_status(200).json();
     assert_eq!(read["value"], "a");
-    let body = json!({ "value": "v" }).to_string();
-    let json = [("content-type", "application/json")];
-    let with_ttl = node
-        .http_request("PUT", "/v1/carts/k?ttl=5s", &json, body.as_bytes())
-        .expect_status(400)
-        .json();
-    assert!(
-        with_ttl["error"].as_str().is_some_and(|error| error.starts_with("ttl: ")),
-        "{with_ttl}"
-    );
     let (code, _, stderr) = run_coterie_cli(
         node,
         &["keyspace", "create", "s", "--mode", "strong", "--merge", "siblings"],

@@ -2,10 +2,11 @@
 //!
 //! Each client sends one operation at a time to a random node, sometimes with the last causal
 //! context that it received, and records the result. A [`CrdtOp`] defines the operations: see
-//! `siblings` and `counters_and_sets`. The results are checked by `crdt_checker`.
+//! `siblings` and `records`. The results are checked by `crdt_checker`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,11 +25,11 @@ use crate::workload::Workload;
 /// The number of clients in each CRDT workload.
 const CLIENTS: usize = 3;
 
-/// The sibling values of a key, or the elements of a set.
+/// The sibling values of a key, or the items of a record.
 pub(crate) type CrdtValues = BTreeSet<String>;
 
 /// For each key, the result or error of the read from all replicas at the end of the run.
-pub(crate) type FinalReads<T> = Vec<(usize, Result<T, String>)>;
+pub(crate) type FinalReads = Vec<(usize, Result<CrdtValues, String>)>;
 
 /// The operations of one CRDT workload.
 pub(crate) trait CrdtOp: Clone + Debug + Send + Sync + 'static {
@@ -39,9 +40,9 @@ pub(crate) trait CrdtOp: Clone + Debug + Send + Sync + 'static {
     const KEY: &'static str;
     const KEYS: usize;
 
-    /// Generates a random operation. `known` holds the values that the client last read. If the
-    /// operation writes a value, it writes `name`, which is unique.
-    fn generate(rng: &mut SimRng, name: String, known: Option<&CrdtValues>) -> Self;
+    /// Generates a random operation. `earlier` holds the operations of all clients on the key so
+    /// far. If the operation writes a value, it writes `name`, which is unique.
+    fn generate(rng: &mut SimRng, name: String, key: usize, earlier: &[&Self]) -> Self;
 
     /// Randomly decides whether to send the last causal context with the operation.
     fn should_send_causal_context(&self, rng: &mut SimRng) -> bool;
@@ -81,26 +82,9 @@ pub(crate) enum CrdtResponse {
 pub(crate) enum CrdtResult {
     Changed(Receipt),
     Values(CrdtValues, Receipt),
-    Total(i128, Receipt),
     Failed(Outcome),
     /// The node crashed or did not respond.
     NoResponse,
-}
-
-impl CrdtResult {
-    pub(crate) fn values(&self) -> Option<(&CrdtValues, &Receipt)> {
-        match self {
-            CrdtResult::Values(values, receipt) => Some((values, receipt)),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn total(&self) -> Option<(&i128, &Receipt)> {
-        match self {
-            CrdtResult::Total(total, receipt) => Some((total, receipt)),
-            _ => None,
-        }
-    }
 }
 
 /// One operation in the history of a run. `invoked` and `completed` are positions in a sequence
@@ -114,6 +98,9 @@ pub(crate) struct CrdtCall<E> {
     pub(crate) invoked: u64,
     /// The position of the response in the history, or `u64::MAX` if there was no response.
     pub(crate) completed: u64,
+    /// The true Unix times of the invocation and the response, in milliseconds. The range is empty
+    /// if there was no response.
+    pub(crate) period_ms: Range<u64>,
     pub(crate) result: CrdtResult,
 }
 
@@ -174,6 +161,13 @@ impl<E: CrdtOp> CrdtHistory<E> {
         self.state.lock().1.clone()
     }
 
+    fn generate_op(&self, rng: &mut SimRng, name: String, key: usize) -> E {
+        let state = self.state.lock();
+        let calls = state.1.iter().filter(|call| call.key == key);
+        let earlier: Vec<&E> = calls.map(|call| &call.op).collect();
+        E::generate(rng, name, key, &earlier)
+    }
+
     fn next_history_position(&self) -> u64 {
         let mut state = self.state.lock();
         state.0 += 1;
@@ -186,9 +180,11 @@ impl<E: CrdtOp> CrdtHistory<E> {
         state.1.len() - 1
     }
 
-    fn record_result(&self, call: usize, completed: u64, result: CrdtResult) {
+    fn record_result(&self, call: usize, now_ms: u64, result: CrdtResult) {
+        let completed = self.next_history_position();
         let mut state = self.state.lock();
         state.1[call].completed = completed;
+        state.1[call].period_ms.end = now_ms;
         state.1[call].result = result;
     }
 }
@@ -215,8 +211,7 @@ impl<E: CrdtOp> CrdtClient<E> {
 
     async fn run_one_operation(&mut self, count: usize) {
         let key = self.rng.random_index(E::KEYS);
-        let known = self.known.get(&key).map(|(_, values)| values);
-        let op = E::generate(&mut self.rng, format!("{}-{count}", self.name), known);
+        let op = self.history.generate_op(&mut self.rng, format!("{}-{count}", self.name), key);
         let sends_context = op.should_send_causal_context(&mut self.rng);
         let sent_context = self.known.get(&key).filter(|_| sends_context).cloned();
         let options = self.random_request_options(
@@ -224,12 +219,14 @@ impl<E: CrdtOp> CrdtClient<E> {
             sent_context.as_ref().map(|(context, _)| Arc::clone(context)),
         );
         let machine = self.rng.random_index(self.cluster.spec.machines);
+        let now_ms = self.cluster.true_wall_ms();
         let call = self.history.record_invocation(CrdtCall {
             key,
             op: op.clone(),
             seen: sent_context.map(|(_, values)| values),
             invoked: self.history.next_history_position(),
             completed: u64::MAX,
+            period_ms: now_ms..now_ms,
             result: CrdtResult::NoResponse,
         });
         let response = send_op(&self.cluster, machine, key, &op, options).await;
@@ -245,7 +242,7 @@ impl<E: CrdtOp> CrdtClient<E> {
             Some(Ok(CrdtResponse::NoResponse)) => return,
         };
         self.remember_context(key, &op, &result);
-        self.history.record_result(call, self.history.next_history_position(), result);
+        self.history.record_result(call, self.cluster.true_wall_ms(), result);
     }
 
     fn random_request_options(&mut self, op: &E, seen: Option<Arc<str>>) -> RequestOptions {
@@ -266,7 +263,7 @@ impl<E: CrdtOp> CrdtClient<E> {
         let (values, receipt) = match result {
             CrdtResult::Changed(receipt) => (op.covered_values(), receipt),
             CrdtResult::Values(values, receipt) => (Some(values.clone()), receipt),
-            CrdtResult::Total(..) | CrdtResult::Failed(_) | CrdtResult::NoResponse => return,
+            CrdtResult::Failed(_) | CrdtResult::NoResponse => return,
         };
         if let (Some(context), Some(values)) = (&receipt.context, values) {
             self.known.insert(key, (context.as_str().into(), values));

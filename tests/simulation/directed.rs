@@ -7,6 +7,7 @@ mod corruption;
 mod cross_region;
 mod draining;
 mod drivers;
+mod expire;
 mod expiry;
 mod failover;
 mod fairness;
@@ -22,6 +23,7 @@ mod outdated_state;
 mod procedures;
 mod quiet;
 mod ranges;
+mod records;
 mod recovery;
 mod regions;
 mod restores;
@@ -349,7 +351,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             replication: None,
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         };
         assert!(
             node.cluster().propose(command).await.is_err(),

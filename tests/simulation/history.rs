@@ -8,10 +8,10 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{Key, NodeId, Record, Version};
 use parking_lot::Mutex;
 
-use crate::counters_and_sets::CounterAndSetHistory;
 use crate::invariants::Violation;
 use crate::listing::ListResult;
 use crate::machine::WallClockBounds;
+use crate::records::RecordHistory;
 use crate::regions::RegionalFacts;
 use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
 use crate::siblings::SiblingHistory;
@@ -265,8 +265,8 @@ pub(crate) struct RecordedRun {
     pub(crate) lists: Vec<ListResult>,
     /// The results for the keyspace with siblings.
     pub(crate) siblings: SiblingHistory,
-    /// The results for the counter and set keyspaces.
-    pub(crate) crdts: CounterAndSetHistory,
+    /// The results for the record keyspace.
+    pub(crate) records: RecordHistory,
     /// The number of nodes.
     pub(crate) machines: u32,
     /// The nodes whose data was lost.

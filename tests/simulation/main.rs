@@ -17,7 +17,6 @@ mod budgets;
 mod clocks;
 mod cluster;
 mod convergence;
-mod counters_and_sets;
 mod crdt_checker;
 mod crdt_workload;
 mod directed;
@@ -35,6 +34,7 @@ mod operations;
 mod planted;
 mod raft_observer;
 mod reaping;
+mod records;
 mod regions;
 mod requests;
 mod run;
@@ -363,8 +363,8 @@ fn planted_sibling_bugs_are_caught() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
-fn planted_counter_and_set_bugs_are_caught() {
-    for (bug, expected) in planted::COUNTER_AND_SET_BUGS {
+fn planted_record_bugs_are_caught() {
+    for (bug, expected) in planted::RECORD_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
             kind: RunKind::Quorum,
             node_bug: Some(bug),

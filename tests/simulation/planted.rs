@@ -226,7 +226,7 @@ const ROW_LOSS_INVARIANTS: &[&str] = &[
     invariants::acknowledged_write_is_never_lost::NAME,
     invariants::quorum_read_sees_acknowledged_quorum_write::NAME,
     invariants::quorum_reads_are_monotonic::NAME,
-    invariants::increments_are_counted_once::NAME,
+    invariants::records_match_their_history::NAME,
 ];
 
 /// Bugs to plant in the handling of ring changes, each with the invariants that should detect it.
@@ -336,12 +336,15 @@ pub(crate) const SIBLING_BUGS: [(NodePlanted, &[&str]); 4] = [
     (NodePlanted::ContextIgnored, SIBLING_INVARIANTS),
 ];
 
-/// Bugs to plant in counters and sets, each with the invariants that should detect it.
-pub(crate) const COUNTER_AND_SET_BUGS: [(NodePlanted, &[&str]); 3] = [
-    (NodePlanted::OldTallyKept, &[invariants::increments_are_counted_once::NAME]),
-    (NodePlanted::RowsReplacedWithoutMerge, &[invariants::increments_are_counted_once::NAME]),
-    (NodePlanted::RowsReplacedWithoutMerge, &[invariants::sets_are_add_wins::NAME]),
+/// Bugs to plant in records, each with the invariants that should detect it. The bugs that need a
+/// specific order of events have directed tests instead.
+pub(crate) const RECORD_BUGS: [(NodePlanted, &[&str]); 3] = [
+    (NodePlanted::OldTallyKept, RECORD_INVARIANTS),
+    (NodePlanted::OffsetIgnoresRun, RECORD_INVARIANTS),
+    (NodePlanted::RowsReplacedWithoutMerge, RECORD_INVARIANTS),
 ];
+
+const RECORD_INVARIANTS: &[&str] = &[invariants::records_match_their_history::NAME];
 
 const SIBLING_INVARIANTS: &[&str] = &[invariants::siblings_are_the_causal_maximum::NAME];
 
@@ -384,7 +387,7 @@ mod tests {
     fn tampered_read_reply_has_no_record() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
         let found =
-            ReplicaReadResult { record: Some(RecordOrVersion::Version(version)), complete: true };
+            ReplicaReadResult { record: Some(RecordOrVersion::Version(version.into())), complete: true };
         let reply = Message::ReadReply(ReadReply { request: RequestId(1), outcome: Ok(found) });
         let mut rng = SimRng::new(1);
         let emptied = (0..50).any(|_| {

@@ -10,6 +10,7 @@ pub(crate) use coterie_core::kv::{
     Outcome, Receipt, Reply as ReadResponse, RequestError, SetUpdate,
 };
 use coterie_core::shard::command::{Action, Precondition, SessionTag};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
@@ -73,7 +74,7 @@ pub(crate) trait NodeClient {
     }
 
     async fn put(&self, key: Key, value: Bytes, options: RequestOptions) -> RequestResult<Receipt> {
-        let operation = Operation::Put { value, ttl: options.ttl };
+        let operation = Operation::Put { value, ttl: options.ttl.map(Ttl::After) };
         self.request(key, operation, options).await.map(|reply| reply.receipt)
     }
 

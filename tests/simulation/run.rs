@@ -18,13 +18,13 @@ use futures_util::future::{OptionFuture, join};
 
 use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
-use crate::counters_and_sets::CounterOrSetOp;
 use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::operations::Operator;
 use crate::planted::InfrastructureBug;
+use crate::records::RecordOp;
 use crate::regions::RegionalFacts;
 use crate::regions::scenario::healthy_periods;
 use crate::requests::RequestOptions;
@@ -32,7 +32,7 @@ use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
 use crate::siblings::SiblingOp;
 use crate::strong::{self, StrongObservations, StrongRecorders};
 use crate::workload::{self, LastWriteWinsClient, Request, Workload};
-use crate::{counters_and_sets, crdt_workload, keyspaces, listing, siblings};
+use crate::{crdt_workload, keyspaces, listing, records, siblings};
 
 /// The interval at which conditions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -223,10 +223,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_siblings {
         siblings::create_siblings_keyspace(&cluster, START_TIMEOUT).await;
     }
-    let has_counters = has_quorum_clients
-        && crdt_workload::is_workload_enabled::<CounterOrSetOp>(duplicates_messages, &rng);
-    if has_counters {
-        counters_and_sets::create_keyspaces(&cluster, START_TIMEOUT).await;
+    let has_records = has_quorum_clients
+        && crdt_workload::is_workload_enabled::<RecordOp>(duplicates_messages, &rng);
+    if has_records {
+        records::create_record_keyspace(&cluster, START_TIMEOUT).await;
     }
     let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
@@ -240,8 +240,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     let history = Arc::new(History::default());
     let sibling_history = Arc::new(CrdtHistory::<SiblingOp>::default());
     let siblings = if has_siblings { Some(&sibling_history) } else { None };
-    let counter_history = Arc::new(CrdtHistory::<CounterOrSetOp>::default());
-    let counters_and_sets = if has_counters { Some(&counter_history) } else { None };
+    let record_history = Arc::new(CrdtHistory::<RecordOp>::default());
+    let records = if has_records { Some(&record_history) } else { None };
     let workloads = Workloads {
         history: &history,
         workload,
@@ -249,7 +249,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         strong,
         lists,
         siblings,
-        counters_and_sets,
+        records,
     };
     let healthy_until_ms = healthy_until_ms(&cluster, &plan);
     // Run the clients under faults, then let the cluster heal.
@@ -271,9 +271,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_siblings {
         evidence.siblings = sibling_history.final_history(&cluster, rng.fork("shop judge")).await;
     }
-    if has_counters {
-        evidence.crdts =
-            counter_history.history_with_final_reads(&cluster, rng.fork("office judge")).await;
+    if has_records {
+        evidence.records = record_history.final_history(&cluster, rng.fork("office judge")).await;
     }
     cluster.shut_down();
     let node_ids = cluster.node_ids().into_iter();
@@ -395,8 +394,8 @@ struct Workloads<'a> {
     lists: bool,
     /// The history of the siblings workload, if it runs.
     siblings: Option<&'a Arc<CrdtHistory<SiblingOp>>>,
-    /// The history of the counter and set workload, if it runs.
-    counters_and_sets: Option<&'a Arc<CrdtHistory<CounterOrSetOp>>>,
+    /// The history of the record workload, if it runs.
+    records: Option<&'a Arc<CrdtHistory<RecordOp>>>,
 }
 
 /// Runs the client workloads while injecting the planned faults, until the workloads have finished
@@ -431,8 +430,8 @@ async fn run_fault_phase(
             tasks.spawn(permissions_are_enforced::CLIENT.scope(1, client));
         }
     }
-    if let Some(counter_history) = workloads.counters_and_sets {
-        for client in counter_history.client_futures(cluster, rng, workloads.workload) {
+    if let Some(record_history) = workloads.records {
+        for client in record_history.client_futures(cluster, rng, workloads.workload) {
             tasks.spawn(permissions_are_enforced::CLIENT.scope(2, client));
         }
     }

@@ -32,7 +32,7 @@ impl CrdtOp for SiblingOp {
     const KEY: &'static str = "cart";
     const KEYS: usize = 3;
 
-    fn generate(rng: &mut SimRng, name: String, _known: Option<&CrdtValues>) -> SiblingOp {
+    fn generate(rng: &mut SimRng, name: String, _key: usize, _earlier: &[&SiblingOp]) -> SiblingOp {
         match rng.between(0, 99) {
             0..45 => SiblingOp::Put(name),
             45..52 => SiblingOp::Delete,
@@ -84,7 +84,7 @@ impl CrdtOp for SiblingOp {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SiblingHistory {
     pub(crate) calls: Vec<CrdtCall<SiblingOp>>,
-    pub(crate) final_reads: FinalReads<CrdtValues>,
+    pub(crate) final_reads: FinalReads,
 }
 
 /// Creates the keyspace for the siblings workload, and waits until all nodes know it.

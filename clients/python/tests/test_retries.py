@@ -63,15 +63,21 @@ def test_quorum_write_is_retried_only_if_that_is_safe(proxy: Proxy, proxied: Cli
     proxied.keyspace(idempotent=True).put("unsafe", "2")
 
 
-def test_counter_increment_is_never_retried_after_an_unknown_outcome(
+def test_increment_in_a_record_keyspace_is_never_retried_after_an_unknown_outcome(
     proxy: Proxy, proxied: Client
 ) -> None:
-    proxied.create_keyspace("counters", merge="counter", exist_ok=True)
+    proxied.create_keyspace("counters", merge="record", exist_ok=True)
     proxy.faults = [lose_response]
     with pytest.raises(UnavailableError) as raised:
         proxied.keyspace("counters", idempotent=True).increment("views")
     assert raised.value.outcome is Outcome.UNKNOWN
     assert len(proxy.kv_requests) == 1
+
+    proxy.faults = [lose_response]
+    with pytest.raises(UnavailableError) as raised:
+        proxied.keyspace("counters", idempotent=True).update("page", increment={"views": 1})
+    assert raised.value.outcome is Outcome.UNKNOWN
+    assert len(proxy.kv_requests) == 2
 
 
 def test_expired_session_is_replaced_if_the_write_was_not_applied(

@@ -15,6 +15,14 @@ fn any_non_empty_key_is_accepted() {
 }
 
 #[test]
+fn ttl_is_a_duration_or_never_but_not_both() {
+    assert_eq!(parse_ttl(None, false), Ok(None));
+    assert_eq!(parse_ttl(None, true), Ok(Some(Ttl::Never)));
+    assert_eq!(parse_ttl(Some(5), false), Ok(Some(Ttl::After(Duration::from_millis(5)))));
+    assert!(error_message(parse_ttl(Some(5), true)).starts_with("no_ttl: "));
+}
+
+#[test]
 fn value_may_be_text_bytes_or_empty() {
     let text = v1::put_request::Data::Value("héllo".to_owned());
     assert_eq!(parse_value(Some(text)), Ok(Bytes::from("héllo")));

@@ -109,7 +109,7 @@ pub(crate) async fn read_value_body(
     read_body_with_limit(headers, body, "--max-value-size", limits.max_value_bytes, max).await
 }
 
-/// Reads the body of a transaction, batch or set update. The size limit is that of a gRPC message.
+/// Reads the body of a transaction, batch or update. The size limit is that of a gRPC message.
 pub(crate) async fn read_batch_body(
     headers: &HeaderMap,
     body: Body,
@@ -246,6 +246,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for MapDeserializer<D> {
         unit unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier
         ignored_any
     }
+}
+
+/// Returns the only item of `items`, or `None` if there are no items or more than one.
+pub(crate) fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first = items.next()?;
+    items.next().is_none().then_some(first)
 }
 
 /// Counts object fields and array elements without parsing. An empty object or array counts as one.

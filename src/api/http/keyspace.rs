@@ -3,6 +3,7 @@
 //! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
 //! batch (see the `operations` module) if the query has `op=batch`. DELETE deletes a range of keys.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -32,12 +33,13 @@ use utoipa::openapi::Required;
 
 use crate::auth;
 use crate::codec::{self, Result, ToProto, invalid, same_fields};
-use crate::http::body::{self, JsonObject};
+use crate::http::body::{self, JsonObject, exactly_one};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::proto;
 use crate::http::openapi::schemas::schema_union;
 use crate::http::operations::{self, BatchBody, BatchResponse};
+use crate::http::record::{FieldBody, fields_to_json};
 use crate::http::reply::{self, CONTEXT_HEADER, HttpError, KeyResult, ValueBody};
 use crate::http::watch::{self, WatchLine};
 use crate::http::{condition, kv, uri};
@@ -149,6 +151,9 @@ struct RowBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     collection: Option<v1::Collection>,
+    /// Present instead of a value if the key holds a record with named fields. `keys_only` omits it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields: Option<BTreeMap<String, FieldBody>>,
     /// Whether the key holds a set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_set: bool,
@@ -160,6 +165,7 @@ fn key_page_to_body(listing: KeyPage) -> PageBody {
         let key_hex = key.is_none().then(|| hex(row.key.as_bytes()));
         same_fields!(RowBody, row => version siblings collection, key: key, key_hex: key_hex,
             is_set: row.kind == ValueKind::InlineSet,
+            fields: row.fields.map(fields_to_json),
             value: row.value.map(ValueBody::from), expires_at_ms: row.expires_at.to_proto())
     };
     let KeyPage { rows, count, cursor } = listing;
@@ -454,17 +460,12 @@ fn parse_check_condition(key: &Key, check: CheckBody) -> Result<v1::Condition> {
     Ok(v1::Condition { expect: Some(expect) })
 }
 
-/// Returns the only item of `items`, or `None` if there are no items or more than one.
-fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
-    let first = items.next()?;
-    items.next().is_none().then_some(first)
-}
-
 #[cfg(test)]
 mod tests {
     use coterie_core::kv;
     use coterie_core::shard::command;
     use coterie_core::types::{Expiry, Incarnation, Revision, Timestamp, Version};
+    use coterie_core::version::fields::{FieldValue, Fields};
     use serde_json::json;
 
     use super::*;
@@ -575,26 +576,30 @@ mod tests {
             version,
             expires_at,
             collection: None,
+            fields: None,
             siblings: if key == "d" { Some(2) } else { None },
             kind: if key == "e" { ValueKind::InlineSet } else { ValueKind::String },
         };
+        let fields = Some(Fields::from([(Bytes::from("n"), FieldValue::Counter(2))]));
         let rows = vec![
             listed("a", Some(b"v"), None),
             listed("b", Some(b"\xff\x01"), Some(Expiry(9))),
             listed("c", None, None),
             listed("d", Some(b"v"), None),
             listed("e", Some(b"[]"), None),
+            ListedRow { fields, kind: ValueKind::Fields, ..listed("f", None, None) },
         ];
         let actual =
-            serde_json::to_value(key_page_to_body(KeyPage { rows, count: 5, cursor: None }))
+            serde_json::to_value(key_page_to_body(KeyPage { rows, count: 6, cursor: None }))
                 .expect("JSON");
         let version = version.to_string();
-        let expected = json!({ "count": 5, "cursor": null, "rows": [
+        let expected = json!({ "count": 6, "cursor": null, "rows": [
             { "key": "a", "value": "v", "version": version },
             { "key": "b", "value_hex": "ff01", "version": version, "expires_at_ms": 9 },
             { "key": "c", "version": version },
             { "key": "d", "value": "v", "version": version, "siblings": 2 },
             { "key": "e", "value": "[]", "version": version, "is_set": true },
+            { "key": "f", "fields": { "n": 2 }, "version": version },
         ]});
         assert_eq!(actual, expected);
     }

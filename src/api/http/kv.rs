@@ -19,12 +19,11 @@ use coterie_core::shard::command::Action;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::types::{Key, Version};
 use coterie_node::service::Node;
+use coterie_proto::v1;
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa::openapi::Required;
 
-use crate::auth;
-use crate::batch;
 use crate::calls::{leader_address, leader_for_error};
 use crate::codec::{Result, ToProto, invalid};
 use crate::http::body::{self, OCTET_STREAM, PutBody, ValueFormat};
@@ -33,9 +32,11 @@ use crate::http::elements::{self, ElementPageBody};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::schemas::schema_union;
+use crate::http::record::{UPDATE_USAGE, UpdateBody, fields_to_json};
 use crate::http::reply::{self, HttpError, KeyResult};
 use crate::http::uri::{self, AllowedParams};
 use crate::http::watch::{self, WatchLine};
+use crate::{auth, record};
 
 const ALLOWED_METHODS: &str = "GET, HEAD, PUT, DELETE";
 const ALLOWED_METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
@@ -70,14 +71,19 @@ pub(crate) async fn handle_key_request(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PostOperation {
     Append,
+    Expire,
     GetAndSet,
     Increment,
-    UpdateSet,
+    Update,
 }
 
 /// The values of the `op` parameter, each with its operation and the query parameters it accepts.
-const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 4] = [
+const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 5] = [
     ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: POST_PARAMS })),
+    (
+        "expire",
+        (PostOperation::Expire, AllowedParams { name: "a TTL change", allowed: EXPIRE_PARAMS }),
+    ),
     (
         "get-and-set",
         (PostOperation::GetAndSet, AllowedParams { name: "get-and-set", allowed: POST_PARAMS }),
@@ -91,13 +97,15 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 4] = [
     ),
     (
         "update",
-        (PostOperation::UpdateSet, AllowedParams { name: "a set update", allowed: POST_PARAMS }),
+        (PostOperation::Update, AllowedParams { name: "an update", allowed: UPDATE_PARAMS }),
     ),
 ];
-/// The query parameters that every POST operation accepts.
+/// The query parameters of an append and a get-and-set.
 const POST_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
 const INCREMENT_PARAMS: &[&str] =
-    &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context"];
+    &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context", "ttl"];
+const UPDATE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
+const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "w", "level", "timeout"];
 
 /// A single-key request, parsed from the path, query and headers.
 struct KeyRequest {
@@ -155,14 +163,17 @@ schema_union!(
     "The key has no value, or the keyspace is unknown."
 );
 schema_union!(
-    KeyUpdate = PutBody | SetUpdateBody,
-    "A value, or with `op=update`, changes to a set."
+    KeyUpdate = PutBody | UpdateBody,
+    "A value, or with `op=update`, changes to a set or to the fields of a record."
 );
 
 /// Reads or watches a key.
 ///
 /// The response is JSON, or the raw value if the request has `Accept: application/octet-stream`.
 /// With `watch=true`, it is a stream of changes, one JSON object per line.
+///
+/// A record with named fields is always returned as JSON, in `fields`. A value is a string, a counter
+/// is a number, and a set is an array.
 ///
 /// If the key holds a collection other than a set (a hash, list or sorted set), the response has its
 /// type and length instead of a value, and a raw read fails with `wrong_value`. So does any read of
@@ -186,8 +197,10 @@ schema_union!(
     ),
 )]
 async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
-    let operation = Operation::Get { one: request.query.require_single_value };
+    let mut request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
+    let names = take(&mut request.query.fields);
+    let operation =
+        record::read_operation(request.query.require_single_value, names, node.limits())?;
     let (key, reply) = request.execute(node, operation).await?;
     let leader = leader_address(node, reply.receipt.leader);
     Ok(reply::with_leader_header(build_read_response(&key, reply, &parts.headers)?, leader))
@@ -233,11 +246,14 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
     Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&key)))
 }
 
-/// Increments, appends to, replaces or updates a key.
+/// Increments, appends to, replaces or updates a key, or changes its TTL.
 ///
-/// * `op=increment` adds `by` to a number and has no body. It needs a counter or strong keyspace.
+/// * `op=increment` adds `by` to a number and has no body. It needs a record or strong keyspace.
 ///   In a strong keyspace, `min` and `max` limit the result.
-/// * `op=update` adds and removes elements of a set. It needs a set or strong keyspace.
+/// * `op=update` with `operations` changes fields of a record. It needs a record keyspace.
+/// * `op=update` with `add` and `remove` changes a set. It needs a record or strong keyspace.
+/// * `op=expire` sets the TTL to `ttl` and has no body. It works in any keyspace. If `existed` is
+///   false in the response, the key was missing and nothing changed.
 /// * `op=append` appends the body to the value. It needs a strong keyspace.
 /// * `op=get-and-set` writes the body and returns the previous value. It needs a strong keyspace.
 #[utoipa::path(
@@ -255,20 +271,24 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
 async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let (post, kind) = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
     let request = KeyRequest::parse(kind, node, parts)?;
+    let ttl = request.query.ttl;
     let operation = match post {
         PostOperation::Increment => {
-            if !body::read_value_body(&parts.headers, body, node.limits()).await?.is_empty() {
-                let usage =
-                    "must be empty for an increment; pass the amount in the query, such as by=5";
-                return Err(invalid("body", usage).into());
-            }
-            Operation::Increment { by: request.query.increment_by, bounds: request.query.bounds }
+            let usage = "must be empty for an increment; pass the amount in the query, such as by=5";
+            require_empty_body(node, parts, body, usage).await?;
+            let by = request.query.increment_by;
+            Operation::Increment { by, bounds: request.query.bounds, ttl }
         }
-        PostOperation::UpdateSet => {
+        PostOperation::Expire => {
+            let usage = "must be empty for a TTL change; pass the TTL in the query, such as ttl=30m";
+            require_empty_body(node, parts, body, usage).await?;
+            let missing = || invalid("ttl", "required with op=expire; use ttl=30m or ttl=none");
+            Operation::Expire(ttl.ok_or_else(missing)?)
+        }
+        PostOperation::Update => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
-            let usage = r#"expected {"add":["a"],"remove":["b"]}; either field may be omitted"#;
-            let SetUpdateBody { add, remove } = body::parse_json_body(&body, usage)?;
-            batch::build_set_update(add, remove, node.limits())?
+            let update: UpdateBody = body::parse_json_body(&body, UPDATE_USAGE)?;
+            update.into_operation(ttl, node.limits())?
         }
         PostOperation::Append | PostOperation::GetAndSet => {
             let (value, _) = read_value_from_body(node, parts, body).await?;
@@ -291,6 +311,12 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
     Ok(json_response_with_leader(node, &executed, body))
 }
 
+/// Reads the body of a request that must not have one. `usage` is the error message.
+async fn require_empty_body(node: &Node, parts: &Parts, body: Body, usage: &str) -> Result<()> {
+    let body = body::read_value_body(&parts.headers, body, node.limits()).await?;
+    if body.is_empty() { Ok(()) } else { Err(invalid("body", usage)) }
+}
+
 /// Builds the JSON response body for `operation` from the node's reply, `executed`. The caller adds
 /// the receipt (the metadata about how the request was served).
 pub(crate) fn build_response_body<'a>(
@@ -300,12 +326,18 @@ pub(crate) fn build_response_body<'a>(
 ) -> reply::KeyResponse<'a> {
     let body = reply::KeyResponse::new(key);
     let elements = matches!(operation, Operation::Get { .. }).then(|| executed.elements());
-    let ReportedValue { bytes, collection } = executed.reported_value();
+    let ReportedValue { bytes, collection, fields } = executed.reported_value();
     match (operation, bytes) {
         (Operation::Get { .. } | Operation::Exists, _) if collection.is_some() => {
             reply::KeyResponse { collection: collection.to_proto(), ..body }
         }
-        (Operation::Get { .. } | Operation::Exists, None) => reply::KeyResponse::not_found(key),
+        (Operation::Get { .. } | Operation::GetFields(_), _) if fields.is_some() => {
+            reply::KeyResponse { fields: fields.map(fields_to_json), ..body }
+        }
+        (Operation::Exists, _) if fields.is_some() => body,
+        (Operation::Get { .. } | Operation::Exists, None) | (Operation::GetFields(_), _) => {
+            reply::KeyResponse::not_found(key)
+        }
         (Operation::Get { .. }, Some(value)) => {
             let siblings = take(&mut executed.siblings);
             let elements = elements.unwrap_or_default();
@@ -316,7 +348,14 @@ pub(crate) fn build_response_body<'a>(
         (Operation::Increment { .. }, _) => {
             reply::KeyResponse { value: Some(executed.count.to_string()), ..body }
         }
-        (Operation::UpdateSet(_), _) => reply::KeyResponse { size: Some(executed.count), ..body },
+        (Operation::UpdateSet { .. }, _) => {
+            reply::KeyResponse { size: Some(executed.count), ..body }
+        }
+        (Operation::Update { .. }, _) => {
+            let results: Vec<v1::FieldResult> = take(&mut executed.field_results).to_proto();
+            reply::KeyResponse { field_results: Some(results), ..body }
+        }
+        (Operation::Expire(_), _) => reply::KeyResponse { existed: Some(executed.existed), ..body },
         (Operation::Transact(operations), _) => match operations.as_slice() {
             [(_, Action::GetAndSet(_))] => {
                 previous_value_body(key, executed.results.pop().unwrap_or_default())
@@ -395,14 +434,16 @@ fn build_read_response(key: &Key, read: Reply, headers: &HeaderMap) -> Result<Re
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());
     }
     let is_raw = ValueFormat::from_accept_header(headers) == ValueFormat::Raw;
-    let ReportedValue { bytes, collection } = value;
+    let ReportedValue { bytes, collection, fields } = value;
     let Some(value) = bytes else {
-        if is_raw {
+        // Like siblings, the fields of a record are JSON even if the client asked for raw bytes.
+        if is_raw && collection.is_some() {
             let problem = ValueError::IsCollection;
             return Err(kv::RequestError::WrongValue { operation_index: None, problem }.into());
         }
         let collection = collection.to_proto();
-        let body = reply::KeyResponse { collection, ..reply::KeyResponse::new(key) };
+        let fields = fields.map(fields_to_json);
+        let body = reply::KeyResponse { collection, fields, ..reply::KeyResponse::new(key) };
         return Ok(reply::json_response(body, &receipt));
     };
     // If the key has multiple siblings, respond with JSON even if the client asked for raw bytes,

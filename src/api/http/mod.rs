@@ -19,6 +19,7 @@ mod kv;
 mod openapi;
 mod operations;
 mod page;
+mod record;
 mod rejections;
 mod reply;
 mod uri;

@@ -29,9 +29,10 @@ use crate::codec::{Result, invalid, parse_bounds};
 use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SINGLE_KEY_HEADERS};
 use crate::http::kv;
+use crate::http::record::{FieldOperationBody, UpdateBody};
 use crate::http::reply::{FailedCondition, HttpError, KeyBody, KeyResult};
 use crate::http::uri::{self, AllowedParams};
-use crate::{auth, batch, error};
+use crate::{auth, batch, error, record};
 
 /// The value of the `op` parameter that selects a batch.
 pub(crate) const BATCH_OP: &str = "batch";
@@ -63,9 +64,14 @@ pub(crate) struct BatchBody {
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
-    /// Reads a key.
+    /// Reads a key. `fields` selects fields of a record.
     #[schema(title = "BatchGet")]
-    Get { key: Option<String>, key_hex: Option<String> },
+    Get {
+        key: Option<String>,
+        key_hex: Option<String>,
+        #[serde(default)]
+        fields: Vec<String>,
+    },
     /// Checks whether a key has a value.
     #[schema(title = "BatchExists")]
     Exists { key: Option<String>, key_hex: Option<String> },
@@ -90,17 +96,24 @@ enum BatchOperation {
         by: Option<i64>,
         min: Option<i64>,
         max: Option<i64>,
+        ttl: Option<String>,
     },
-    /// Adds and removes elements of a set.
+    /// Changes the fields of a record with `operations`, or a set with `add` and `remove`.
     #[schema(title = "BatchUpdate")]
     Update {
         key: Option<String>,
         key_hex: Option<String>,
+        #[schema(value_type = Option<Vec<FieldOperationBody>>)]
+        operations: Option<Vec<JsonObject<FieldOperationBody>>>,
         #[serde(default)]
         add: Vec<String>,
         #[serde(default)]
         remove: Vec<String>,
+        ttl: Option<String>,
     },
+    /// Sets the TTL of a key, or removes it if `ttl` is `none`.
+    #[schema(title = "BatchExpire")]
+    Expire { key: Option<String>, key_hex: Option<String>, ttl: String },
     /// Appends to a value.
     #[schema(title = "BatchAppend")]
     Append {
@@ -124,29 +137,36 @@ impl BatchOperation {
     /// the node to execute.
     fn into_operation(self, limits: &Limits) -> Result<(Key, Operation)> {
         let parse_key = parse_text_or_hex_key;
+        let parse_ttl = |ttl: Option<String>| ttl.as_deref().map(uri::parse_ttl).transpose();
         let single_operation =
             |key: Key, action| (key.clone(), Operation::Transact(vec![(key, action)]));
         Ok(match self {
-            BatchOperation::Get { key, key_hex } => {
-                (parse_key(key, key_hex)?, Operation::Get { one: false })
+            BatchOperation::Get { key, key_hex, fields } => {
+                (parse_key(key, key_hex)?, record::read_operation(false, fields, limits)?)
             }
             BatchOperation::Exists { key, key_hex } => {
                 (parse_key(key, key_hex)?, Operation::Exists)
             }
             BatchOperation::Put { key, key_hex, value, value_hex, ttl } => {
-                let ttl = ttl.as_deref().map(uri::parse_ttl).transpose()?;
+                let ttl = parse_ttl(ttl)?;
                 let value = parse_text_or_hex_value(value, value_hex)?;
                 (parse_key(key, key_hex)?, Operation::Put { value, ttl })
             }
             BatchOperation::Delete { key, key_hex } => {
                 (parse_key(key, key_hex)?, Operation::Delete)
             }
-            BatchOperation::Increment { key, key_hex, by, min, max } => {
+            BatchOperation::Increment { key, key_hex, by, min, max, ttl } => {
                 let bounds = parse_bounds(min, max)?;
-                (parse_key(key, key_hex)?, Operation::Increment { by: by.unwrap_or(1), bounds })
+                let by = by.unwrap_or(1);
+                let ttl = parse_ttl(ttl)?;
+                (parse_key(key, key_hex)?, Operation::Increment { by, bounds, ttl })
             }
-            BatchOperation::Update { key, key_hex, add, remove } => {
-                (parse_key(key, key_hex)?, batch::build_set_update(add, remove, limits)?)
+            BatchOperation::Update { key, key_hex, operations, add, remove, ttl } => {
+                let update = UpdateBody { operations, add, remove };
+                (parse_key(key, key_hex)?, update.into_operation(parse_ttl(ttl)?, limits)?)
+            }
+            BatchOperation::Expire { key, key_hex, ttl } => {
+                (parse_key(key, key_hex)?, Operation::Expire(uri::parse_ttl(&ttl)?))
             }
             BatchOperation::Append { key, key_hex, value, value_hex } => {
                 let value = parse_text_or_hex_value(value, value_hex)?;
@@ -283,6 +303,7 @@ pub(crate) struct BatchResponse<'a> {
 /// The result of one operation of a batch: the status and the body of the equivalent request.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
+#[allow(clippy::large_enum_variant, reason = "a result is encoded at once, and never stored")]
 enum BatchResult<'a> {
     /// The operation was executed. A put does not return its value.
     #[schema(title = "BatchSuccess")]
@@ -328,7 +349,11 @@ struct ItemErrorBody<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use coterie_core::kv::IntegerBounds;
+    use coterie_core::time::ttl::Ttl;
+    use coterie_core::version::fields::{FieldAction, FieldOperation};
     use serde_json::json;
 
     use super::*;
@@ -347,37 +372,44 @@ mod tests {
             {"op":"put","key":"d","value":"","ttl":"30m"},
             {"op":"delete","key_hex":"65"},
             {"op":"increment","key":"f"},
-            {"op":"increment","key":"g","by":-5,"min":0},
+            {"op":"increment","key":"g","by":-5,"min":0,"ttl":"none"},
             {"op":"update","key":"h","add":["x"]},
             {"op":"append","key":"i","value":"1"},
             {"op":"get-and-set","key":"j","value":"1"},
             {"op":"put","key":"k","value_hex":"ff00"},
             {"op":"append","key":"l","value_hex":"31"},
-            {"op":"get-and-set","key":"m","value_hex":"31"}
+            {"op":"get-and-set","key":"m","value_hex":"31"},
+            {"op":"get","key":"n","fields":["1"]},
+            {"op":"update","key":"o","operations":[{"field":"1","remove":true}],"ttl":"none"},
+            {"op":"expire","key":"p","ttl":"none"}
         ]}"#;
         let put = |text: &'static str, minutes: Option<u64>| Operation::Put {
             value: Bytes::from(text),
-            ttl: minutes.map(|minutes| std::time::Duration::from_secs(60 * minutes)),
+            ttl: minutes.map(|minutes| Ttl::After(Duration::from_secs(60 * minutes))),
         };
         let single_operation = |key, action| Operation::Transact(vec![(Key::from(key), action)]);
         let one = || Bytes::from_static(b"1");
+        let never = Some(Ttl::Never);
+        let bounds = IntegerBounds { min: Some(0), max: None };
+        let update = codec::build_set_update(vec!["x".to_owned()], vec![]);
+        let operations = vec![FieldOperation { field: one(), action: FieldAction::Remove }];
         let expected = [
             ("a", Operation::Get { one: false }),
             ("b", Operation::Exists),
             ("c", put("ö", None)),
             ("d", put("", Some(30))),
             ("e", Operation::Delete),
-            ("f", Operation::Increment { by: 1, bounds: IntegerBounds::NONE }),
-            (
-                "g",
-                Operation::Increment { by: -5, bounds: IntegerBounds { min: Some(0), max: None } },
-            ),
-            ("h", Operation::UpdateSet(codec::build_set_update(vec!["x".to_owned()], vec![]))),
+            ("f", Operation::Increment { by: 1, bounds: IntegerBounds::NONE, ttl: None }),
+            ("g", Operation::Increment { by: -5, bounds, ttl: never }),
+            ("h", Operation::UpdateSet { update, ttl: None }),
             ("i", single_operation("i", Action::Append(one()))),
             ("j", single_operation("j", Action::GetAndSet(one()))),
             ("k", Operation::Put { value: Bytes::from_static(&[0xff, 0]), ttl: None }),
             ("l", single_operation("l", Action::Append(one()))),
             ("m", single_operation("m", Action::GetAndSet(one()))),
+            ("n", Operation::GetFields([one()].into())),
+            ("o", Operation::Update { operations, ttl: never }),
+            ("p", Operation::Expire(Ttl::Never)),
         ];
         let expected = expected.map(|(key, operation)| (Key::from(key), operation)).to_vec();
         assert_eq!(parse_batch_with_default_limits(body), Ok(expected));

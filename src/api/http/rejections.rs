@@ -11,11 +11,12 @@ use coterie_node::telemetry::OperationKind;
 use crate::http::uri;
 
 /// Maps the `op` query parameter of a single-key `POST` request to its operation.
-const POST_OPERATIONS: [(&str, OperationKind); 4] = [
+const POST_OPERATIONS: [(&str, OperationKind); 5] = [
     ("append", OperationKind::Transact),
+    ("expire", OperationKind::Expire),
     ("get-and-set", OperationKind::Transact),
     ("increment", OperationKind::Increment),
-    ("update", OperationKind::UpdateSet),
+    ("update", OperationKind::Update),
 ];
 
 /// Extracts the operation, keyspace and key of a request. Parts that cannot be parsed are omitted.

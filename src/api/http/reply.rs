@@ -1,5 +1,6 @@
 //! HTTP response bodies and headers.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 use crate::codec::ToProto;
 use crate::error;
 use crate::http::openapi::proto;
+use crate::http::record::FieldBody;
 
 /// Header that carries the receipt (the metadata about how the request was served) as JSON, in
 /// responses that have no JSON body.
@@ -107,7 +109,7 @@ impl FailedCondition {
             return None;
         };
         let value = current.clone().map(|current| ReportedValue::new(current.kind, current.value));
-        let ReportedValue { bytes: value, collection } = value.unwrap_or_default();
+        let ReportedValue { bytes: value, collection, .. } = value.unwrap_or_default();
         Some(Box::new(FailedCondition {
             operation_index: *operation_index,
             found: current.is_some(),
@@ -222,6 +224,13 @@ pub(crate) struct KeyResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     pub(crate) collection: Option<v1::Collection>,
+    /// Present instead of a value if the key holds a record with named fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fields: Option<BTreeMap<String, FieldBody>>,
+    /// The result of each operation of an update of fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<proto::FieldResult>>)]
+    pub(crate) field_results: Option<Vec<v1::FieldResult>>,
     /// Number of elements in a set after an update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<i64>,

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use coterie_core::kv::{Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::shard::watch::KeySelection;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
 use coterie_node::config::{Limits, units};
@@ -40,7 +41,7 @@ pub(crate) struct AllowedParams {
 /// The query parameters accepted by a GET or HEAD request for a key.
 pub(crate) const READ_QUERY: AllowedParams = AllowedParams {
     name: "a read",
-    allowed: &["r", "level", "timeout", "context", "one", "consistency", "max_staleness"],
+    allowed: &["r", "level", "timeout", "context", "one", "consistency", "max_staleness", FIELD_PARAM],
 };
 pub(crate) const PUT_QUERY: AllowedParams = AllowedParams {
     name: "a PUT",
@@ -93,6 +94,8 @@ pub(crate) const OP_PARAM: &str = "op";
 pub(crate) const WATCH_PARAM: &str = "watch";
 /// Name of the query parameter that makes a GET request list the elements of a collection.
 pub(crate) const ELEMENTS_PARAM: &str = "elements";
+/// Name of the query parameter that selects a field of a record. Only this one can be repeated.
+pub(crate) const FIELD_PARAM: &str = "field";
 
 /// The parsed query of a data request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,7 +103,9 @@ pub(crate) struct QueryParams {
     /// Request options, except for the keyspace, which comes from the path.
     pub(crate) options: RequestOptions,
     /// TTL of the value to write. It is not validated here; the node checks that it is in range.
-    pub(crate) ttl: Option<Duration>,
+    pub(crate) ttl: Option<Ttl>,
+    /// The fields of a record to read. Empty for the whole value.
+    pub(crate) fields: Vec<String>,
     /// Whether a read should fail if the key has multiple siblings (concurrent values), instead of
     /// returning all of them.
     pub(crate) require_single_value: bool,
@@ -142,6 +147,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "consistency" => consistency = parse_consistency(&value)?,
             "max_staleness" => max_staleness = Some(parse_duration(name, &value)?),
             "one" => *require_single_value = parse_bool(name, &value)?,
+            FIELD_PARAM => params.fields.push(value),
             "by" => *increment_by = parse_integer(name, &value)?,
             "min" => min = Some(parse_integer(name, &value)?),
             "max" => max = Some(parse_integer(name, &value)?),
@@ -283,8 +289,8 @@ pub(crate) fn is_quorum_check_requested(uri: &Uri) -> Result<bool> {
     }
 }
 
-/// Calls `visit` for each query parameter. Rejects duplicates and parameters that are not in
-/// `allowed`.
+/// Calls `visit` for each query parameter. Rejects parameters that are not in `allowed`, and
+/// duplicates of any parameter except [`FIELD_PARAM`].
 fn for_each_param(
     uri: &Uri,
     allowed: &[&'static str],
@@ -300,7 +306,9 @@ fn for_each_param(
         if seen.contains(known) {
             return Err(invalid(known, "specified twice"));
         }
-        seen.push(known);
+        if *known != FIELD_PARAM {
+            seen.push(known);
+        }
         visit(known, value)?;
     }
     Ok(())
@@ -321,10 +329,14 @@ fn bytes_param(uri: &Uri, name: &str) -> Bytes {
     matching.next().map(|(_, value)| decode(value)).unwrap_or_default()
 }
 
-/// Parses a TTL such as `30m`.
-pub(crate) fn parse_ttl(value: &str) -> Result<Duration> {
-    let to_error = |hint| invalid("ttl", format!("invalid TTL {value:?}; {hint}"));
-    units::parse_duration(value).map_err(to_error)
+/// Parses a TTL such as `30m`, or `none` for a key that never expires.
+pub(crate) fn parse_ttl(value: &str) -> Result<Ttl> {
+    if value == "none" {
+        return Ok(Ttl::Never);
+    }
+    let to_error =
+        |hint| invalid("ttl", format!("invalid TTL {value:?}; {hint}; use none for no expiry"));
+    units::parse_duration(value).map(Ttl::After).map_err(to_error)
 }
 
 fn parse_integer(name: &'static str, value: &str) -> Result<i64> {
@@ -532,11 +544,16 @@ mod tests {
         );
         assert_eq!(
             parse_query_string(PUT_QUERY, "?ttl=90s"),
-            default_params_modified_by(|o| o.ttl = Some(Duration::from_secs(90)))
+            default_params_modified_by(|o| o.ttl = Some(Ttl::After(Duration::from_secs(90))))
         );
         assert_eq!(
             parse_query_string(PUT_QUERY, "?ttl=2h&w=2").map(|o| o.ttl),
-            Ok(Some(Duration::from_secs(7200)))
+            Ok(Some(Ttl::After(Duration::from_secs(7200))))
+        );
+        assert_eq!(parse_query_string(PUT_QUERY, "?ttl=none").map(|o| o.ttl), Ok(Some(Ttl::Never)));
+        assert_eq!(
+            parse_query_string(READ_QUERY, "?field=b&field=a").map(|o| o.fields),
+            Ok(vec!["b".to_owned(), "a".to_owned()])
         );
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
         let query = format!("?context={version}");

@@ -1,15 +1,16 @@
 //! Decodes the input of `coterie import`: JSON Lines, as written by `coterie export`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
-use coterie_client::Element;
+use coterie_client::{Element, Field};
 use coterie_core::types::{Key, from_hex};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::cli::bulk::element_bytes;
+use crate::cli::bulk::{element_bytes, fields_bytes};
 
 /// Maximum length of a line. It bounds the memory that a file without line breaks can use, and is
 /// far above the encoded size of a value that nodes accept by default.
@@ -27,8 +28,9 @@ struct ExportedRow {
     /// The hex-encoded value, if it is not valid UTF-8.
     value_hex: Option<String>,
     expires_at_ms: Option<u64>,
-    /// Whether the value is a set. A set keyspace does not need this flag, because all its values
-    /// are sets.
+    /// The fields of a record. A line with this field has no value.
+    fields: Option<BTreeMap<String, ExportedField>>,
+    /// Whether the value is a set.
     #[serde(default)]
     is_set: bool,
     /// The type of a collection. A line with this field has `elements` instead of a value.
@@ -42,6 +44,42 @@ struct ExportedRow {
     _version: Option<IgnoredAny>,
     #[serde(rename = "siblings")]
     _siblings: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+#[serde(expecting = "each of `fields` must be a string, a 64-bit integer, an array of strings or \
+                     an object with `value_hex`")]
+enum ExportedField {
+    Value(String),
+    Counter(i64),
+    Set(Vec<String>),
+    Binary { value_hex: String },
+}
+
+/// Converts the fields of a record.
+fn decode_record(
+    fields: BTreeMap<String, ExportedField>,
+) -> anyhow::Result<BTreeMap<String, Field>> {
+    if fields.is_empty() || fields.contains_key("") {
+        bail!("`fields` must have at least one field, and each field must have a name");
+    }
+    let mut record = BTreeMap::new();
+    for (name, field) in fields {
+        let field = match field {
+            ExportedField::Value(text) => Field::Value(text.into()),
+            ExportedField::Counter(total) => Field::Counter(total),
+            ExportedField::Set(elements) if elements.is_empty() => {
+                bail!("the set in field {name:?} is empty; remove the field");
+            }
+            ExportedField::Set(elements) => Field::Set(elements.into_iter().collect()),
+            ExportedField::Binary { value_hex } => {
+                Field::Value(decode_field("value", None, Some(value_hex))?)
+            }
+        };
+        record.insert(name, field);
+    }
+    Ok(record)
 }
 
 #[derive(Debug, Deserialize)]
@@ -98,15 +136,17 @@ pub(super) struct Row {
     pub(super) expires_at_ms: Option<u64>,
     /// Whether `value` is a JSON array that lists the elements of a set.
     pub(super) is_set: bool,
+    /// The named fields, if the key holds a record. `value` is then empty.
+    pub(super) fields: BTreeMap<String, Field>,
     /// The elements, if the key holds a collection. `value` is then empty.
     pub(super) collection: Option<CollectionPart>,
 }
 
 impl Row {
-    /// Returns the size of the value or of the elements.
+    /// Returns the size of the value, the fields or the elements.
     pub(super) fn data_bytes(&self) -> usize {
         let elements = self.collection.iter().flat_map(|part| &part.elements);
-        self.value.len() + elements.map(element_bytes).sum::<usize>()
+        self.value.len() + fields_bytes(&self.fields) + elements.map(element_bytes).sum::<usize>()
     }
 
     /// Returns whether the line continues a collection that an earlier line started.
@@ -198,11 +238,16 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
                 .collect::<Result<_, _>>()?,
         }),
     };
+    let fields = row.fields.map(decode_record).transpose()?.unwrap_or_default();
+    if !fields.is_empty() && (has_value || collection.is_some()) {
+        bail!("the row has both `fields` and a value or `elements`; keep only one of them");
+    }
     let value = match collection {
-        Some(_) => Bytes::new(),
-        None => decode_field("value", row.value, row.value_hex)?,
+        None if fields.is_empty() => decode_field("value", row.value, row.value_hex)?,
+        _ => Bytes::new(),
     };
-    Ok(Row { line, key, value, expires_at_ms: row.expires_at_ms, is_set: row.is_set, collection })
+    let ExportedRow { expires_at_ms, is_set, .. } = row;
+    Ok(Row { line, key, value, expires_at_ms, is_set, fields, collection })
 }
 
 /// Returns the bytes of the field `name`, which is given either as text or in hexadecimal.
@@ -250,6 +295,11 @@ mod tests {
             (r#"{"key":"k","value":"v","offset":1}"#, Err("missing field `collection`")),
             (r#"{"key":"k","collection":{"type":"set"},"elements":[],"value":""}"#, Err("both")),
             (r#"{"key":"k","collection":{"type":"zset"},"elements":[{"score":""}]}"#, Err("score")),
+            (r#"{"key":"k","fields":{"a":"v","b":-1,"c":["x"],"d":{"value_hex":"ff"}}}"#, Ok("")),
+            (r#"{"key":"k","fields":{"a":"v"},"value":"v"}"#, Err("both `fields`")),
+            (r#"{"key":"k","fields":{}}"#, Err("at least one field")),
+            (r#"{"key":"k","fields":{"a":[]}}"#, Err("is empty")),
+            (r#"{"key":"k","fields":{"a":1.5}}"#, Err("a 64-bit integer")),
         ] {
             match (parse_line(1, line.as_bytes()), expected) {
                 (Ok(row), Ok(expected)) => assert_eq!(row.value, expected, "{line}"),

@@ -115,6 +115,7 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
         read::CALLS,
         crate::elements::CALLS,
         crate::range_delete::CALLS,
+        crate::record::CALLS,
         write::CALLS,
         watch::CALLS,
         admin::CALLS,

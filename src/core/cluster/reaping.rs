@@ -42,6 +42,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::plant;
 use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Timestamp};
 
 /// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
@@ -63,10 +64,13 @@ impl ReapFloor {
     ///
     /// The record's timestamp must be at or below the reap floor. If the record is a value, it must
     /// also have expired by the floor's timestamp, so that no node's clock can still consider it
-    /// live.
+    /// live. The same goes for its expiry version, because an owner that has missed a shortened TTL
+    /// would bring the value back.
     pub fn can_purge_record(&self, record: &Record) -> bool {
         let had_expired = record.is_expired(self.at.wall_ms());
-        self.is_at_or_above_record(record) && (record.value.is_none() || had_expired)
+        let changed_at = record.latest_timestamp();
+        plant!(ReapIgnoresExpiryVersion, let changed_at = record.version.timestamp);
+        changed_at <= self.at && (record.value.is_none() || had_expired)
     }
 
     /// Returns whether the record's timestamp is at or below this reap floor.
@@ -78,8 +82,10 @@ impl ReapFloor {
     ///
     /// `epoch` is the ring epoch in which the sender read or wrote the record. If that was before
     /// this reap floor was set, and the record is at or below the floor, then the tombstone that
-    /// superseded the record may already have been purged.
+    /// superseded the record may already have been purged. A later expiry version makes no
+    /// difference, because the tombstone superseded that too.
     pub fn may_resurrect_key(&self, record: &Record, epoch: Epoch) -> bool {
+        plant!(ExpireBypassesFloor if record.has_expiry_version(), return false);
         self.is_at_or_above_record(record) && epoch < self.epoch
     }
 

@@ -20,8 +20,7 @@ use crate::shard::integer::BoundViolation;
 use crate::shard::stored::StoredValue;
 use crate::shard::{SessionError, ValueError};
 use crate::types::{MergeStrategy, NodeId, Version};
-use crate::version::dvv::{MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
-use crate::version::set::{MAX_SET_BYTES, MAX_SET_ELEMENTS};
+use crate::version::dvv::{MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
 
 /// The effect of a failed request, as far as it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -228,7 +227,7 @@ pub enum RequestError {
         /// The merge type of the keyspace.
         merge: MergeStrategy,
     },
-    /// The write operation is not supported by the merge type of a quorum keyspace.
+    /// The operation is not supported by the merge type of a quorum keyspace.
     #[error("{}", feature.unsupported_message(keyspace, *merge))]
     WrongMergeType {
         /// The unsupported operation.
@@ -311,13 +310,12 @@ pub enum RequestError {
          the context from that read"
     )]
     TooManySiblings,
-    /// The update would exceed the size limits of a set. Nothing was changed.
+    /// The update would exceed the size limits of a record. Nothing was changed.
     #[error(
-        "set would be too large (the limits are {MAX_SET_ELEMENTS} elements and {MAX_SET_BYTES} \
-         bytes, and concurrent additions of the same element on different nodes are stored \
-         separately); split it across several keys"
+        "record would be too large (the limits are {MAX_RECORD_ITEMS} fields and set elements, \
+         and {MAX_RECORD_BYTES} bytes); split it across several keys"
     )]
-    SetTooLarge,
+    RecordTooLarge,
     /// The increment would overflow the counter. Nothing was changed.
     #[error("increment would overflow a signed 64-bit integer")]
     OutOfRange,
@@ -377,12 +375,14 @@ pub enum KeyspaceFeature {
     WriteOption(&'static str),
     /// The `consistency` option of a read, which applies only to strong keyspaces.
     Consistency,
-    /// Writing a plain value.
-    Put,
     /// Adding to a counter.
     Increment,
     /// Adding or removing set elements.
     UpdateSet,
+    /// Changing the named fields of a record.
+    UpdateFields,
+    /// Reading selected fields of a record.
+    GetFields,
 }
 
 impl KeyspaceFeature {
@@ -398,21 +398,25 @@ impl KeyspaceFeature {
                  `coterie keyspace create NAME {flag}`"
             )
         };
+        // Strong keyspaces lack these features too, and `merge` does not identify them.
+        let requires_record = |operation: &str| {
+            format!(
+                "{operation} requires a record keyspace, which {keyspace:?} is not. Create one \
+                 with `coterie keyspace create NAME --merge record`"
+            )
+        };
         match self {
             KeyspaceFeature::StrongOnly(operation) => {
                 requires(operation, "strong", "--mode strong")
             }
             KeyspaceFeature::Increment => {
-                requires("increment", "counter or strong", "--merge counter")
+                requires("increment", "record or strong", "--merge record")
             }
-            KeyspaceFeature::UpdateSet => requires("a set update", "set or strong", "--merge set"),
-            KeyspaceFeature::Put => {
-                let update = if merge == MergeStrategy::Set { "update-set" } else { "increment" };
-                format!(
-                    "put requires a last-write-wins, siblings or strong keyspace; {keyspace:?} is \
-                     {actual}, which supports {update} and delete"
-                )
+            KeyspaceFeature::UpdateSet => {
+                requires("a set update", "record or strong", "--merge record")
             }
+            KeyspaceFeature::UpdateFields => requires_record("an update of fields"),
+            KeyspaceFeature::GetFields => requires_record("a read of fields"),
             KeyspaceFeature::QuorumOption(option) => format!(
                 "{option} does not apply to strong keyspace {keyspace:?}; use consistency \
                  (linearizable, lease or stale) on a read, and omit it on a write"
@@ -544,7 +548,7 @@ impl RequestError {
         RequestError::invalid_field("context", problem)
     }
 
-    /// Returns the error for a write operation that a quorum keyspace's merge type does not
+    /// Returns the error for an operation that a quorum keyspace's merge type does not
     /// support, such as an increment in a last-write-wins keyspace.
     pub fn wrong_merge_type(
         feature: KeyspaceFeature,
@@ -562,16 +566,6 @@ impl RequestError {
         merge: MergeStrategy,
     ) -> Self {
         RequestError::NotAvailable { feature, keyspace: keyspace.to_owned(), merge }
-    }
-
-    /// Returns the error for a TTL in a siblings, counter or set keyspace.
-    pub fn ttl_unsupported(keyspace: &str, merge: MergeStrategy) -> RequestError {
-        let problem = format!(
-            "{} keyspace {keyspace:?} does not support TTLs; omit the TTL, or use a \
-             last-write-wins or strong keyspace",
-            merge.name()
-        );
-        RequestError::invalid_field("ttl", problem)
     }
 
     /// Creates a [`RequestError::QuorumUnavailable`]. The coordinator later adds the names of the
@@ -785,7 +779,7 @@ kinds! {
     E::Session(SessionError::Reused { .. } | SessionError::StartChanged { .. }) =>
         SESSION_REUSED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
-    E::SetTooLarge => "set_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::RecordTooLarge => "record_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::OutOfRange => "out_of_range", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::SeveralSiblings { .. } => "several_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::ContextNotReached { .. } => "context_not_reached", FAILED, Aborted, 409, None;

@@ -7,8 +7,9 @@ use crate::cluster::system::keyspace::Mode;
 use crate::shard::collection::summary::{CollectionSummary, ReportedValue};
 use crate::shard::stored::StoredValue;
 use crate::types::{MergeStrategy, Record, Version};
-use crate::version::dvv::Siblings;
-use crate::version::merging::{CrdtContent, is_valid_record, merge_records};
+use crate::version::content::CrdtContent;
+use crate::version::dvv::CrdtRow;
+use crate::version::merging::{is_valid_record, merge_records};
 
 /// The state of a key on one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -115,7 +116,7 @@ impl KeyInspector {
     /// writes, a record's version depends on the order in which writes were merged. Such records
     /// are therefore compared by the writes that they contain.
     fn have_same_content(self, one: &Option<Record>, other: &Option<Record>) -> bool {
-        let row = |record: &Option<Record>| Siblings::from_record(record.as_ref()?).ok();
+        let row = |record: &Option<Record>| CrdtRow::from_record(record.as_ref()?).ok();
         match self.merge.is_crdt().then(|| row(one).zip(row(other))).flatten() {
             Some((one, other)) => one.has_same_content(&other),
             None => one == other,
@@ -142,9 +143,10 @@ impl KeyInspector {
 
     fn describe_copy(self, record: &Record) -> KeyCopyView {
         let (size_bytes, siblings) = self.value_size_and_sibling_count(record);
-        // In a CRDT keyspace (one that stores siblings, counters or sets), the record's expiry
-        // field only marks a deleted key and is not a TTL, so ignore it.
-        let expiry = record.expires_at.filter(|_| !self.merge.is_crdt());
+        // The expiry of an empty CRDT row only marks a deleted key, and is not a TTL.
+        let is_empty_row =
+            self.merge.is_crdt() && CrdtRow::from_record(record).is_ok_and(|row| row.is_empty());
+        let expiry = record.expires_at.filter(|_| !is_empty_row);
         let state = match (size_bytes, expiry) {
             (Some(_), _) => CopyState::Value,
             (None, Some(_)) => CopyState::Expired,
@@ -179,7 +181,8 @@ impl KeyInspector {
                 CrdtContent { value: record.value.clone(), ..CrdtContent::default() }
             }
             (_, merge) => {
-                CrdtContent::from_row(&Siblings::from_record(record).unwrap_or_default(), merge)
+                let row = CrdtRow::from_record(record).unwrap_or_default();
+                CrdtContent::from_row(&row, merge, self.now_ms)
             }
         };
         let sibling_bytes: usize = reading.siblings.iter().map(|value| value.len()).sum();
@@ -227,7 +230,7 @@ mod tests {
 
     use super::*;
     use crate::types::{Expiry, Incarnation, Timestamp};
-    use crate::version::dvv::Context;
+    use crate::version::update::CrdtChange;
 
     const LWW: KeyInspector =
         KeyInspector { mode: Mode::Quorum, merge: MergeStrategy::Lww, now_ms: 1000 };
@@ -251,11 +254,11 @@ mod tests {
     /// Returns a replica's response that holds one concurrent value (sibling) of three bytes for
     /// each of the given write times.
     fn response_with_siblings(times_ms: &[u64]) -> KeyCopyResponse {
-        let write = |row: Siblings, ms: &u64| {
-            row.with_write(version_at_ms(*ms), Some("abc".into()), &Context::default())
-                .expect("within the sibling limits")
+        let write = |row: CrdtRow, ms: &u64| {
+            let put = CrdtChange::Put("abc".into());
+            row.with_change(MergeStrategy::Siblings, version_at_ms(*ms), put, None)
         };
-        Ok(times_ms.iter().fold(Siblings::default(), write).to_record())
+        Ok(times_ms.iter().fold(CrdtRow::default(), write).to_record())
     }
 
     fn compare_and_summarize(inspector: KeyInspector, responses: Vec<KeyCopyResponse>) -> String {

@@ -9,6 +9,7 @@ use crate::shard::stored::ValueKind;
 use crate::shard::value::decode_set_elements;
 use crate::types::level::Level;
 use crate::types::{Expiry, NodeId, ReplicaList, Revision, Version};
+use crate::version::fields::FieldResult;
 
 /// The result of a successful request. Each operation sets only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,7 +17,8 @@ pub struct Reply {
     /// The value that was read, or `None` if the key is missing, deleted or expired.
     ///
     /// For a key with several siblings, this is the most recently written one. A counter is
-    /// returned as decimal digits, and a set as a JSON array.
+    /// returned as decimal digits, and a set as a JSON array. Use [`Reply::reported_value`] to
+    /// decode the named fields of a record.
     pub value: Option<Bytes>,
     /// All values of the key in write order, if a read found more than one. Only keyspaces that
     /// keep siblings set this.
@@ -28,6 +30,12 @@ pub struct Reply {
     /// In a quorum keyspace this is the view of the replica that applied the update, so it may miss
     /// concurrent updates on other replicas.
     pub count: i64,
+    /// Whether the key existed before the request. Set by a change of the TTL in any keyspace, and
+    /// by every write to a record keyspace.
+    pub existed: bool,
+    /// The result of each operation of an update in a record keyspace. An increment has one result.
+    /// A set update has two: one for the removals, followed by one for the additions.
+    pub field_results: Vec<FieldResult>,
     /// The result of each operation in a write to a strong keyspace. The list is empty if the
     /// request is a retry of an already applied write whose original results were too large to be
     /// cached.
@@ -118,7 +126,7 @@ pub struct Receipt {
     /// siblings set this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<u32>,
-    /// The causal context to send with the next write, in a sibling, counter or set keyspace. It is
+    /// The causal context to send with the next write, in a siblings or record keyspace. It is
     /// absent after a write that left several siblings, because the client must read those siblings
     /// before it can replace them.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,5 +1,6 @@
 //! Key-value requests: an operation on a key, and the options that control how it is served.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +11,15 @@ use crate::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use crate::shard::integer::IntegerBounds;
+use crate::time::ttl::Ttl;
 use crate::types::consistency::Consistency;
 use crate::types::level::Level;
 use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
 use crate::version::dvv::Context;
+use crate::version::fields::FieldOperation;
+
+/// The maximum number of operations in an [`Operation::Update`].
+pub const MAX_UPDATE_OPERATIONS: usize = 1000;
 
 /// A request for one key, or a transaction on several keys of a strong keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +40,9 @@ pub enum Operation {
         /// If true, the read fails when the key has more than one sibling.
         one: bool,
     },
+    /// Reads the named fields of a record, or all of its fields if the set is empty. Record
+    /// keyspaces only.
+    GetFields(BTreeSet<Bytes>),
     /// Checks whether the key has a value. The internal reply still contains the value, because
     /// replicas send it anyway, but the gRPC, HTTP and Redis interfaces do not return it.
     Exists,
@@ -41,8 +50,8 @@ pub enum Operation {
     Put {
         /// The value to write.
         value: Bytes,
-        /// The time to live. If absent, the value never expires.
-        ttl: Option<Duration>,
+        /// The time to live. If absent, the keyspace's default applies.
+        ttl: Option<Ttl>,
     },
     /// Deletes the key. Deleting a missing key succeeds.
     Delete,
@@ -52,9 +61,26 @@ pub enum Operation {
         by: i64,
         /// The limits on the result. Strong keyspaces only.
         bounds: IntegerBounds,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
     },
     /// Adds elements to a set or removes elements from it.
-    UpdateSet(SetUpdate),
+    UpdateSet {
+        /// The elements to add and remove.
+        update: SetUpdate,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
+    },
+    /// Changes named fields of a record atomically. Record keyspaces only.
+    Update {
+        /// The operations, which are applied in order. There must be between 1 and
+        /// [`MAX_UPDATE_OPERATIONS`].
+        operations: Vec<FieldOperation>,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
+    },
+    /// Changes the TTL of the key. Has no effect if the key is missing or has expired.
+    Expire(Ttl),
     /// Applies the operations atomically and in order. Strong keyspaces only. It takes one Raft
     /// round if all keys are in the same shard, and two otherwise.
     Transact(Vec<(Key, Action)>),
@@ -116,7 +142,7 @@ pub enum QuorumSize {
 pub enum CausalToken {
     /// A version, in a last-write-wins or strong keyspace.
     Version(Version),
-    /// A causal context, in a sibling, counter or set keyspace. A write replaces the values that
+    /// A causal context, in a siblings or record keyspace. A write replaces the values that
     /// the context covers.
     Context(Arc<str>),
 }
@@ -152,18 +178,20 @@ impl Request {
     /// write permission.
     ///
     /// A write also needs read permission if its result reveals stored state. This applies to
-    /// conditional writes, increments, set updates and transactions. It also applies to a write
-    /// with a causal context, because the receipt of such a write lists the versions that the
-    /// writer had not seen.
+    /// conditional writes, increments, updates of sets and fields, and transactions. It also
+    /// applies to a write with a causal context, because the receipt of such a write lists the
+    /// versions that the writer had not seen.
     pub fn required_read_write_access(&self) -> (bool, bool) {
         let is_conditional =
             matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
         match &self.operation {
-            Operation::Get { .. } | Operation::Exists => (true, false),
-            Operation::Put { .. } | Operation::Delete => {
+            Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => (true, false),
+            Operation::Put { .. } | Operation::Delete | Operation::Expire(_) => {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
-            Operation::Increment { .. } | Operation::UpdateSet(_) => (true, true),
+            Operation::Increment { .. } | Operation::UpdateSet { .. } | Operation::Update { .. } => {
+                (true, true)
+            }
             Operation::Transact(_) => (true, !self.operation.is_read_only()),
         }
     }
@@ -191,6 +219,8 @@ impl Request {
             {
                 Some(KeyspaceFeature::StrongOnly("an increment with min or max"))
             }
+            (Mode::Strong, Operation::Update { .. }) => Some(KeyspaceFeature::UpdateFields),
+            (Mode::Strong, Operation::GetFields(_)) => Some(KeyspaceFeature::GetFields),
             (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
                 Guarantee::StrongWrite { expect: Some(_), .. } => {
                     Some(KeyspaceFeature::WriteOption("a condition"))
@@ -210,27 +240,34 @@ impl Operation {
     /// Returns whether the operation never modifies a key.
     pub fn is_read_only(&self) -> bool {
         match self {
-            Operation::Get { .. } | Operation::Exists => true,
+            Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => true,
             Operation::Transact(operations) => {
                 operations.iter().all(|(_, action)| action.is_read_only())
             }
             Operation::Put { .. }
             | Operation::Delete
             | Operation::Increment { .. }
-            | Operation::UpdateSet(_) => false,
+            | Operation::UpdateSet { .. }
+            | Operation::Update { .. }
+            | Operation::Expire(_) => false,
         }
     }
 
-    /// Returns the size of the operation's values, in bytes. Returns 0 for a transaction, because
-    /// the caller counts each of its operations separately.
+    /// Returns the size of the operation's values and field names, in bytes. Returns 0 for a
+    /// transaction, because the caller counts each of its operations separately.
     fn value_bytes(&self) -> usize {
         match self {
             Operation::Put { value, .. } => value.len(),
-            Operation::UpdateSet(update) => update.value_bytes(),
+            Operation::UpdateSet { update, .. } => update.value_bytes(),
+            Operation::Update { operations, .. } => {
+                operations.iter().map(FieldOperation::size_bytes).sum()
+            }
+            Operation::GetFields(names) => names.iter().map(Bytes::len).sum(),
             Operation::Get { .. }
             | Operation::Exists
             | Operation::Delete
             | Operation::Increment { .. }
+            | Operation::Expire(_)
             | Operation::Transact(_) => 0,
         }
     }
@@ -339,13 +376,13 @@ impl RequestOptions {
             None => Ok(None),
             Some(CausalToken::Version(version)) => Ok(Some(*version)),
             Some(CausalToken::Context(_)) => Err(RequestError::invalid_context(
-                "expected a version, but got a context from a siblings, counter or set keyspace; \
+                "expected a version, but got a context from a siblings or record keyspace; \
                  send the version from an earlier response for this key",
             )),
         }
     }
 
-    /// Parses the causal context that the client last saw, for a sibling, counter or set keyspace.
+    /// Parses the causal context that the client last saw, for a siblings or record keyspace.
     ///
     /// # Errors
     /// Returns [`RequestError::Invalid`] if the client sent a version, or the context of another

@@ -17,7 +17,7 @@ use crate::message::{
     GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
     RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage,
+    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage,
     VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
@@ -31,8 +31,8 @@ use crate::shard::watch::{
 use crate::time::clock_skew::ClockReading;
 use crate::types::consistency::Consistency;
 use crate::types::trace::TraceParent;
-use crate::version::dvv::Context;
-use crate::version::merging::CrdtChange;
+use crate::version::fields::FieldResult;
+use crate::version::update::RowUpdate;
 
 codec_enum! { Message {
     1 => (Message::ClockReading(reading)) reading;
@@ -105,8 +105,10 @@ codec_structs! {
     ForwardedWrite { coordinator, write }
     FanOutFailure { request, targets }
     MissedWrite { pair, since_ms }
-    CrdtUpdate { request, keyspace, key, change, context, epoch, time_left, floor, unverified }
+    CrdtUpdate { request, keyspace, key, update, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
+    UpdatedRow { record, existed, results }
+    FieldResult { existed, changed, count }
 
     Read { request, keyspace, key, mode, epoch, time_left, floor }
     ReadReply { request, outcome }
@@ -138,13 +140,6 @@ codec_enum! { VersionRank {
     2 => (VersionRank::Unknown);
 } }
 
-codec_enum! { CrdtChange {
-    0 => (CrdtChange::Put(value)) value;
-    1 => (CrdtChange::Delete);
-    2 => (CrdtChange::Add(delta)) delta;
-    3 => (CrdtChange::Elements { added, removed }) added, removed;
-} }
-
 codec_enum! { ReadMode {
     0 => (ReadMode::Value);
     1 => (ReadMode::Version);
@@ -167,14 +162,14 @@ codec_enum! { TreeResult {
     1 => (TreeResult::Rows(page)) page;
 } }
 
-impl Codec for Context {
+impl Codec for RowUpdate {
     fn write(&self, writer: &mut Writer<'_>) {
         self.encode().write(writer);
     }
 
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
-        let context = Context::decode(Bytes::read(reader, field)?);
-        context.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid context" })
+        let update = RowUpdate::decode(Bytes::read(reader, field)?);
+        update.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid update" })
     }
 }
 

@@ -15,11 +15,11 @@ use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListRange, Page};
 use crate::load::admission::TrafficClass;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, Timestamp, Version,
-    cost_bytes,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, RowVersion, Timestamp,
+    Version, cost_bytes,
 };
-use crate::version::dvv::Context;
-use crate::version::merging::CrdtChange;
+use crate::version::fields::FieldResult;
+use crate::version::update::RowUpdate;
 
 /// Identifies a request. It is unique only within one run of the sending process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,10 +132,9 @@ pub struct CrdtUpdate {
     pub keyspace: KeyspaceId,
     /// The key to update. It must not be empty.
     pub key: Key,
-    /// The operation to apply to the receiver's current record for the key.
-    pub change: CrdtChange,
-    /// The writer's causal context, if it sent one.
-    pub context: Option<Context>,
+    /// The update to apply to the receiver's current record for the key. It is boxed to keep all
+    /// messages small.
+    pub update: Box<RowUpdate>,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
     /// The time left until the sender's request times out, counted from when the receiver gets this
@@ -147,8 +146,19 @@ pub struct CrdtUpdate {
     pub unverified: Option<UnverifiedSender>,
 }
 
-/// The reply to a [`CrdtUpdate`]: the updated record, which is durable on the receiver.
-pub type CrdtUpdateReply = PeerReply<Record>;
+/// The reply to a [`CrdtUpdate`].
+pub type CrdtUpdateReply = PeerReply<UpdatedRow>;
+
+/// The result of a [`CrdtUpdate`] that an owner has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpdatedRow {
+    /// The updated record, which is durable on the owner.
+    pub record: Record,
+    /// Whether the key existed on the owner before the update.
+    pub existed: bool,
+    /// The result of each operation on a field.
+    pub results: Vec<FieldResult>,
+}
 
 /// The parts of a record that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,14 +208,14 @@ pub enum RecordOrVersion {
     /// The complete record.
     Record(Record),
     /// Only the version.
-    Version(Version),
+    Version(RowVersion),
 }
 
 impl RecordOrVersion {
-    /// Returns the record's version.
-    pub fn version(&self) -> Version {
+    /// Returns the record's version, including any change of its TTL.
+    pub fn version(&self) -> RowVersion {
         match self {
-            RecordOrVersion::Record(record) => record.version,
+            RecordOrVersion::Record(record) => record.row_version(),
             RecordOrVersion::Version(version) => *version,
         }
     }
@@ -341,8 +351,8 @@ pub enum ReplicaRejection {
     /// The write would exceed the limit on the number or total size of siblings.
     #[error("the key has too many siblings")]
     TooManySiblings = 21,
-    /// The update removes set elements, but its causal context includes writes that this replica
-    /// has not received yet.
+    /// The update must supersede writes that its coordinator has read, but this replica has not
+    /// received them yet.
     #[error("the replica has not received all writes in the causal context")]
     ContextNotReached = 23,
     /// The increment would move the counter outside the range of a signed 64-bit integer.
@@ -355,11 +365,33 @@ pub enum ReplicaRejection {
     /// The replica's data directory is an earlier copy, so its rows may include deleted keys.
     #[error("the replica's data directory was rolled back")]
     RolledBack = 25,
+    /// The write would exceed the limit on the number of fields or the size of a record.
+    #[error("the record would be too large")]
+    RecordTooLarge = 26,
+    /// The update increments a value that is not a decimal integer.
+    #[error("the value is not an integer")]
+    NotAnInteger = 27,
+    /// The update increments a set, or increments a record without naming a field.
+    #[error("the value is not a counter")]
+    IsCollection = 28,
+    /// The update changes the elements of something other than a set.
+    #[error("the value is not a set")]
+    NotASet = 29,
+    /// The update names a field, but the key holds a single value, counter or set.
+    #[error("the value has no named fields")]
+    NotARecord = 30,
+    /// The update removes a counter that has changed since the client read it, and the client's
+    /// context does not include the total that it read.
+    #[error("the causal context lacks a counter that has changed")]
+    StaleContext = 31,
+    /// The update changes the TTL of a key that is missing or has expired.
+    #[error("the key does not exist")]
+    KeyNotFound = 32,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 17] = [
+    pub const ALL: [ReplicaRejection; 24] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -377,6 +409,13 @@ impl ReplicaRejection {
         ReplicaRejection::OutOfRange,
         ReplicaRejection::Superseded,
         ReplicaRejection::RolledBack,
+        ReplicaRejection::RecordTooLarge,
+        ReplicaRejection::NotAnInteger,
+        ReplicaRejection::IsCollection,
+        ReplicaRejection::NotASet,
+        ReplicaRejection::NotARecord,
+        ReplicaRejection::StaleContext,
+        ReplicaRejection::KeyNotFound,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.
@@ -458,7 +497,7 @@ pub enum TreeResult {
 }
 
 /// A page of keys and versions, including tombstones.
-pub type VersionPage = Page<Version>;
+pub type VersionPage = Page<RowVersion>;
 
 /// The reply to a [`TreeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@
 //! therefore listed again after a pause, and a row is repaired only if the stale replica still
 //! lacks the same write. The pause is skipped if all differing rows are too old to be in flight.
 //!
-//! In a last-write-wins keyspace, the higher version supersedes the lower one. In sibling, counter
-//! and set keyspaces, each replica's row may contain writes that the other replica's row lacks, so
+//! In a last-write-wins keyspace, the higher version supersedes the lower one. In siblings and
+//! record keyspaces, each replica's row may contain writes that the other replica's row lacks, so
 //! differing rows are copied in both directions and merged.
 //!
 //! The code that runs an exchange must supply both replicas' responses to every
@@ -30,7 +30,7 @@ use std::time::Duration;
 use crate::message::{TreeQuery, TreeResult, VersionPage};
 use crate::plant;
 use crate::quorum::merkle::{BRANCHES, BUCKETS_PER_BRANCH};
-use crate::types::{Key, MergeStrategy, Moment, Timestamp, Version};
+use crate::types::{Key, MergeStrategy, Moment, RowVersion, Timestamp};
 
 /// Maximum number of differing rows in one batch. The exchange repairs a batch before it lists
 /// further rows.
@@ -84,16 +84,16 @@ pub struct UnexpectedResponse;
 /// The versions of a row that differs between the two replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct RowDifference {
-    local: Option<Version>,
-    remote: Option<Version>,
+    local: Option<RowVersion>,
+    remote: Option<RowVersion>,
 }
 
 impl RowDifference {
-    fn newer_version(&self) -> Option<Version> {
+    fn newer_version(&self) -> Option<RowVersion> {
         self.local.max(self.remote)
     }
 
-    fn older_version(&self) -> Option<Version> {
+    fn older_version(&self) -> Option<RowVersion> {
         self.local.min(self.remote)
     }
 }
@@ -258,7 +258,7 @@ impl AntiEntropyExchange {
             self.through = self.batch.last_key_value().map(|(key, _)| key.clone());
         }
         let is_old = |item: &RowDifference| {
-            item.newer_version().is_some_and(|item| item.timestamp < self.in_flight_cutoff)
+            item.newer_version().is_some_and(|item| item.latest_timestamp() < self.in_flight_cutoff)
         };
         if self.batch.is_empty() {
             self.advance_to_next_batch();
@@ -294,7 +294,7 @@ impl AntiEntropyExchange {
                     plant!(RepairsBackwards, let sends = !sends);
                     (sends, !sends)
                 }
-                MergeStrategy::Siblings | MergeStrategy::Counter | MergeStrategy::Set => {
+                MergeStrategy::Siblings | MergeStrategy::Record => {
                     (current.local.is_some(), current.remote.is_some())
                 }
             };

@@ -20,7 +20,7 @@ use coterie_primitives::placement::murmur3;
 
 use crate::plant;
 use crate::types::digest::Digest;
-use crate::types::{Key, Version};
+use crate::types::{Key, RowVersion};
 
 /// The number of branches (children of the root) in a Merkle tree.
 pub const BRANCHES: usize = 32;
@@ -196,7 +196,8 @@ pub struct TreeRefresh {
 impl TreeRefresh {
     /// Adds a scanned row to its bucket's new hash. Rows of buckets that are not being rehashed are
     /// ignored.
-    pub fn add_row(&mut self, key: &Key, version: Version) {
+    pub fn add_row(&mut self, key: &Key, version: RowVersion) {
+        plant!(ExpiryVersionNotHashed, let version = RowVersion::from(version.version));
         let bucket = bucket_for_key(key);
         if self.selected.contains(bucket) {
             self.digests[usize::from(bucket)].toggle_row(key, version);

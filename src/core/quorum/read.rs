@@ -68,7 +68,7 @@ use crate::kv::{Outcome, RequestError};
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
 use crate::quorum::{PrimaryReplica, timeout_error};
-use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, Version};
+use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, RowVersion, Version};
 use crate::version::dvv::Context;
 
 /// The parameters of one read.
@@ -146,7 +146,7 @@ pub struct ReadQuorum {
     setup: ReadParams,
     replicas: ReplicaList<ReadReplicaState>,
     /// The newest version that any replica reported or that the client requires. Never decreases.
-    newest: Option<Version>,
+    newest: Option<RowVersion>,
     /// The newest record whose value has been received. It can be older than `newest` if a replica
     /// has reported a newer version whose value has not been fetched yet.
     record: Option<Record>,
@@ -171,7 +171,7 @@ impl ReadQuorum {
         debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
         let mut read = ReadQuorum {
             replicas: setup.primaries.iter().map(ReadReplicaState::new).collect(),
-            newest: setup.at_least,
+            newest: setup.at_least.map(RowVersion::from),
             setup,
             ..ReadQuorum::default()
         };
@@ -461,7 +461,7 @@ impl ReadQuorum {
         let node_at = |index: usize| self.replicas[index].node;
         ReadSuccess {
             record: self.newest_record().cloned(),
-            version: self.newest,
+            version: self.newest.map(|newest| newest.version),
             responded: responded.positions().map(node_at).collect(),
             repaired: repaired.positions().map(node_at).collect(),
         }
@@ -527,7 +527,7 @@ impl ReadQuorum {
     /// Returns the effect that sends the next queued repair, if there is one.
     fn poll_repair(&mut self, blocking: bool) -> Option<ReadEffect> {
         let record = self.record.as_ref()?;
-        let to = self.replicas.iter_mut().find_map(|r| r.poll_repair(record.version))?;
+        let to = self.replicas.iter_mut().find_map(|r| r.poll_repair(record.row_version()))?;
         Some(ReadEffect::Repair { to, record: record.clone(), blocking })
     }
 

@@ -45,6 +45,10 @@ pub struct Command {
     /// The session and sequence number used for deduplication. Without them, a retry is executed
     /// again.
     pub session: Option<SessionTag>,
+    /// The TTL of the keys that the command creates or replaces, in milliseconds. It is the
+    /// keyspace's default as the coordinator knew it. It is not part of the request's fingerprint,
+    /// so a retry is recognized even if the default has changed.
+    pub default_ttl_ms: Option<u64>,
     /// The operation to execute.
     pub operation: Operation,
 }
@@ -218,7 +222,7 @@ pub struct TxnOp {
 /// An action on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Sets the value and clears any expiry.
+    /// Sets the value, and replaces any expiry with the [default](Command::default_ttl_ms).
     Put(Bytes),
     /// Deletes the value.
     Delete,
@@ -377,6 +381,24 @@ impl Action {
         matches!(self, Action::Check(_) | Action::Read)
     }
 
+    /// Returns whether the action can give a missing key a value.
+    pub fn may_create_key(&self) -> bool {
+        match self {
+            Action::Append(_) | Action::Replace(_) => true,
+            Action::Add(_) | Action::BoundedAdd { .. } => true,
+            Action::UpdateSet(update) => !update.add.is_empty(),
+            _ => self.replaces_key(),
+        }
+    }
+
+    /// Returns whether the action stores a value without keeping the key's expiry.
+    pub(crate) fn replaces_key(&self) -> bool {
+        matches!(
+            self,
+            Action::Put(_) | Action::GetAndSet(_) | Action::CompareAndSet { new_value: Some(_), .. }
+        )
+    }
+
     /// Returns whether the action changes only the key's expiry.
     pub fn changes_only_expiry(&self) -> bool {
         matches!(self, Action::SetExpiry(_) | Action::SetTtl(_))
@@ -441,11 +463,15 @@ const FORMAT: Format = Format { name: "a command", version: 5 };
 /// The position of `timestamp` and `ttl_start_ms` in an encoded command.
 const TIME_BYTES: std::ops::Range<usize> = 1..17;
 
+/// The flags that indicate which optional fields an encoded command has.
+const HAS_SESSION: u8 = 1;
+const HAS_DEFAULT_TTL: u8 = 2;
+
 impl Command {
     /// Creates a command without a session or a time.
     pub fn new(operation: Operation) -> Command {
         let timestamp = Timestamp(0);
-        Command { timestamp, ttl_start_ms: 0, max_value_bytes: 0, session: None, operation }
+        Command { timestamp, ttl_start_ms: 0, max_value_bytes: 0, session: None, default_ttl_ms: None, operation }
     }
 
     /// Sets the time in an encoded command without decoding it. Returns bytes that are too short to
@@ -463,7 +489,10 @@ impl Command {
     pub fn needs_time(&self) -> bool {
         match &self.operation {
             Operation::Write(_) | Operation::CrossShard(_) => {
-                self.operation.ops().iter().any(|op| matches!(op.action, Action::SetTtl(_)))
+                self.operation.ops().iter().any(|op| {
+                    matches!(op.action, Action::SetTtl(_))
+                        || (self.default_ttl_ms.is_some() && op.action.may_create_key())
+                })
             }
             Operation::DeleteRange { .. } | Operation::Effects { .. } => false,
             Operation::RaiseWatermark { .. } | Operation::SetFeed { .. } => false,
@@ -539,23 +568,43 @@ fn short_hash(bytes: &[u8]) -> u64 {
     hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
-/// The two timestamps have a fixed size, so that [`Command::stamp_encoded`] can overwrite them.
+/// The two timestamps have a fixed size, so that [`Command::stamp_encoded`] can overwrite them. The
+/// optional fields share one byte of flags.
 impl Codec for Command {
     fn write(&self, writer: &mut Writer<'_>) {
-        let Command { timestamp, ttl_start_ms, max_value_bytes, session, operation } = self;
+        let Command { timestamp, ttl_start_ms, max_value_bytes, session, default_ttl_ms, operation } = self;
         writer.write_fixed(timestamp.0);
         writer.write_fixed(*ttl_start_ms);
         max_value_bytes.write(writer);
-        session.write(writer);
+        let flags = session.map_or(0, |_| HAS_SESSION) | default_ttl_ms.map_or(0, |_| HAS_DEFAULT_TTL);
+        writer.write_byte(flags);
+        if let Some(session) = session {
+            session.write(writer);
+        }
+        if let Some(ttl_ms) = default_ttl_ms {
+            ttl_ms.write(writer);
+        }
         operation.write(writer);
     }
 
     fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        let timestamp = Timestamp(reader.read_fixed("Command.timestamp")?);
+        let ttl_start_ms = reader.read_fixed("Command.ttl_start_ms")?;
+        let max_value_bytes = Codec::read(reader, "Command.max_value_bytes")?;
+        let flags = reader.read_byte("Command.flags")?;
+        if flags & !(HAS_SESSION | HAS_DEFAULT_TTL) != 0 {
+            return Err(DecodeError::Invalid { field: "Command.flags", problem: "has unknown bits" });
+        }
+        let session = (flags & HAS_SESSION != 0).then(|| SessionTag::read(reader, "Command.session"));
+        let session = session.transpose()?;
+        let default_ttl_ms =
+            (flags & HAS_DEFAULT_TTL != 0).then(|| u64::read(reader, "Command.default_ttl_ms"));
         Ok(Command {
-            timestamp: Timestamp(reader.read_fixed("Command.timestamp")?),
-            ttl_start_ms: reader.read_fixed("Command.ttl_start_ms")?,
-            max_value_bytes: Codec::read(reader, "Command.max_value_bytes")?,
-            session: Codec::read(reader, "Command.session")?,
+            timestamp,
+            ttl_start_ms,
+            max_value_bytes,
+            session,
+            default_ttl_ms: default_ttl_ms.transpose()?,
             operation: Codec::read(reader, "Command.operation")?,
         })
     }

@@ -476,6 +476,8 @@ impl StateMachine {
         // Never start a TTL before the group's time, which would shorten it.
         let time =
             ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
+        let default_expiry =
+            command.default_ttl_ms.map(|ttl_ms| Expiry(time.ttl_start_ms.saturating_add(ttl_ms)));
         let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
         let members = MemberRows::default();
@@ -490,6 +492,7 @@ impl StateMachine {
             revision,
             watermark,
             time,
+            default_expiry,
             max_value_bytes,
             keys,
             read_bytes: 0,
@@ -627,6 +630,8 @@ struct TxnExecution<'a, R> {
     watermark: Revision,
     /// The group's time, and the time from which the transaction's TTLs count.
     time: ConfirmedTime,
+    /// The expiry of the keys that an action creates or replaces.
+    default_expiry: Option<Expiry>,
     max_value_bytes: u64,
     keys: KeyStates<'a>,
     /// The total size of the unexpired values that have been read.
@@ -894,6 +899,8 @@ impl<R: RowSource> TxnExecution<'_, R> {
             });
         let ActionOutcome { value, kind, expires_at, count, elements } =
             outcome.map_err(wrong_value)?;
+        let is_new = before.is_none() || action.replaces_key();
+        let expires_at = if is_new { self.default_expiry } else { expires_at };
         let created = before.as_ref().map_or(self.revision, |before| before.created);
         // A set update that adds and removes nothing keeps the set's revision.
         let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;

@@ -105,10 +105,13 @@ pub enum ValueError {
     /// A set update found a malformed row, or another member with the same digest.
     #[error("the set is corrupt; delete the key or restore it from a backup")]
     CorruptSet = 7,
+    /// Named fields were read or updated, but the key holds a single value, counter or set.
+    #[error("the value has no named fields; read it with get, or delete the key first")]
+    NotARecord = 8,
 }
 
 impl ValueError {
-    pub(super) const ALL: [ValueError; 7] = [
+    pub(super) const ALL: [ValueError; 8] = [
         Self::SetNeedsPaging,
         Self::NotASet,
         Self::NotAnInteger,
@@ -116,6 +119,7 @@ impl ValueError {
         Self::IsCollection,
         Self::NotACollection,
         Self::CorruptSet,
+        Self::NotARecord,
     ];
 }
 

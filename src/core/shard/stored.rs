@@ -13,7 +13,8 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::codec::{Format, Writer, codec_discriminants, codec_structs, encode_to_vec};
 use crate::shard::row_error::StoredValueError;
-use crate::types::{Expiry, MergeStrategy, Record, Revision};
+use crate::types::{Expiry, Record, Revision};
+use crate::version::content::ContentKind;
 
 /// The format of a value's bytes. The discriminants are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,15 +28,23 @@ pub enum ValueKind {
     InlineSet = 1,
     /// The header of a [collection](crate::shard::collection), whose elements are separate rows.
     Collection = 2,
+    /// The named fields of a key in a record keyspace, as encoded by
+    /// [`encode_fields`](crate::version::fields::encode_fields). A shard never stores this kind.
+    Fields = 3,
 }
 
 impl ValueKind {
-    /// Every variant, in the order of the discriminants.
+    /// The kinds that shards store and peers exchange, in the order of the discriminants.
     pub const ALL: [ValueKind; 3] = [Self::String, Self::InlineSet, Self::Collection];
+}
 
-    /// Returns the kind of the values in a quorum keyspace that merges them with `merge`.
-    pub fn for_merge_strategy(merge: MergeStrategy) -> ValueKind {
-        if merge == MergeStrategy::Set { ValueKind::InlineSet } else { ValueKind::String }
+impl From<ContentKind> for ValueKind {
+    fn from(kind: ContentKind) -> ValueKind {
+        match kind {
+            ContentKind::Value => ValueKind::String,
+            ContentKind::Set => ValueKind::InlineSet,
+            ContentKind::Fields => ValueKind::Fields,
+        }
     }
 }
 
@@ -81,7 +90,7 @@ impl StoredValue {
         let value = self.value.as_ref().map(|value| {
             let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
             let flag = match self.kind {
-                ValueKind::String => 0,
+                ValueKind::String | ValueKind::Fields => 0,
                 ValueKind::InlineSet => SET_FLAG,
                 ValueKind::Collection => COLLECTION_FLAG,
             };

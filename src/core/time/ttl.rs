@@ -14,8 +14,30 @@ use crate::types::Expiry;
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(1);
 
 /// The maximum TTL: ten years of 365 days. A longer TTL is rejected, because the client probably
-/// used the wrong unit. A value that should never expire can be written without a TTL.
+/// used the wrong unit. A value that should never expire can use [`Ttl::Never`].
 pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+
+/// The time to live that a request specifies.
+///
+/// Requests hold an `Option<Ttl>`. Without a TTL, a write that creates or replaces a key uses the
+/// keyspace's default, and any other write keeps the key's expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ttl {
+    /// The key never expires, even if its keyspace has a default TTL.
+    Never,
+    /// The key expires after this duration.
+    After(Duration),
+}
+
+impl Ttl {
+    /// Returns the duration, or `None` if the key never expires.
+    pub fn duration(self) -> Option<Duration> {
+        match self {
+            Ttl::Never => None,
+            Ttl::After(duration) => Some(duration),
+        }
+    }
+}
 
 /// Error returned when a TTL is below `MIN_TTL` or above `MAX_TTL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,8 +5,8 @@ use crate::codec::{
 };
 use crate::types::{
     ClientId, ClusterId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Lsn,
-    Moment, NodeId, PartitionId, Record, ReplicaId, ReplicaPair, Revision, Row, SmallBytes, Term,
-    Timestamp, Version,
+    Moment, NodeId, PartitionId, Record, ReplicaId, ReplicaPair, Revision, Row, RowVersion,
+    SmallBytes, Term, Timestamp, Version,
 };
 
 codec_newtypes! { Epoch Key KeyspaceId LogIndex Lsn Moment PartitionId ReplicaId Term }
@@ -15,9 +15,79 @@ codec_fixed_newtypes! { ClientId ClusterId Expiry Incarnation NodeId Revision Ti
 
 codec_structs! {
     Version { timestamp, incarnation }
-    Record { version, value, expires_at }
     Row { keyspace, key, record }
     ReplicaPair { keyspace, partition, peer }
+}
+
+/// A bit of the byte that precedes a record's optional fields: the record has an expiry.
+const HAS_EXPIRY: u8 = 1;
+/// A bit of the same byte: the record has an expiry version.
+const HAS_EXPIRY_VERSION: u8 = 2;
+
+impl Codec for Record {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.version.write(writer);
+        self.value.write(writer);
+        let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
+        let version_flag = if self.has_expiry_version() { HAS_EXPIRY_VERSION } else { 0 };
+        writer.write_byte(expiry_flag | version_flag);
+        if let Some(expiry) = self.expires_at {
+            expiry.write(writer);
+        }
+        if self.has_expiry_version() {
+            self.expiry_version.write(writer);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        let version = Version::read(reader, "Record.version")?;
+        let mut record = Record::new(version, Codec::read(reader, "Record.value")?);
+        let field = "Record.expires_at";
+        let flags = reader.read_byte(field)?;
+        if flags & !(HAS_EXPIRY | HAS_EXPIRY_VERSION) != 0 {
+            return Err(DecodeError::Unknown { field, value: flags.into() });
+        }
+        if flags & HAS_EXPIRY != 0 {
+            record.expires_at = Some(Expiry::read(reader, field)?);
+        }
+        if flags & HAS_EXPIRY_VERSION != 0 {
+            record.expiry_version = read_expiry_version(reader, "Record.expiry_version")?;
+        }
+        Ok(record)
+    }
+}
+
+impl Codec for RowVersion {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.version.write(writer);
+        let change = self.expiry_change();
+        change.is_some().write(writer);
+        if let Some((expiry_version, expiry)) = change {
+            expiry_version.write(writer);
+            expiry.write(writer);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        let mut row = RowVersion::from(Version::read(reader, field)?);
+        let field = "RowVersion.expiry_version";
+        if bool::read(reader, field)? {
+            row.expiry_version = read_expiry_version(reader, field)?;
+            row.changed_expiry = Expiry::read(reader, "RowVersion.changed_expiry")?;
+        }
+        Ok(row)
+    }
+}
+
+/// Reads an expiry version that is marked as present, and so cannot be zero.
+fn read_expiry_version(
+    reader: &mut Reader<'_>,
+    field: &'static str,
+) -> Result<Timestamp, DecodeError> {
+    match Timestamp::read(reader, field)? {
+        Timestamp(0) => Err(DecodeError::Unknown { field, value: 0 }),
+        timestamp => Ok(timestamp),
+    }
 }
 
 impl Codec for GroupId {

@@ -1,35 +1,42 @@
-//! Dotted version vectors, which track the concurrent values (siblings) of a key and their causal
-//! history.
+//! The row of a key in a siblings or record keyspace: a dotted version vector.
 //!
-//! Each write has a unique ID called a *dot*, `(incarnation, timestamp)`, which the accepting
-//! replica assigns. The *incarnation* identifies that replica as a writer, like the actor ID in a
-//! vector clock. A key's row, [`Siblings`], stores a version vector (the latest known timestamp of
-//! each incarnation) and the values that no later write has replaced. See Almeida, Baquero,
-//! Gonçalves, Preguiça et al., "Scalable and Accurate Causality Tracking for Eventually Consistent
-//! Stores", 2014, section 5: `dvvset`.
+//! A [`CrdtRow`] consists of a version vector, called its *clock*, and a set of *entries*. An entry
+//! belongs to a field and holds a value, a set element, a counter's subtotal, an offset or an
+//! expiry. Siblings are the values of the *bare* field, whose name is empty.
 //!
-//! A read returns the version vector as a [`Context`], which describes the writes that the reader
-//! has seen. A write with a context replaces, or *covers*, exactly the values whose dots are in the
-//! context. All other values become its siblings. A delete is a write without a value, so
-//! concurrent writes survive it.
+//! Each update has a unique ID called a *dot*, which consists of a timestamp and a *writer*. All
+//! entries that the update adds share its dot. The clock holds the latest timestamp of each writer.
+//! If it *covers* the dot of an entry that the row lacks, the entry has been removed. That is all
+//! that a merge needs to know, whatever the entry holds. See Almeida, Baquero, Gonçalves, Preguiça
+//! et al., "Scalable and Accurate Causality Tracking for Eventually Consistent Stores", 2014, and
+//! Bieniusa et al., "An optimized conflict-free replicated set", 2012.
 //!
-//! Unlike in the paper, dots use hybrid logical clock timestamps instead of counters. An
-//! incarnation never reuses a timestamp, even after [`Siblings::with_pruned_version_vector`] has
-//! removed its entry from a row's version vector, so a dot always identifies one write.
+//! Invariant: a row whose clock covers a dot contains or has removed all earlier entries of that
+//! writer. This holds because a replica applies updates to its own merged row one at a time, and
+//! becomes a new writer whenever its row may have lost updates of the old one. The clock grows by 24
+//! bytes for each writer, until the row is reaped.
 //!
-//! Invariant: a row that contains the dot `(incarnation, timestamp)` also contains or covers all
-//! earlier dots of that incarnation for the key. This holds because a replica applies updates to
-//! its own merged row one at a time, replicates the complete row, and starts a new incarnation
-//! whenever its rows may have lost writes of the old one.
+//! # Counters
+//!
+//! Each writer keeps one *subtotal* per counter, the sum of its increments, and replaces it with
+//! each increment. The subtotals that replace each other form a *run*. An update that removes
+//! another writer's subtotal records it as an *offset*. If that writer has concurrently continued
+//! the run, the offset is subtracted, so only the increments that the removal had not seen remain.
+//!
+//! # Expiry
+//!
+//! An expiry entry applies to the entries from its `since` timestamp on that were written before it
+//! expires, or no later than itself. An entry expires at the latest time that applies to it, and
+//! never if none does. Merging ignores the time.
 //!
 //! # Ordering
 //!
 //! Storage, Merkle trees and partition transfers compare rows by a single [`Version`]. So that they
-//! can handle sibling rows too, `Siblings::version` derives such a version from three values,
+//! can handle these rows too, [`CrdtRow::to_record`] derives such a version from three values,
 //! compared in this order: the row's latest timestamp, a tie-breaking counter called its *height*,
 //! and a hash of its content. Replicas must still merge an incoming row with the stored one.
 //!
-//! * A write has a higher timestamp than the row that it was applied to, and resets the height to
+//! * An update has a higher timestamp than the row that it was applied to, and resets the height to
 //!   0.
 //! * A merge adds no new timestamp. Its result gets the smallest height that makes its version
 //!   higher than both inputs, or equal to an input that has the same content.
@@ -37,31 +44,19 @@
 //! Replicas that merge the same rows in a different order may compute different heights for the
 //! same content. Merging those results gives the greater height, so they still converge. Clients
 //! cannot affect the order, because contexts contain no heights.
-//!
-//! # Pruning
-//!
-//! The replica that accepts a write prunes old incarnations from the row's version vector. The
-//! pruned row no longer shows that it has replaced the values of those incarnations. If it is
-//! merged with a replica that still has such a value, the value reappears as a sibling. Pruning
-//! never loses a value.
-//!
-//! Pruning does not bound the size of a replicated row's vector. The other replicas keep the
-//! entries, and [`Siblings::merged_with`] restores them. The vector therefore grows by 16 bytes for
-//! each incarnation that writes the key, until the row is reaped.
 
-mod codec;
-#[cfg(test)]
-mod properties;
-#[cfg(test)]
-mod tests;
+pub(super) mod codec;
+mod context;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
+use crate::plant;
 use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
-pub use codec::SiblingsDecodeError;
+pub use codec::CrdtDecodeError;
+pub use context::Context;
 
 /// The sibling count at which a key triggers a warning.
 pub const SIBLINGS_WARN_THRESHOLD: usize = 10;
@@ -73,304 +68,202 @@ pub const MAX_SIBLINGS: usize = 50;
 /// siblings are stored in one row. The limit does not apply if the key has only one value.
 pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 
-/// The pruning threshold of a row's version vector, which has one entry per writer (incarnation). A
-/// write prunes entries beyond it, least recently active first. The entry of a writer that still
-/// has a value in the row is never pruned. This is not a size limit: merges restore pruned entries.
-pub const MAX_INCARNATIONS: usize = 32;
+/// The maximum number of values, counters and set elements to which an update may grow a record.
+pub const MAX_RECORD_ITEMS: usize = 10_000;
 
-/// The number of bits of the content hash in a sibling row's `Version`. Such a row has no single
-/// writer, so the version's 64-bit `incarnation` field is reused: the low bits hold the hash, and
-/// the remaining high bits hold the row's `height` tie-breaker.
+/// The maximum size to which an update may grow a record, including field names, offsets and the
+/// copies of concurrently added elements. The limit does not apply to a put.
+pub const MAX_RECORD_BYTES: usize = 4 << 20;
+
+/// The expiry time of a key without a TTL.
+pub const NEVER: Expiry = Expiry(u64::MAX);
+
+/// The number of bits of the content hash in a row's `Version`. Such a row has no single writer, so
+/// the version's 64-bit `incarnation` field is reused: the low bits hold the hash, and the remaining
+/// high bits hold the row's `height` tie-breaker.
 const DIGEST_BITS: u32 = 48;
 
-/// A causal context: a version vector that describes which writes to a key a reader has seen. For
-/// each writer (incarnation), it holds the timestamp of the latest write that the reader has seen.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Context(BTreeMap<Incarnation, Timestamp>);
-
-/// The concurrent values of a key, and the version vector of all writes known to the row.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Siblings {
-    /// The version vector of all writes that this row has seen.
-    clock: Context,
-    /// The concurrent values, each keyed by the dot (unique ID) of the write that created it. Every
-    /// one of these dots is included in `clock`.
-    values: BTreeMap<Version, Bytes>,
-    /// A counter that orders rows with the same latest timestamp. A write resets the counter to 0.
-    /// A merge raises it if necessary, so that the merged row has a higher version than the input
-    /// rows.
-    height: u16,
+/// The identity under which a replica updates one row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Writer {
+    pub(super) incarnation: Incarnation,
+    /// The timestamp of the writer's first update. A replica that has reaped the row continues as a
+    /// new writer, so that its dots do not cover the entries that it has forgotten.
+    pub(super) first: Timestamp,
 }
 
-/// Error returned when a write would exceed the limit on the number or total size of siblings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("write would exceed the limit on the number or total size of siblings")]
-pub struct TooManySiblings;
+/// The unique ID of an update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Dot {
+    pub(super) timestamp: Timestamp,
+    pub(super) writer: Writer,
+}
 
-impl Context {
-    /// Returns true if this context has seen the write whose ID is `dot`.
-    pub(crate) fn covers(&self, dot: Version) -> bool {
-        self.0.get(&dot.incarnation).is_some_and(|seen| dot.timestamp <= *seen)
+/// The latest known timestamp of each writer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct VersionVector(pub(super) BTreeMap<Writer, Timestamp>);
+
+/// An entry of a row. Entries sort by field, and then in the order of [`Payload`]'s variants.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    pub(super) field: Bytes,
+    pub(super) payload: Payload,
+    pub(super) dot: Dot,
+}
+
+/// What an entry holds. The first three variants are *content*, in the order in which they hide
+/// each other if concurrent updates give a field several types.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Payload {
+    Value(Bytes),
+    Element(Bytes),
+    /// The sum of the writer's increments since the timestamp `run`.
+    Subtotal { run: Timestamp, sum: i64 },
+    Offset(Offset),
+    /// Always belongs to the bare field, but applies to all fields.
+    Expiry { since: Timestamp, at: Expiry },
+}
+
+/// The removed part of a run of subtotals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Offset {
+    /// The writer of the run.
+    pub(super) writer: Writer,
+    /// The timestamp up to which the writer's increments were removed.
+    pub(super) through: Timestamp,
+    pub(super) run: Timestamp,
+    pub(super) sum: i64,
+    /// Whether all owners had the removal when this entry was written.
+    pub(super) is_settled: bool,
+}
+
+/// The row of a key in a siblings or record keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CrdtRow {
+    /// Covers all updates that this row has seen, including the dots of all its entries.
+    pub(super) clock: VersionVector,
+    pub(super) entries: BTreeSet<Entry>,
+    /// A counter that orders rows with the same latest timestamp.
+    pub(super) height: u16,
+}
+
+impl Dot {
+    const MIN: Dot = Dot {
+        timestamp: Timestamp(0),
+        writer: Writer { incarnation: Incarnation(0), first: Timestamp(0) },
+    };
+
+    pub(super) fn version(self) -> Version {
+        Version { timestamp: self.timestamp, incarnation: self.writer.incarnation }
+    }
+}
+
+impl VersionVector {
+    pub(super) fn covers(&self, dot: Dot) -> bool {
+        self.0.get(&dot.writer).is_some_and(|seen| dot.timestamp <= *seen)
     }
 
-    /// Returns the highest timestamp in the context. A write that uses this context must be
-    /// assigned a higher timestamp.
-    pub fn latest_timestamp(&self) -> Option<Timestamp> {
+    /// Returns the latest dot of each writer.
+    pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.0.iter().map(|(writer, seen)| Dot { timestamp: *seen, writer: *writer })
+    }
+
+    pub(super) fn latest_timestamp(&self) -> Option<Timestamp> {
         self.0.values().copied().max()
     }
 
-    /// Returns true if the context includes no writes. A write with an empty context replaces no
-    /// existing values.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Adds a dot, which implies all earlier dots of its writer.
+    pub(super) fn add(&mut self, dot: Dot) {
+        let known = self.0.entry(dot.writer).or_insert(dot.timestamp);
+        *known = dot.timestamp.max(*known);
     }
 
-    /// Returns the approximate size in bytes.
-    pub fn size_bytes(&self) -> usize {
-        self.0.len() * size_of::<(Incarnation, Timestamp)>()
-    }
-
-    /// Returns the intersection of this context and the version vector of `row`: the writes that
-    /// both have seen.
-    #[must_use]
-    pub fn intersect_with_row(&self, row: &Siblings) -> Context {
-        let common = |(incarnation, seen): (&Incarnation, &Timestamp)| {
-            row.clock.0.get(incarnation).map(|known| (*incarnation, *known.min(seen)))
-        };
-        Context(self.0.iter().filter_map(common).collect())
-    }
-
-    /// Returns true if the version vector of `row` includes every write in this context.
-    ///
-    /// This is stricter than `Context::is_seen_by_allowing_pruned`: if `row` has no entry for a
-    /// writer in the context, the result is false even if that entry may have been pruned.
-    pub fn is_seen_by(&self, row: &Siblings) -> bool {
-        self.intersect_with_row(row) == *self
-    }
-
-    /// Returns the context without the version vector entries whose timestamp is at or before
-    /// `timestamp`.
-    #[must_use]
-    pub fn retain_entries_later_than(mut self, timestamp: Timestamp) -> Context {
-        self.0.retain(|_, seen| *seen > timestamp);
-        self
-    }
-
-    /// Returns true if `row` has seen every write in this context, allowing for pruning.
-    ///
-    /// If the row's version vector has reached its size limit, entries may have been
-    /// [pruned](Siblings::with_pruned_version_vector) from it. The row is then assumed to have seen
-    /// the writes of any writer for which it has no entry.
-    pub(crate) fn is_seen_by_allowing_pruned(&self, row: &Siblings) -> bool {
-        let may_be_pruned = row.clock.0.len() >= MAX_INCARNATIONS;
-        let is_seen = |(incarnation, seen): (&Incarnation, &Timestamp)| {
-            row.clock.0.get(incarnation).map_or(may_be_pruned, |known| known >= seen)
-        };
-        self.0.iter().all(is_seen)
-    }
-
-    /// Adds the write with the given incarnation and timestamp to the context. This implicitly
-    /// includes all earlier writes of that incarnation.
-    fn add(&mut self, incarnation: Incarnation, timestamp: Timestamp) {
-        let known = self.0.entry(incarnation).or_insert(timestamp);
-        *known = timestamp.max(*known);
-    }
-
-    fn add_all(&mut self, other: &Context) {
-        other.0.iter().for_each(|(incarnation, seen)| self.add(*incarnation, *seen));
+    pub(super) fn add_all(&mut self, other: &VersionVector) {
+        other.dots().for_each(|dot| self.add(dot));
     }
 }
 
-impl Siblings {
-    /// Returns the key's current values (siblings), each with the dot of the write that created it,
-    /// in timestamp order.
-    pub fn values(&self) -> impl Iterator<Item = (&Version, &Bytes)> {
-        self.values.iter()
+impl Entry {
+    /// Returns whether the entry is a value, an element or a subtotal.
+    pub(super) fn is_content(&self) -> bool {
+        matches!(self.payload, Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. })
     }
 
-    /// Returns the number of concurrent values in the row. It is 0 if the key was never written or
-    /// all of its values were deleted.
-    pub fn len(&self) -> usize {
-        self.values.len()
+    /// Returns when this entry expires, given the expiry entries of its row.
+    pub(super) fn expiry(&self, expiry_entries: &[Entry]) -> Expiry {
+        let written = self.dot.timestamp;
+        let applicable = expiry_entries.iter().filter_map(|entry| {
+            let Payload::Expiry { since, at } = entry.payload else { return None };
+            let is_in_range = written >= since;
+            plant!(ExpiryIgnoresSince, let is_in_range = true);
+            let was_live = written.wall_ms() < at.0 || written <= entry.dot.timestamp;
+            (is_in_range && was_live).then_some(at)
+        });
+        applicable.max().unwrap_or(NEVER)
     }
+}
 
-    /// Returns whether the key has no sibling values.
+impl CrdtRow {
+    /// Returns whether the row has no values, elements or subtotals, not even expired ones.
     pub fn is_empty(&self) -> bool {
-        self.values.is_empty()
+        self.content().next().is_none()
     }
 
-    /// Returns the row's version vector as a causal context. A write with this context replaces all
-    /// values that are currently in the row.
+    /// Returns the bare values (siblings) with their dots, oldest first, including expired ones.
+    pub fn values(&self) -> Vec<(Version, Bytes)> {
+        let values = self.entries.iter().map_while(|entry| match &entry.payload {
+            Payload::Value(value) if entry.field.is_empty() => {
+                Some((entry.dot.version(), value.clone()))
+            }
+            _ => None,
+        });
+        let mut values: Vec<(Version, Bytes)> = values.collect();
+        values.sort_unstable();
+        values
+    }
+
+    /// Returns the causal context of a client that has read the whole row.
     pub fn context(&self) -> Context {
-        self.clock.clone()
+        self.context_for(&BTreeSet::new())
     }
 
-    /// Returns the timestamp of the latest write by the writer `incarnation` that this row has
-    /// seen.
-    pub fn latest_timestamp_from(&self, incarnation: Incarnation) -> Option<Timestamp> {
-        self.clock.0.get(&incarnation).copied()
-    }
-
-    /// Returns the row after a put, or after a delete if `value` is `None`.
-    ///
-    /// The write replaces the values that its client had seen, according to `context`. All other
-    /// values remain as siblings. `dot` is the ID of the write. It must have just been assigned by
-    /// the replica that stores this row, with a timestamp higher than every timestamp in the row
-    /// and in `context`.
-    ///
-    /// # Errors
-    /// Returns [`TooManySiblings`] if the number or size of the siblings grows and exceeds its
-    /// limit.
-    pub fn with_write(
-        &self,
-        dot: Version,
-        value: Option<Bytes>,
-        context: &Context,
-    ) -> Result<Siblings, TooManySiblings> {
-        let mut after =
-            self.with_replaced_values([(dot, value)], |existing, _| context.covers(existing));
-        after.clock.add_all(context);
-        debug_assert!(after.clock.covers(dot), "invariant: a row has seen its latest write");
-        debug_assert!(
-            context.is_seen_by_allowing_pruned(&after),
-            "invariant: a row has seen every write that its writers had seen"
-        );
-        let count = after.len();
-        let bytes = after.total_value_bytes();
-        // Merges can push a row over the limits. Writes that do not grow such a row are allowed, so
-        // that clients can shrink it.
-        let grows_past =
-            |current: usize, max: usize, before: usize| current > max && current > before;
-        let too_many = grows_past(count, MAX_SIBLINGS, self.len())
-            || (count > 1 && grows_past(bytes, MAX_SIBLINGS_BYTES, self.total_value_bytes()));
-        if too_many { Err(TooManySiblings) } else { Ok(after) }
-    }
-
-    /// Returns a copy of the row in which some values are replaced by new writes. This is the basis
-    /// of puts, deletes, counter increments and set updates.
-    ///
-    /// Every existing value for which `covers` returns true is removed. Then each item of `events`
-    /// is applied: it holds the ID (dot) of a write, and the value to add, if any. The dots must be
-    /// increasing, and assigned as for [`Siblings::with_write`].
-    #[must_use]
-    pub(crate) fn with_replaced_values(
-        &self,
-        events: impl IntoIterator<Item = (Version, Option<Bytes>)>,
-        covers: impl Fn(Version, &Bytes) -> bool,
-    ) -> Siblings {
-        let mut after = Siblings { height: 0, ..self.clone() };
-        after.values.retain(|dot, value| !covers(*dot, value));
-        for (dot, value) in events {
-            let latest = after.clock.latest_timestamp();
-            debug_assert!(
-                latest < Some(dot.timestamp),
-                "a new dot must be later than every dot in the row"
-            );
-            after.clock.add(dot.incarnation, dot.timestamp);
-            after.values.extend(value.map(|value| (dot, value)));
-        }
-        after
+    /// Returns the causal context of a client that has read the `selected` fields, or all fields if
+    /// none is selected.
+    pub fn context_for(&self, selected: &BTreeSet<Bytes>) -> Context {
+        let is_selected = |entry: &&Entry| selected.is_empty() || selected.contains(&entry.field);
+        Context::new(self.clock.clone(), self.entries.iter().filter(is_selected))
     }
 
     /// Merges two rows of the same key.
     ///
-    /// A value that is in both rows is kept. For a value that is in only one row, the other row's
-    /// version vector decides. If that vector includes the value's write, the other row has
-    /// replaced or deleted the value, so the value is dropped. Otherwise the value is kept.
+    /// An entry that is in both rows is kept. An entry that is in only one row is dropped if the
+    /// other row's clock covers it, because that row has removed it.
     #[must_use]
-    pub fn merged_with(&self, other: &Siblings) -> Siblings {
+    pub fn merged_with(&self, other: &CrdtRow) -> CrdtRow {
         let mut clock = self.clock.clone();
         clock.add_all(&other.clock);
-        let survives = |dot: &Version, other_row: &Siblings| {
-            !other_row.clock.covers(*dot) || other_row.values.contains_key(dot)
+        let survives = |entry: &&Entry| {
+            !other.clock.covers(entry.dot) || other.entries.contains(*entry)
         };
-        let own_values = self.values.iter().filter(|(dot, _)| survives(dot, other));
-        let other_values = other.values.iter().filter(|(dot, _)| survives(dot, self));
-        let values =
-            own_values.chain(other_values).map(|(dot, value)| (*dot, value.clone())).collect();
-        let merged = Siblings { clock, values, height: 0 };
-        debug_assert!(
-            [self, other].iter().all(|input| input.clock.is_seen_by_allowing_pruned(&merged)),
-            "invariant: a merged row has seen every write that either input had seen"
-        );
-        debug_assert!(
-            merged.values.keys().all(|dot| merged.clock.covers(*dot)),
-            "invariant: the version vector includes the dot of every sibling"
-        );
-        let height = merged
-            .min_tie_breaker_to_supersede(self)
-            .max(merged.min_tie_breaker_to_supersede(other));
-        Siblings { height, ..merged }
-    }
-
-    /// Returns the smallest `height` (the tie-breaker for equal timestamps) that gives this row a
-    /// higher version than `input`. If both rows have the same content, returns the height of
-    /// `input`, so that their versions are equal.
-    fn min_tie_breaker_to_supersede(&self, input: &Siblings) -> u16 {
-        match (
-            self.clock.latest_timestamp() > input.clock.latest_timestamp(),
-            self.has_same_content(input),
-        ) {
-            (true, _) => 0,
-            (false, true) => input.height,
-            (false, false) => input.height.saturating_add(1),
-        }
-    }
-
-    /// Returns true if both rows have the same version vector and the same values, identified by
-    /// their dots. The `height` tie-breaker is ignored.
-    pub(crate) fn has_same_content(&self, other: &Siblings) -> bool {
-        self.clock == other.clock && self.values.keys().eq(other.values.keys())
-    }
-
-    pub(crate) fn total_value_bytes(&self) -> usize {
-        self.values.values().map(Bytes::len).sum()
-    }
-
-    /// Shrinks the row's version vector to `max_incarnations` entries where possible, by removing
-    /// the least recently active writers (incarnations). `before` is the row as it was before the
-    /// latest write.
-    ///
-    /// Pruning never removes the entry with the latest timestamp. It also keeps a writer's entry if
-    /// the writer has a sibling in this row or in `before`. Writers in `before` matter because the
-    /// latest write may have replaced their siblings, and only their entries record the
-    /// replacement. Without those entries, a merge with another replica would resurrect the
-    /// replaced siblings.
-    ///
-    /// Call this only directly after a write, because the pruned row needs the write's new
-    /// timestamp to get a higher version than the unpruned rows on other replicas.
-    #[must_use]
-    pub fn with_pruned_version_vector(
-        mut self,
-        before: &Siblings,
-        max_incarnations: usize,
-    ) -> Siblings {
-        let values = self.values.keys().chain(before.values.keys());
-        let with_values: BTreeSet<Incarnation> = values.map(|dot| dot.incarnation).collect();
-        let latest = self.clock.latest_timestamp();
-        let is_prunable = |(incarnation, seen): &(&Incarnation, &Timestamp)| {
-            !with_values.contains(incarnation) && Some(**seen) < latest
-        };
-        let prunable = self.clock.0.iter().filter(is_prunable);
-        let mut prunable: Vec<(Timestamp, Incarnation)> =
-            prunable.map(|(incarnation, seen)| (*seen, *incarnation)).collect();
-        prunable.sort_unstable();
-        let excess = self.clock.0.len().saturating_sub(max_incarnations);
-        for (_, incarnation) in prunable.into_iter().take(excess) {
-            self.clock.0.remove(&incarnation);
-        }
-        self
+        let unseen = other.entries.iter().filter(|entry| !self.clock.covers(entry.dot));
+        let entries = self.entries.iter().filter(survives).chain(unseen).cloned().collect();
+        let merged = CrdtRow { clock, entries, height: 0 };
+        let height = merged.min_height_to_supersede(self).max(merged.min_height_to_supersede(other));
+        CrdtRow { height, ..merged }
     }
 
     /// Returns the row with every timestamp after the millisecond `latest_ms` moved back into that
-    /// millisecond. The timestamps stay distinct and in order, so the row keeps all its values.
+    /// millisecond. The timestamps stay distinct and in order, so the row keeps all its entries.
     ///
     /// The result is superseded by the original row, by any later state of it, and by either of
-    /// those clamped to a later time.
+    /// those clamped to a later time. Writers and runs are identifiers, and do not change.
     #[must_use]
-    pub fn with_clamped_timestamps(&self, latest_ms: u64) -> Siblings {
-        let dots = self.values.keys().map(|dot| dot.timestamp);
-        let all: BTreeSet<Timestamp> = dots.chain(self.clock.0.values().copied()).collect();
+    pub fn with_clamped_timestamps(&self, latest_ms: u64) -> CrdtRow {
+        let mut all: BTreeSet<Timestamp> = self.clock.0.values().copied().collect();
+        for entry in &self.entries {
+            all.insert(entry.dot.timestamp);
+            all.extend(entry.payload.clone().timestamp_mut().copied());
+        }
         let mut next = Timestamp::from_wall_ms(latest_ms);
         let mut clamped = BTreeMap::new();
         for old in all {
@@ -378,50 +271,126 @@ impl Siblings {
             next = next.max(Timestamp(new.0.saturating_add(1)));
             clamped.insert(old, new);
         }
-        let clock = self.clock.0.iter().map(|(incarnation, seen)| (*incarnation, clamped[seen]));
-        let values = self.values.iter().map(|(dot, value)| {
-            (Version { timestamp: clamped[&dot.timestamp], ..*dot }, value.clone())
-        });
-        Siblings { clock: Context(clock.collect()), values: values.collect(), height: self.height }
+        let clamp_dot = |dot: Dot| {
+            let writer = dot.writer;
+            plant!(
+                WriterBackdated if writer.first.wall_ms() > latest_ms,
+                let writer = Writer { first: Timestamp::from_wall_ms(latest_ms), ..writer }
+            );
+            Dot { timestamp: clamped[&dot.timestamp], writer }
+        };
+        let clamp_entry = |mut entry: Entry| {
+            entry.dot = clamp_dot(entry.dot);
+            if let Some(timestamp) = entry.payload.timestamp_mut() {
+                *timestamp = clamped[&*timestamp];
+            }
+            entry
+        };
+        let mut clock = VersionVector::default();
+        self.clock.dots().for_each(|dot| clock.add(clamp_dot(dot)));
+        let entries = self.entries.iter().cloned().map(clamp_entry).collect();
+        CrdtRow { clock, entries, height: self.height }
     }
 
     /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
     ///
-    /// If all values were deleted, the record's expiry time is set to the time of the row's latest
-    /// write. The record therefore reads as absent, and is garbage collected like any other expired
-    /// record.
+    /// The record expires with the row's last entry. If the row is empty, the record's expiry is the
+    /// time of the latest update, so it is reaped like any other expired record.
     pub fn to_record(&self) -> Option<Record> {
-        let version = self.version()?;
-        let expiry = self.values.is_empty().then(|| Expiry(version.timestamp.wall_ms()));
-        Some(Record::new(version, Some(self.encode())).with_expiry(expiry))
+        self.record_with_encoding(codec::encode_row(self))
     }
 
-    /// Decodes the row from a storage `Record` created by `to_record`.
+    /// Decodes the row from a storage [`Record`]. Names and values are slices of the record's value.
     ///
     /// # Errors
     ///
     /// Returns an error if the record has no value, or if the value is malformed or has an
     /// unsupported format version.
-    pub fn from_record(record: &Record) -> Result<Siblings, SiblingsDecodeError> {
-        Siblings::decode(record.value.clone().ok_or(SiblingsDecodeError::Malformed)?)
+    pub fn from_record(record: &Record) -> Result<CrdtRow, CrdtDecodeError> {
+        codec::decode_row(record.value.clone().ok_or(CrdtDecodeError::Malformed)?)
     }
 
-    /// Returns a single version for comparing this row with other copies of the key, or `None` if
-    /// nothing was ever written. The version consists of the latest timestamp, the `height`
-    /// tie-breaker and a content hash. See "Ordering" in the module documentation.
-    pub(crate) fn version(&self) -> Option<Version> {
+    /// Decodes only the clock of a stored row.
+    pub(super) fn clock_of(record: &Record) -> Result<VersionVector, CrdtDecodeError> {
+        let mut bytes = record.value.clone().ok_or(CrdtDecodeError::Malformed)?;
+        codec::take_format_version(&mut bytes)?;
+        let _height = bytes.try_get_u16()?;
+        codec::take_clock(&mut bytes)
+    }
+
+    /// Like [`CrdtRow::to_record`], for a row whose encoding is already known.
+    pub(super) fn record_with_encoding(&self, encoded: Bytes) -> Option<Record> {
         let timestamp = self.clock.latest_timestamp()?;
-        let height = u64::from(self.height) << DIGEST_BITS;
-        Some(Version { timestamp, incarnation: Incarnation(height | self.digest()) })
+        let content = encoded.get(codec::ROW_HEADER_BYTES..)?;
+        let digest = murmur3_64(content) >> (u64::BITS - DIGEST_BITS);
+        let incarnation = Incarnation((u64::from(self.height) << DIGEST_BITS) | digest);
+        let expiry = self.expiry().unwrap_or(Expiry(timestamp.wall_ms()));
+        let record = Record::new(Version { timestamp, incarnation }, Some(encoded));
+        Some(record.with_expiry((expiry != NEVER).then_some(expiry)))
     }
 
-    /// Returns a hash of the row's version vector and dots. It gives different rows different
-    /// versions even if their latest timestamp and `height` are equal.
-    fn digest(&self) -> u64 {
-        let incarnations =
-            self.clock.0.iter().flat_map(|(incarnation, seen)| [1, incarnation.0, seen.0]);
-        let dots = self.values.keys().flat_map(|dot| [2, dot.incarnation.0, dot.timestamp.0]);
-        let bytes: Vec<u8> = incarnations.chain(dots).flat_map(u64::to_be_bytes).collect();
-        murmur3_64(&bytes) >> (u64::BITS - DIGEST_BITS)
+    /// Returns whether both rows are equal except for their heights.
+    pub(crate) fn has_same_content(&self, other: &CrdtRow) -> bool {
+        self.clock == other.clock && self.entries == other.entries
+    }
+
+    /// Returns the smallest height that gives this row a higher version than `input`. If both rows
+    /// have the same content, returns the height of `input`, so that their versions are equal.
+    pub(super) fn min_height_to_supersede(&self, input: &CrdtRow) -> u16 {
+        if self.clock.latest_timestamp() > input.clock.latest_timestamp() {
+            0
+        } else if self.has_same_content(input) {
+            input.height
+        } else {
+            input.height.saturating_add(1)
+        }
+    }
+
+    /// Returns the values, elements and subtotals of all fields.
+    pub(super) fn content(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.is_content())
+    }
+
+    /// Returns when the last content expires, or `None` if the row is empty.
+    pub(super) fn expiry(&self) -> Option<Expiry> {
+        let expiry_entries = self.expiry_entries();
+        self.content().map(|entry| entry.expiry(&expiry_entries)).max()
+    }
+
+    pub(super) fn expiry_entries(&self) -> Vec<Entry> {
+        let first = Payload::Expiry { since: Timestamp(0), at: Expiry(0) };
+        self.entries_from(&Bytes::new(), first).cloned().collect()
+    }
+
+    /// Returns all entries of a field.
+    pub(super) fn field_entries(&self, field: &Bytes) -> impl Iterator<Item = &Entry> {
+        self.entries_from(field, Payload::Value(Bytes::new()))
+    }
+
+    /// Returns the entries of a field without its values and elements.
+    pub(super) fn counter_entries(&self, field: &Bytes) -> impl Iterator<Item = &Entry> {
+        self.entries_from(field, Payload::Subtotal { run: Timestamp(0), sum: i64::MIN })
+    }
+
+    /// Returns the entries of a field whose payload is at least `first`.
+    pub(super) fn entries_from(
+        &self,
+        field: &Bytes,
+        first: Payload,
+    ) -> impl Iterator<Item = &Entry> {
+        let start = Entry { field: field.clone(), payload: first, dot: Dot::MIN };
+        let field = field.clone();
+        self.entries.range(start..).take_while(move |entry| entry.field == field)
+    }
+}
+
+impl Payload {
+    /// Returns the timestamp in this payload that is compared with dots, if it has one.
+    fn timestamp_mut(&mut self) -> Option<&mut Timestamp> {
+        match self {
+            Payload::Offset(offset) => Some(&mut offset.through),
+            Payload::Expiry { since, .. } => Some(since),
+            Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => None,
+        }
     }
 }

@@ -5,6 +5,10 @@
 //! copying a data directory), ties are broken so that replicas still agree: a tombstone wins over a
 //! value, then the earlier expiry wins, then the greater value.
 //!
+//! An `Expire` request keeps a value's version and gives it an *expiry version*, which orders the
+//! copies of that value (see [`RowVersion`]). A later put or delete therefore supersedes every change
+//! of the older value's TTL, whenever that was made.
+//!
 //! Merging ignores the current time. An expired record still wins over older records, which would
 //! otherwise reappear when it expires.
 //!
@@ -21,7 +25,7 @@
 
 use std::cmp::Reverse;
 
-use crate::types::{Expiry, Record, Version};
+use crate::types::{Expiry, Record, RowVersion, Version};
 
 /// Returns true if `new` wins over `old`. Returns false if they are equal.
 pub fn supersedes(new: &Record, old: &Record) -> bool {
@@ -40,12 +44,12 @@ pub fn merge_optional_records(a: Option<Record>, b: Option<Record>) -> Option<Re
     }
 }
 
-/// Returns the sort key that decides which of two records wins. Records are compared by version
-/// first. For equal versions, a tombstone wins over a value, then the earlier expiry wins, and then
+/// Returns the sort key that decides which of two records wins. Records are compared by row version
+/// first. If that is equal, a tombstone wins over a value, then the earlier expiry wins, and then
 /// the greater value.
-fn merge_sort_key(record: &Record) -> (Version, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
+fn merge_sort_key(record: &Record) -> (RowVersion, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
     let expiry = record.expires_at.map(Reverse);
-    (record.version, record.value.is_none(), expiry, record.value.as_deref())
+    (record.row_version(), record.value.is_none(), expiry, record.value.as_deref())
 }
 
 /// Detects a write conflict. `written` is the version of a new write, `seen` is the version that
@@ -92,6 +96,10 @@ mod tests {
             record_expiring_at(3, record_at(1, 2, Some("z"))),
             record_at(1, 3, Some("a")),
             record_at(1, 3, Some("b")),
+            record_at(1, 3, Some("b")).with_changed_expiry(None, Timestamp(4)),
+            record_at(1, 3, Some("b")).with_changed_expiry(Some(Expiry(7)), Timestamp(5)),
+            record_at(1, 3, Some("b")).with_changed_expiry(Some(Expiry(8)), Timestamp(5)),
+            record_at(1, 3, Some("b")).with_changed_expiry(None, Timestamp(5)),
             record_at(2, 0, Some("")),
             record_at(2, 0, None),
             record_at(3, 0, Some("a")),
@@ -117,9 +125,9 @@ mod tests {
     fn any_record() -> impl Strategy<Value = Option<Record>> {
         let value = proptest::option::of(proptest::sample::select(vec!["", "a", "b"]));
         let expiry = proptest::option::of((0u64..3).prop_map(Expiry));
-        let some = (0u64..3, 0u64..3, value, expiry).prop_map(
-            |(timestamp, incarnation, value, expiry)| {
-                record_at(timestamp, incarnation, value).with_expiry(expiry)
+        let some = (0u64..3, 0u64..3, value, expiry, 0u64..3).prop_map(
+            |(timestamp, incarnation, value, expiry, changed)| {
+                record_at(timestamp, incarnation, value).with_changed_expiry(expiry, Timestamp(changed))
             },
         );
         proptest::option::weighted(0.9, some)
@@ -142,7 +150,7 @@ mod tests {
         fn merge_with_older_record_does_not_resurrect_key(a in any_record(), b in any_record(), now in 0u64..4) {
             let is_absent = |record: &Record| record.value.is_none() || record.is_expired(now);
             if let (Some(a), Some(b)) = (a, b)
-                && b.version <= a.version
+                && b.row_version() <= a.row_version()
                 && is_absent(&a)
             {
                 prop_assert!(is_absent(&merge(a, b)));

@@ -1,7 +1,14 @@
-//! Versioning and conflict resolution: last-write-wins records, siblings, counters and sets.
+//! Versioning and conflict resolution: last-write-wins values, siblings and records.
 
-pub mod counter;
+pub mod content;
+pub mod delta;
 pub mod dvv;
+pub mod fields;
+pub mod legacy;
 pub mod lww;
 pub mod merging;
-pub mod set;
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;
+pub mod update;

@@ -9,7 +9,7 @@ use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, VersionRank, Write,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow, VersionRank, Write,
     WriteAck, WriteReply,
 };
 use coterie_core::raft::message::Body;
@@ -18,11 +18,12 @@ use coterie_core::time::clock_skew::ClockReading;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
-    Epoch, Expiry, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaPair,
-    Row, Timestamp, Version,
+    Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaPair,
+    Row, RowVersion, Timestamp, Version,
 };
-use coterie_core::version::dvv::Siblings;
-use coterie_core::version::merging::CrdtChange;
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult};
+use coterie_core::version::update::{CrdtChange, RowUpdate};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -45,9 +46,17 @@ fn version_strategy() -> impl Strategy<Value = Version> {
 }
 
 fn record_strategy() -> impl Strategy<Value = Record> {
+    let expiry_version = prop_oneof![Just(0), any::<u64>()].prop_map(Timestamp);
     let expires_at = prop::option::of(any::<u64>().prop_map(Expiry));
-    (version_strategy(), prop::option::of(bytes_strategy()), expires_at)
-        .prop_map(|(version, value, expires_at)| Record { version, value, expires_at })
+    (version_strategy(), prop::option::of(bytes_strategy()), expires_at, expiry_version).prop_map(
+        |(version, value, expires_at, expiry_version)| {
+            Record::new(version, value).with_changed_expiry(expires_at, expiry_version)
+        },
+    )
+}
+
+fn row_version_strategy() -> impl Strategy<Value = RowVersion> {
+    record_strategy().prop_map(|record| record.row_version())
 }
 
 fn rejection_strategy() -> impl Strategy<Value = ReplicaRejection> {
@@ -118,22 +127,31 @@ fn write_reply_strategy() -> impl Strategy<Value = Message> {
 
 fn crdt_change_strategy() -> impl Strategy<Value = CrdtChange> {
     let set = || prop::collection::btree_set(bytes_strategy(), 0..3);
+    let action = prop_oneof![
+        Just(FieldAction::Remove),
+        bytes_strategy().prop_map(FieldAction::Set),
+        any::<i64>().prop_map(FieldAction::Increment),
+        set().prop_map(FieldAction::AddElements),
+        set().prop_map(FieldAction::RemoveElements),
+    ];
+    let operation =
+        (bytes_strategy(), action).prop_map(|(field, action)| FieldOperation { field, action });
     prop_oneof![
         Just(CrdtChange::Delete),
+        Just(CrdtChange::Expire),
         bytes_strategy().prop_map(CrdtChange::Put),
-        any::<i64>().prop_map(CrdtChange::Add),
-        (set(), set()).prop_map(|(added, removed)| CrdtChange::Elements { added, removed }),
+        prop::collection::vec(operation, 0..3).prop_map(CrdtChange::Fields),
     ]
 }
 
 fn crdt_update_strategy() -> impl Strategy<Value = Message> {
     let dots = prop::collection::vec(any::<(u32, u8)>(), 0..4);
     let context = dots.prop_map(|dots| {
-        let mut row = Siblings::default();
+        let mut row = CrdtRow::default();
         for (index, (low_bits, incarnation)) in dots.into_iter().enumerate() {
             let timestamp = Timestamp((index as u64 + 1) << 32 | u64::from(low_bits));
             let dot = Version { timestamp, incarnation: Incarnation(u64::from(incarnation)) };
-            row = row.with_write(dot, None, &row.context()).unwrap();
+            row = row.with_change(MergeStrategy::Siblings, dot, CrdtChange::Put(Bytes::new()), None);
         }
         row.context()
     });
@@ -145,8 +163,7 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
                 key: Key::from(key),
-                change,
-                context,
+                update: Box::new(RowUpdate { context, ..RowUpdate::new(change) }),
                 epoch: Epoch(request ^ 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
                 floor: Timestamp(request ^ 2),
@@ -157,7 +174,11 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
 }
 
 fn crdt_update_reply_strategy() -> impl Strategy<Value = Message> {
-    let outcome = prop_oneof![record_strategy().prop_map(Ok), rejection_strategy().prop_map(Err)];
+    let result = any::<(bool, u32, i64)>()
+        .prop_map(|(existed, changed, count)| FieldResult { existed, changed, count });
+    let row = (record_strategy(), any::<bool>(), prop::collection::vec(result, 0..3))
+        .prop_map(|(record, existed, results)| UpdatedRow { record, existed, results });
+    let outcome = prop_oneof![row.prop_map(Ok), rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
         Message::CrdtUpdateReply(CrdtUpdateReply { request: RequestId(request), outcome })
     })
@@ -182,7 +203,7 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
 fn record_or_version_strategy() -> impl Strategy<Value = RecordOrVersion> {
     prop_oneof![
         record_strategy().prop_map(RecordOrVersion::Record),
-        version_strategy().prop_map(RecordOrVersion::Version)
+        row_version_strategy().prop_map(RecordOrVersion::Version)
     ]
 }
 
@@ -407,7 +428,9 @@ fn enum_discriminants_are_unchanged() {
         discriminants!(ReplicaRejection),
         "Overloaded=1 DiskFull=2 LogFailed=3 InDoubt=11 ClockOffset=4 Corrupt=5 Expired=6 \
          HintNotAdmitted=7 Storage=8 NotServing=9 KeyspaceDropped=10 StaleRing=20 \
-         TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24 RolledBack=25"
+         TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24 RolledBack=25 \
+         RecordTooLarge=26 NotAnInteger=27 IsCollection=28 NotASet=29 NotARecord=30 \
+         StaleContext=31 KeyNotFound=32"
     );
 }
 

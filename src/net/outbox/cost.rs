@@ -10,7 +10,6 @@ use coterie_core::raft::message::Body;
 use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::shard::watch::{WatchEntry, WatchPage};
 use coterie_core::types::{self, Key, Record, Row};
-use coterie_core::version::dvv::Context;
 
 /// The estimated size of a message, excluding its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -26,11 +25,11 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::ForwardedWrite(forwarded) => forwarded.write.row.cost_bytes(),
         Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
         Message::MissedWrites(missed) => size_of_val(&missed[..]),
-        Message::CrdtUpdate(update) => {
-            let context = update.context.as_ref().map_or(0, Context::size_bytes);
-            update.key.0.len() + update.change.size_bytes() + context
-        }
-        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, Record::value_len),
+        Message::CrdtUpdate(request) => request.key.0.len() + request.update.size_bytes(),
+        Message::CrdtUpdateReply(reply) => reply
+            .outcome
+            .as_ref()
+            .map_or(0, |row| row.record.value_len() + size_of_val(&row.results[..])),
         Message::Read(read) => read.key.0.len(),
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {
             Ok(Some(RecordOrVersion::Record(record))) => record.value_len(),

@@ -42,7 +42,7 @@ use serde_json::json;
 
 use crate::backup::coordinator::cut::extend_to_consistent_cut;
 use crate::backup::coordinator::error::{BackupError, TaskError};
-use crate::backup::parts::{PartitionBackupRequest, RestoredRows};
+use crate::backup::parts::{PartitionBackupRequest, RestoreOptions, RestoredRows};
 use crate::backup::users::snapshot_users_and_roles;
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::peers::calls::PeerCalls;
@@ -312,6 +312,7 @@ impl BackupCoordinator<'_> {
                     files,
                     chain,
                     &row_times,
+                    copy.keyspace.id,
                     into.map(|(into, run)| (into[index], run)),
                 ));
             }
@@ -329,12 +330,13 @@ impl BackupCoordinator<'_> {
 
     /// Verifies or restores the data of one partition from each backup in `chain`, in order.
     /// Returns how many rows were backdated, because they were dated after their backup's entry in
-    /// `row_times`.
+    /// `row_times`. `from` is the ID of the keyspace that was backed up.
     async fn verify_or_restore_partition(
         &self,
         files: &FileLocations,
         chain: PartChain<'_>,
         row_times: &BTreeMap<&str, u64>,
+        from: KeyspaceId,
         into: Option<(KeyspaceId, u64)>,
     ) -> Result<u64, BackupError> {
         let mut backdated = 0;
@@ -351,7 +353,8 @@ impl BackupCoordinator<'_> {
             let copy = part.clone();
             let task = match into {
                 Some((into, run)) => {
-                    BackupJob::Restore { backup, part: copy, into, run, latest_ms }
+                    let options = RestoreOptions { from, into, run, latest_ms };
+                    BackupJob::Restore { backup, part: copy, options }
                 }
                 None => BackupJob::Files(BackupFileJob::VerifyPart { backup, part: copy }),
             };

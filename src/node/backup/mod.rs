@@ -78,10 +78,8 @@ pub(crate) enum BackupJob {
     /// Copies what has changed in a shard since `request.base`, an earlier part of the same backup.
     /// The result is a [`BackupPart`]. With `keep_open`, the next such job needs no scan.
     Extend { request: PartitionBackupRequest, keep_open: bool },
-    /// Restores one backed-up partition into the keyspace `into`. The result is a
-    /// [`parts::RestoredRows`]. `run` identifies the restore attempt that this job belongs to.
-    /// Rows that are dated after the Unix millisecond `latest_ms` are backdated to it.
-    Restore { backup: String, part: BackupPart, into: KeyspaceId, run: u64, latest_ms: u64 },
+    /// Restores one backed-up partition. The result is a [`parts::RestoredRows`].
+    Restore { backup: String, part: BackupPart, options: parts::RestoreOptions },
     /// Restores the collections of one backed-up shard, which [`BackupJob::Restore`] skips. `chain`
     /// holds the shard's parts, oldest first, each with the name of its backup.
     RestoreCollections { chain: Vec<(String, BackupPart)>, into: KeyspaceId, run: u64 },
@@ -201,15 +199,10 @@ impl BackupWorker {
                 self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
                 Ok(to_json(part))
             }
-            BackupJob::Restore { backup, part, into, run, latest_ms } => {
-                let restoring = self.restore_partition_backup(
-                    &destination,
-                    &backup,
-                    &part,
-                    into,
-                    run,
-                    latest_ms,
-                );
+            BackupJob::Restore { backup, part, options } => {
+                let parts::RestoreOptions { into, run, .. } = options;
+                let restoring =
+                    self.restore_partition_backup(&destination, &backup, &part, options);
                 Ok(to_json(self.run_unless_superseded(&[into], run, restoring).await?))
             }
             BackupJob::RestoreCollections { chain, into, run } => {

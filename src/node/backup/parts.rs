@@ -21,7 +21,7 @@ use std::time::Duration;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
-use coterie_backup::manifest::BackupPart;
+use coterie_backup::manifest::{BackupPart, legacy_row_kind};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
@@ -44,7 +44,8 @@ use coterie_core::types::{
     ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId,
     ROW_OVERHEAD_BYTES, Record, Revision, Row, Sha256, Timestamp, cost_bytes,
 };
-use coterie_core::version::dvv::Siblings;
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::legacy::convert_legacy_record;
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -121,6 +122,20 @@ pub(crate) enum CopyMode {
 pub(crate) struct OpenCopy {
     handle: KeyspaceCopyHandle,
     through: u64,
+}
+
+/// Specifies how a part is restored.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreOptions {
+    /// The keyspace that was backed up. Its ID determines how the rows of an old backup are read.
+    pub(crate) from: KeyspaceId,
+    /// The keyspace to write to.
+    pub(crate) into: KeyspaceId,
+    /// Identifies the restore attempt.
+    pub(crate) run: u64,
+    /// Rows of a quorum keyspace that are dated after this Unix millisecond are backdated to it.
+    pub(crate) latest_ms: u64,
 }
 
 /// The result of restoring one backup part.
@@ -274,7 +289,7 @@ impl BackupWorker {
             // changed since its base, including tombstones.
             rows.retain(|(_, record)| match since {
                 None => !is_deleted_or_expired(record, now_ms),
-                Some(since) => record.version.timestamp > since,
+                Some(since) => record.latest_timestamp() > since,
             });
             writer.add_rows(Table::Keys, rows).await?;
             done = last_key.is_none();
@@ -518,8 +533,7 @@ impl BackupWorker {
     /// Restores the rows of one backed-up partition and counts them. The
     /// target keyspace must have the same mode and merge strategy as the keyspace that was backed
     /// up. Its number of partitions or shards may differ from that of the keyspace that was backed
-    /// up. `run` identifies the restore attempt. Rows of a quorum keyspace that are dated after
-    /// the Unix millisecond `latest_ms` are backdated to it.
+    /// up.
     ///
     /// After an error, some rows may have been written. The call is safe to retry.
     pub(crate) async fn restore_partition_backup(
@@ -527,10 +541,9 @@ impl BackupWorker {
         source: &str,
         backup: &str,
         part: &BackupPart,
-        into: KeyspaceId,
-        run: u64,
-        latest_ms: u64,
+        options: RestoreOptions,
     ) -> Result<RestoredRows, BackupJobError> {
+        let RestoreOptions { from, into, run, latest_ms } = options;
         let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
@@ -543,7 +556,8 @@ impl BackupWorker {
             let rows = run_blocking(&*self.ownership.env, read).await?;
             restored.written += match keyspace.mode {
                 Mode::Quorum => {
-                    let times = rows.iter().map(|(_, record)| record.version.timestamp.wall_ms());
+                    let rows = convert_legacy_rows(rows, from, keyspace)?;
+                    let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
                     restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
                     self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
                         .await?
@@ -725,6 +739,7 @@ impl BackupWorker {
             timeout,
             keyspace,
             user: UserId::ANONYMOUS,
+            applies_default_ttl: false,
         }
     }
 
@@ -952,22 +967,38 @@ fn incremental_start_timestamp(
     has_tombstones.then(|| before(reap_after))
 }
 
+/// Converts the rows of the backed-up keyspace `from` that have the format of an old backup.
+fn convert_legacy_rows(
+    rows: Vec<(Key, Record)>,
+    from: KeyspaceId,
+    into: &Keyspace,
+) -> Result<Vec<(Key, Record)>, BackupJobError> {
+    let Some(kind) = legacy_row_kind(from) else { return Ok(rows) };
+    let convert = |(key, record): (Key, Record)| match convert_legacy_record(kind, record) {
+        Some(record) => Ok((key, record)),
+        None => Err(BackupJobError::IncompatibleRow { key, keyspace: into.name.clone() }),
+    };
+    rows.into_iter().map(convert).collect()
+}
+
 /// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into
 /// that millisecond.
 ///
 /// Replicas would store a row from the future, but their clocks would start above its timestamp
 /// after a restart. A wrong clock, or a forged backup, would thus affect the cluster permanently.
 fn backdate_record(mut record: Record, merge: MergeStrategy, latest_ms: u64) -> Record {
-    if record.version.timestamp.wall_ms() <= latest_ms {
+    if record.latest_timestamp().wall_ms() <= latest_ms {
         return record;
     }
     if merge.is_crdt() {
-        let row = Siblings::from_record(&record).ok();
+        let row = CrdtRow::from_record(&record).ok();
         let backdated = row.and_then(|row| row.with_clamped_timestamps(latest_ms).to_record());
         return backdated.expect("invariant: a valid CRDT record decodes and contains a write");
     }
     // Use the last timestamp of the millisecond, which no row that keeps its timestamp exceeds.
-    record.version.timestamp = Timestamp(Timestamp::from_wall_ms(latest_ms + 1).0 - 1);
+    let latest = Timestamp(Timestamp::from_wall_ms(latest_ms + 1).0 - 1);
+    record.version.timestamp = record.version.timestamp.min(latest);
+    record.expiry_version = record.expiry_version.min(latest);
     record
 }
 

@@ -111,7 +111,7 @@ mod tests {
             limits: Default::default(),
             shards: None,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         }
     }
 

@@ -89,7 +89,7 @@ mod tests {
                 replication: None,
                 limits: LimitOptions { operations_per_second, bytes_per_second },
                 regions: RegionOptions::default(),
-                feed: FeedOptions::default(),
+                feed: FeedOptions::default(), default_ttl_ms: None,
             }
         }))
     }

@@ -242,13 +242,13 @@ async fn execute_item<E: BatchEncoder>(
 }
 
 fn is_read(operation: &Operation) -> bool {
-    matches!(operation, Operation::Get { .. } | Operation::Exists)
+    matches!(operation, Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists)
 }
 
 /// Returns whether the result of `operation` can contain a stored value.
 fn returns_value(operation: &Operation) -> bool {
     match operation {
-        Operation::Get { .. } => true,
+        Operation::Get { .. } | Operation::GetFields(_) => true,
         Operation::Transact(operations) => matches!(operations[..], [(_, Action::GetAndSet(_))]),
         _ => false,
     }

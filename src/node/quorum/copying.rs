@@ -420,7 +420,7 @@ impl PartitionCopier {
 fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
     let (last, _) = local.rows.last()?;
     let mut digest = Digest::default();
-    local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.version));
+    local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.row_version()));
     Some(RangeDigest { up_to: (!local.done).then(|| last.clone()), digest: digest.value() })
 }
 

@@ -1,8 +1,13 @@
-//! Coordinates writes to keyspaces whose merge strategy is `siblings`, `counter` or `set`.
+//! Coordinates writes to keyspaces whose merge strategy is `siblings` or `record`.
 //!
 //! A write has two phases. First, one owner of the key assigns a dot (the unique ID of the write)
 //! and applies the update to its own row. Then the coordinator, which need not be an owner,
 //! replicates the resulting row like any other write.
+//!
+//! An update that sets or removes anything is preceded by a quorum read, and an owner applies it
+//! only if it has every write that the read returned. An owner that lacks some is sent the row that
+//! was read. Later writes do not change what it must have, so one such transfer is enough even if
+//! the key is updated constantly.
 //!
 //! If an owner definitely did not apply the update, the next owner is tried. If an owner's response
 //! is lost, the update is not retried: two owners could then apply it under different dots, and the
@@ -12,137 +17,175 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{Outcome, Receipt, RequestError};
+use coterie_core::kv::{Operation, Outcome, Receipt, Reply, RequestError};
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId};
+use coterie_core::message::{
+    CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow, Write,
+};
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
-use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
-use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
-use coterie_core::version::merging::{CrdtChange, is_valid_record};
+use coterie_core::types::{
+    Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row,
+};
+use coterie_core::version::dvv::{Context, CrdtRow, SIBLINGS_WARN_THRESHOLD};
+use coterie_core::version::merging::is_valid_record;
+use coterie_core::version::update::{CrdtChange, RowUpdate};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
+use crate::quorum::crdt_request::{error_for_rejection, to_row_update};
 use crate::quorum::write::RecordOrigin;
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
+/// The result of the quorum read that precedes an update.
+struct PriorRead {
+    /// The merged row, or `None` if no replica has one.
+    record: Option<Record>,
+    receipt: Receipt,
+    /// The ring epoch in which the read started.
+    epoch: Epoch,
+}
+
+/// The result of the first phase of a write.
+enum Applied {
+    /// An owner has durably applied the update, which was routed in this ring epoch.
+    Row(UpdatedRow, Epoch),
+    /// The update changes the TTL of a missing key, so nothing was written. The receipt is that of
+    /// the prior read.
+    KeyNotFound(Receipt),
+}
+
 impl Coordinator {
-    /// Applies a CRDT update and waits for its write quorum. Returns the resulting row and the
-    /// receipt.
+    /// Executes a write in a siblings or record keyspace, and waits for its write quorum.
     pub(super) fn write_crdt<'a>(
         &'a self,
         key_request: &'a KeyRequest<'_>,
-        change: CrdtChange,
-    ) -> BoxFuture<'a, Result<(Siblings, Receipt), RequestError>> {
+        operation: &'a Operation,
+    ) -> BoxFuture<'a, Result<Reply, RequestError>> {
         Box::pin(async move {
-            let KeyRequest { keyspace, key, options, .. } = *key_request;
-            let merge = keyspace.merge_strategy();
-            if !change.is_valid_for(merge) {
-                let feature = match change {
-                    CrdtChange::Elements { .. } if merge == MergeStrategy::Set => {
-                        return Err(RequestError::invalid_field(
-                            "add",
-                            "set elements must be valid UTF-8",
-                        ));
-                    }
-                    CrdtChange::Elements { .. } => KeyspaceFeature::UpdateSet,
-                    CrdtChange::Add(_) => KeyspaceFeature::Increment,
-                    CrdtChange::Put(_) | CrdtChange::Delete => KeyspaceFeature::Put,
-                };
-                return Err(RequestError::wrong_merge_type(
-                    feature,
-                    options.keyspace_name(),
-                    merge,
-                ));
-            }
-            let context = options.causal_context(keyspace, key)?;
-            let written_values = usize::from(matches!(change, CrdtChange::Put(_)));
+            let default_ttl = self.default_ttl(key_request.keyspace);
+            let ttl_start_ms = self.ownership.replica.clock.ttl_start_ms();
+            let update = to_row_update(key_request, operation, default_ttl, ttl_start_ms)?;
             // The new write's dot (its unique ID) gets a timestamp above those in the client's
             // causal context. A forged context could therefore push that timestamp far into the
             // future. If the context is ahead of the cluster's clocks, verify that a replica has
             // the writes named in the context.
-            let latest = context.as_ref().and_then(Context::latest_timestamp);
-            self.verify_context(key_request, latest, context.clone()).await?;
-            // An update that removes values can only remove those that are known to exist, so first
-            // read the key from a read quorum.
-            let origin = RecordOrigin::Replica(self.ownership.topology.load().epoch);
-            let (context, known) = match change.requires_prior_read(context.is_some()) {
-                true => self.read_context_for_removal(key_request, context).await?,
-                false => (context, None),
-            };
-            // Phase 1: one owner assigns a dot (the unique ID of the write) and stores the updated
-            // row.
-            let known = known.map(|record| (record, origin));
-            let (record, origin) =
-                self.apply_on_any_owner(key_request, change, context, known).await?;
-            let siblings = Siblings::from_record(&record).unwrap_or_default();
-            if merge == MergeStrategy::Siblings && siblings.len() >= SIBLINGS_WARN_THRESHOLD {
-                self.ownership.replica.metrics.sibling_warnings.inc();
-                if siblings.len() == SIBLINGS_WARN_THRESHOLD {
-                    tracing::warn!(
-                        %key,
-                        siblings = SIBLINGS_WARN_THRESHOLD,
-                        "key is accumulating siblings; read it and write with its context to \
-                         resolve them"
-                    );
-                }
-            }
-            // Phase 2: replicate the row. One owner already has it, so any failure has an unknown
-            // outcome.
-            let receipt = self.replicate_record(key_request, record, origin, true).await?;
-            let keeps_siblings = merge == MergeStrategy::Siblings;
-            // A later write with the returned causal context replaces all of the key's current
-            // siblings. So return a context only if the key has no siblings other than the value
-            // just written. Otherwise the client would replace values that it never read. Counter
-            // and set keyspaces do not have this problem, so they always return a context.
-            let return_context = !keeps_siblings || siblings.len() == written_values;
-            let context = return_context.then(|| siblings.context().to_text(keyspace, key));
-            let count = keeps_siblings.then_some(siblings.len() as u32);
-            Ok((siblings, Receipt { siblings: count, context, ..receipt }))
+            let latest = update.context.as_ref().and_then(Context::latest_timestamp);
+            self.verify_context(key_request, latest, update.context.clone()).await?;
+            let (updated, epoch) =
+                match self.apply_on_any_owner(key_request, &update).await? {
+                    Applied::Row(updated, epoch) => (updated, epoch),
+                    Applied::KeyNotFound(receipt) => {
+                        return Ok(Reply { receipt, ..Reply::default() });
+                    }
+                };
+            let receipt = self.replicate_update(key_request, &updated, epoch).await?;
+            Ok(self.build_write_reply(key_request, operation, updated, receipt))
         })
     }
 
-    /// Reads the key at a read quorum in preparation for an update that removes values. Returns the
-    /// causal context that the update should use, and the row that was read.
-    ///
-    /// If the client gave a context, the returned context is restricted to the writes that the row
-    /// includes. Otherwise it is the row's full context.
-    async fn read_context_for_removal(
+    /// Replicates an applied update. One owner already has it, so any failure has an unknown
+    /// outcome.
+    async fn replicate_update(
         &self,
         key_request: &KeyRequest<'_>,
-        context: Option<Context>,
-    ) -> Result<(Option<Context>, Option<Record>), RequestError> {
-        let options = self.preparatory_read_options(key_request)?;
-        let read =
-            self.read_row(&KeyRequest { options: &options, ..*key_request }, context.clone()).await;
-        // Nothing has been written yet, so a failed read has no effect.
-        let (record, _) = read.map_err(RequestError::marked_as_having_no_effect)?;
-        let row = record.as_ref().and_then(|record| Siblings::from_record(record).ok());
-        let row = row.unwrap_or_default();
-        let context =
-            context.map_or_else(|| row.context(), |context| context.intersect_with_row(&row));
-        Ok((Some(context), record))
+        updated: &UpdatedRow,
+        epoch: Epoch,
+    ) -> Result<Receipt, RequestError> {
+        let origin = RecordOrigin::Replica(epoch);
+        self.replicate_record(key_request, updated.record.clone(), origin, true).await
     }
 
-    /// Applies the CRDT update on one of the key's owners, and returns the updated row once that
-    /// owner has stored it durably.
-    ///
-    /// `known` is the row that the coordinator read beforehand, if the update removes values. If
-    /// the owners reject the update because they have not seen that row, the row is replicated to
-    /// them and the update is retried.
+    /// Builds the reply to `operation` from the row of the owner that applied it.
+    fn build_write_reply(
+        &self,
+        key_request: &KeyRequest<'_>,
+        operation: &Operation,
+        updated: UpdatedRow,
+        mut receipt: Receipt,
+    ) -> Reply {
+        let KeyRequest { keyspace, key, .. } = *key_request;
+        let UpdatedRow { record, existed, results } = updated;
+        let row = CrdtRow::from_record(&record).unwrap_or_default();
+        // The expiry of an empty row only marks it for reaping.
+        receipt.expires_at = record.expires_at.filter(|_| !row.is_empty());
+        let returns_context = match (operation, keyspace.merge_strategy()) {
+            // The caller may lack the permission to read, and a context reveals counters.
+            (Operation::Expire(_), _) => false,
+            (_, MergeStrategy::Siblings) => {
+                let siblings = row.values().len();
+                self.warn_about_many_siblings(key_request, siblings);
+                receipt.siblings = Some(siblings as u32);
+                // A later write with the returned causal context replaces all of the key's current
+                // siblings. So return a context only if the key has no siblings other than the
+                // value just written. Otherwise the client would replace values that it never read.
+                siblings == usize::from(matches!(operation, Operation::Put { .. }))
+            }
+            _ => true,
+        };
+        receipt.context = returns_context.then(|| row.context().to_text(keyspace, key));
+        let count = match operation {
+            Operation::Increment { .. } | Operation::UpdateSet { .. } => {
+                results.last().map_or(0, |result| result.count)
+            }
+            _ => 0,
+        };
+        Reply { count, existed, field_results: results, receipt, ..Reply::default() }
+    }
+
+    fn warn_about_many_siblings(&self, key_request: &KeyRequest<'_>, siblings: usize) {
+        if siblings >= SIBLINGS_WARN_THRESHOLD {
+            self.ownership.replica.metrics.sibling_warnings.inc();
+        }
+        if siblings == SIBLINGS_WARN_THRESHOLD {
+            tracing::warn!(
+                key = %key_request.key,
+                siblings,
+                "key is accumulating siblings; read it and write with its context to resolve them"
+            );
+        }
+    }
+
+    /// Reads the key at a read quorum if `update` sets or removes anything, and records in the
+    /// update which writes it must supersede.
+    async fn read_before_update(
+        &self,
+        key_request: &KeyRequest<'_>,
+        update: &mut RowUpdate,
+    ) -> Result<Option<PriorRead>, RequestError> {
+        let merge = key_request.keyspace.merge_strategy();
+        if !update.requires_prior_read(merge) {
+            return Ok(None);
+        }
+        let epoch = self.ownership.topology.load().epoch;
+        let options = self.preparatory_read_options(key_request)?;
+        let read_request = KeyRequest { options: &options, ..*key_request };
+        let read = self.read_row(&read_request, update.context.clone()).await;
+        // Nothing has been written yet, so a failed read has no effect.
+        let (record, receipt) = read.map_err(RequestError::marked_as_having_no_effect)?;
+        update.set_prior_read(merge, record.as_ref());
+        Ok(Some(PriorRead { record, receipt, epoch }))
+    }
+
+    /// Applies the update on one of the key's owners, and returns once that owner has stored it
+    /// durably. Starts again, including the prior read, if the ring changes.
     async fn apply_on_any_owner(
         &self,
         key_request: &KeyRequest<'_>,
-        change: CrdtChange,
-        context: Option<Context>,
-        mut known: Option<(Record, RecordOrigin)>,
-    ) -> Result<(Record, RecordOrigin), RequestError> {
+        update: &RowUpdate,
+    ) -> Result<Applied, RequestError> {
         let KeyRequest { keyspace, started, deadline, .. } = *key_request;
         loop {
+            let mut update = Box::new(update.clone());
+            let read = self.read_before_update(key_request, &mut update).await?;
+            if update.change == CrdtChange::Expire
+                && let Some(PriorRead { record: None, receipt, .. }) = &read
+            {
+                return Ok(Applied::KeyNotFound(receipt.clone()));
+            }
             let topology = self.ownership.topology.load();
             let plan = self.plan_write(&topology, key_request)?;
             let first_effect = WriteQuorum::new(plan.setup.clone(), started).poll();
@@ -151,16 +194,16 @@ impl Coordinator {
                 return Err(self.record_error(error, started));
             }
             let epoch = plan.epoch;
+            let partition = plan.partition;
             // The request ID and the remaining time are filled in for each owner.
-            let update = CrdtUpdate {
+            let request = CrdtUpdate {
                 request: RequestId(0),
                 keyspace,
                 key: key_request.key.clone(),
-                change: change.clone(),
-                context: context.clone(),
+                update,
                 epoch,
                 time_left: Duration::ZERO,
-                floor: topology.agreed_floor((keyspace, plan.partition)).at,
+                floor: topology.agreed_floor((keyspace, partition)).at,
                 unverified: self.ownership.unverified_sender(epoch),
             };
             let required = plan.summary.required;
@@ -168,40 +211,90 @@ impl Coordinator {
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
             for owner in self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started) {
-                match self.apply_on_owner(owner, plan.partition, update.clone(), deadline).await {
-                    Ok(record) => return Ok((record, RecordOrigin::Replica(epoch))),
+                let apply = || self.apply_on_owner(owner, partition, request.clone(), deadline);
+                let mut result = apply().await;
+                if matches!(result, Err(ReplicaRejection::ContextNotReached))
+                    && let Some(read) = &read
+                {
+                    result = match self.catch_up_owner(key_request, owner, partition, read).await {
+                        Ok(()) => apply().await,
+                        Err(rejection) => Err(rejection),
+                    };
+                }
+                match result {
+                    Ok(updated) => return Ok(Applied::Row(updated, epoch)),
                     Err(rejection) if rejection.is_in_doubt() => {
                         let lost = timeout_error(required, 0, Outcome::Unknown);
                         return Err(self.record_error(lost, started));
                     }
-                    Err(ReplicaRejection::TooManySiblings) => {
-                        return Err(match keyspace.merge_strategy() {
-                            MergeStrategy::Set => RequestError::SetTooLarge,
-                            _ => RequestError::TooManySiblings,
-                        });
+                    Err(ReplicaRejection::KeyNotFound) => {
+                        let receipt = read.map(|read| read.receipt).unwrap_or_default();
+                        return Ok(Applied::KeyNotFound(receipt));
                     }
-                    Err(ReplicaRejection::OutOfRange) => return Err(RequestError::OutOfRange),
-                    Err(rejection) => rejections.push((owner, rejection)),
+                    Err(rejection) => match error_for_rejection(rejection) {
+                        Some(error) => return Err(error),
+                        None => rejections.push((owner, rejection)),
+                    },
                 }
-            }
-            // An owner rejects the removal of set elements if it has not received those elements
-            // yet. In that case, send the owners the row from the coordinator's earlier read, and
-            // retry the update. Do this at most once.
-            let is_context_missing =
-                rejections.iter().any(|(_, reason)| *reason == ReplicaRejection::ContextNotReached);
-            if let Some((record, origin)) = known.take_if(|_| is_context_missing) {
-                // Ignore the result of this replication. The retried update shows whether an owner
-                // received the row.
-                let _result = self.replicate_record(key_request, record, origin, false).await;
-                continue;
             }
             let outcome = Outcome::Failed;
             let error = match rejections.is_empty() {
                 true => RequestError::quorum_unavailable(1, 0),
                 false => RequestError::quorum_failed(required, 0, rejections, outcome),
             };
-            self.wait_for_newer_ring(error, epoch, started, deadline).await?;
+            let oldest_epoch = read.map_or(epoch, |read| read.epoch);
+            self.wait_for_newer_ring(error, oldest_epoch, started, deadline).await?;
         }
+    }
+
+    /// Sends `owner` the row of the prior read, like a read repair, and waits until it is durable.
+    /// A failure is never in doubt, because the update itself has not been applied.
+    async fn catch_up_owner(
+        &self,
+        key_request: &KeyRequest<'_>,
+        owner: NodeId,
+        partition: PartitionId,
+        read: &PriorRead,
+    ) -> Result<(), ReplicaRejection> {
+        let record = read.record.clone().ok_or(ReplicaRejection::ContextNotReached)?;
+        let row = Row { keyspace: key_request.keyspace, key: key_request.key.clone(), record };
+        let epoch = read.epoch;
+        let class = TrafficClass::Client;
+        let now = self.ownership.env.now();
+        // Keep half of the remaining time for the update, or for another owner.
+        let time_left = key_request.deadline.since(now) / 2;
+        self.ownership.replica.metrics.read_repairs.inc();
+        let stored = if owner == self.ownership.local_id {
+            let durable = self.ownership.write_with_ack(row, partition, epoch, class, time_left)?;
+            tokio::select! { biased;
+                stored = durable => stored.unwrap_or(Err(ReplicaRejection::NotServing)),
+                () = self.ownership.env.sleep_until(now + time_left) => {
+                    Err(ReplicaRejection::Expired)
+                }
+            }
+        } else {
+            let unverified = self.ownership.unverified_sender(epoch);
+            let call = self.calls.send(owner, class, |request| {
+                Message::Write(Write {
+                    request,
+                    row,
+                    epoch,
+                    hint_for: None,
+                    seen: None,
+                    class,
+                    time_left,
+                    unverified,
+                })
+            })?;
+            match self.calls.wait_for_reply(call, time_left).await? {
+                Message::WriteReply(reply) => reply.outcome.map(drop),
+                _ => Err(ReplicaRejection::NotServing),
+            }
+        };
+        stored.map_err(|rejection| match rejection.is_in_doubt() {
+            true => ReplicaRejection::LogFailed,
+            false => rejection,
+        })
     }
 
     /// Returns the key's reachable owners, in the order in which to try them. During a partition
@@ -227,7 +320,7 @@ impl Coordinator {
         partition: PartitionId,
         mut update: CrdtUpdate,
         deadline: Moment,
-    ) -> Result<Record, ReplicaRejection> {
+    ) -> Result<UpdatedRow, ReplicaRejection> {
         let time_left = deadline.since(self.ownership.env.now());
         if time_left.is_zero() {
             return Err(ReplicaRejection::Expired);
@@ -261,9 +354,12 @@ impl Coordinator {
         owner: NodeId,
         update: CrdtUpdate,
         time_left: Duration,
-    ) -> Result<Record, ReplicaRejection> {
+    ) -> Result<UpdatedRow, ReplicaRejection> {
         let merge = update.keyspace.merge_strategy();
-        plant!(ContextLostInForwarding, let update = CrdtUpdate { context: None, ..update });
+        plant!(ContextLostInForwarding, let update = CrdtUpdate {
+            update: Box::new(RowUpdate { context: None, ..*update.update.clone() }),
+            ..update
+        });
         let call = self.calls.send(owner, TrafficClass::Client, |request| {
             Message::CrdtUpdate(CrdtUpdate { request, ..update })
         })?;
@@ -272,7 +368,7 @@ impl Coordinator {
                 Err(rejection)
             }
             Ok(Message::CrdtUpdateReply(CrdtUpdateReply { outcome: Ok(row), .. }))
-                if is_valid_record(merge, &row) =>
+                if is_valid_record(merge, &row.record) =>
             {
                 Ok(row)
             }

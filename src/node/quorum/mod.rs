@@ -21,8 +21,10 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod cleanup;
 pub(crate) mod copying;
+mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;
+mod expire;
 pub(crate) mod hints;
 pub(crate) mod lists;
 mod old_rows;
@@ -39,19 +41,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::kv::error::{KeyspaceFeature, ReplicaOutage};
+use coterie_core::kv::error::ReplicaOutage;
 use coterie_core::kv::{
-    Guarantee, Operation, QuorumSize, Reply, Request, RequestError, RequestOptions, SetUpdate,
+    Guarantee, Operation, QuorumSize, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::load::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
 use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList,
+    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList,
 };
-use coterie_core::version::merging::CrdtChange;
-use coterie_core::version::{counter, set};
 use parking_lot::Mutex;
 
 use self::read::ReadOperation;
@@ -127,7 +128,7 @@ impl Coordinator {
         let key_request = self.new_key_request(keyspace, &request.key, &request.options, timeout);
         self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
             let partition = self.ownership.topology.load().ring.partition_of(&request.key);
-            let is_read = matches!(request.operation, Operation::Get { .. } | Operation::Exists);
+            let is_read = request.operation.is_read_only();
             let access = if is_read { AccessKind::Read } else { AccessKind::Write };
             self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
         })
@@ -138,41 +139,32 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         operation: &Operation,
     ) -> Result<Reply, RequestError> {
-        let name = key_request.options.keyspace_name();
-        let merge = key_request.keyspace.merge_strategy();
-        let change = match operation {
-            Operation::Get { one } => return self.read(key_request, *one).await,
-            Operation::Exists => return self.read(key_request, false).await,
-            Operation::Put { value, ttl } if !merge.is_crdt() => {
-                return self.write(key_request, Some(value), *ttl).await;
+        let is_crdt = key_request.keyspace.merge_strategy().is_crdt();
+        match operation {
+            Operation::Get { one } => self.read(key_request, *one).await,
+            Operation::Exists => self.read(key_request, false).await,
+            Operation::GetFields(names) => {
+                crdt_request::check_selected_fields(key_request, names)?;
+                Box::pin(self.read_fields(key_request, names)).await
             }
-            Operation::Delete if !merge.is_crdt() => {
-                return self.write(key_request, None, None).await;
+            Operation::Put { value, ttl } if !is_crdt => {
+                let ttl = ttl.map_or_else(|| self.default_ttl(key_request.keyspace), Ttl::duration);
+                self.write(key_request, Some(value), ttl).await
             }
-            Operation::Put { ttl: Some(_), .. } => {
-                return Err(RequestError::ttl_unsupported(name, merge));
+            Operation::Delete if !is_crdt => self.write(key_request, None, None).await,
+            Operation::Expire(ttl) if !is_crdt => {
+                Box::pin(self.expire_value(key_request, *ttl)).await
             }
-            Operation::Put { value, .. } => CrdtChange::Put(value.clone()),
-            Operation::Delete => CrdtChange::Delete,
-            // `Request::check_supported_by_keyspace` has rejected increments with bounds.
-            Operation::Increment { by, .. } => CrdtChange::Add(*by),
-            Operation::UpdateSet(SetUpdate { add, remove, .. }) => {
-                CrdtChange::Elements { added: add.clone(), removed: remove.clone() }
-            }
-            Operation::Transact(_) => {
-                let feature = KeyspaceFeature::StrongOnly("a transaction");
-                return Err(RequestError::feature_not_available(feature, name, merge));
-            }
-        };
-        let (row, receipt) = self.write_crdt(key_request, change).await?;
-        let count = match merge {
-            // Saturate as a precaution. The total normally fits in an `i64`, because increments
-            // that would overflow were already rejected.
-            MergeStrategy::Counter => i64::try_from(counter::total(&row)).unwrap_or(i64::MAX),
-            MergeStrategy::Set => set::element_count(&row) as i64,
-            MergeStrategy::Lww | MergeStrategy::Siblings => 0,
-        };
-        Ok(Reply { count, receipt, ..Reply::default() })
+            // This also rejects the operations that the keyspace does not support.
+            _ => self.write_crdt(key_request, operation).await,
+        }
+    }
+
+    /// Returns the TTL for the writes to `keyspace` that create or replace a key and specify none.
+    fn default_ttl(&self, keyspace: KeyspaceId) -> Option<Duration> {
+        self.ownership.topology.with_current(|topology| {
+            topology.state.keyspace(keyspace).and_then(|keyspace| keyspace.default_ttl())
+        })
     }
 
     /// Creates a [`KeyRequest`] that starts now.

@@ -1,9 +1,11 @@
 //! Coordinates quorum reads: selects replicas, sends the read requests and read repairs, and sends
 //! a hedged request to another replica if one is slow.
 
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
@@ -13,12 +15,13 @@ use coterie_core::plant;
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
+use coterie_core::shard::ValueError;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
 };
-use coterie_core::version::dvv::{Context, Siblings};
-use coterie_core::version::merging::CrdtContent;
+use coterie_core::version::content::CrdtContent;
+use coterie_core::version::dvv::{Context, CrdtRow};
 use coterie_net::transport::SendError;
 use futures_util::FutureExt;
 use futures_util::future::{Either, ready};
@@ -69,11 +72,28 @@ impl Coordinator {
         };
         let (record, receipt) = self.read_row(key_request, seen).await?;
         let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
-        let reply = build_reply(record, receipt, key_request, wall_ms);
+        let reply = build_reply(record, receipt, key_request, &BTreeSet::new(), wall_ms);
         match reply.siblings.len() {
             siblings if one && siblings > 1 => Err(RequestError::SeveralSiblings { siblings }),
             _ => Ok(reply),
         }
+    }
+
+    /// Reads the `selected` fields of a record at a read quorum, or all fields if none is selected.
+    pub(super) async fn read_fields(
+        &self,
+        key_request: &KeyRequest<'_>,
+        selected: &BTreeSet<Bytes>,
+    ) -> Result<Reply, RequestError> {
+        let seen = key_request.options.causal_context(key_request.keyspace, key_request.key)?;
+        let (record, receipt) = self.read_row(key_request, seen).await?;
+        let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
+        let reply = build_reply(record, receipt, key_request, selected, wall_ms);
+        if reply.value.is_some() && reply.kind != ValueKind::Fields {
+            let problem = ValueError::NotARecord;
+            return Err(RequestError::WrongValue { operation_index: None, problem });
+        }
+        Ok(reply)
     }
 
     /// Reads the record of a key at a read quorum, and retries if the ring changes. `seen` is the
@@ -583,22 +603,28 @@ fn apply_replica_response(
 }
 
 /// Builds the client's reply. An expired record is returned like a tombstone, with a version and no
-/// value. `wall_ms` returns the current time, and is called only if the record has a TTL.
+/// value. `selected` names the fields to return, and is empty to return all. `wall_ms` returns the
+/// current time. In a last-write-wins keyspace, it is called only if the record has a TTL.
 fn build_reply(
     record: Option<Record>,
     receipt: Receipt,
     key_request: &KeyRequest<'_>,
+    selected: &BTreeSet<Bytes>,
     wall_ms: impl FnOnce() -> u64,
 ) -> Reply {
     let merge = key_request.keyspace.merge_strategy();
-    let siblings_row = record.as_ref().filter(|_| merge.is_crdt()).map(Siblings::from_record);
+    let crdt_row = record.as_ref().filter(|_| merge.is_crdt()).map(CrdtRow::from_record);
     // If a CRDT row cannot be decoded, skip this branch and return the row as a plain value. No
     // node is expected to write such a row.
-    if let Some(Ok(row)) = siblings_row {
-        let CrdtContent { value, mut siblings } = CrdtContent::from_row(&row, merge);
-        let context = Some(row.context().to_text(key_request.keyspace, key_request.key));
+    if let Some(Ok(row)) = crdt_row {
+        let CrdtContent { value, kind, mut siblings, expires_at } = match selected.is_empty() {
+            true => CrdtContent::from_row(&row, merge, wall_ms()),
+            false => CrdtContent::from_selected_fields(&row, selected, wall_ms()),
+        };
+        let context = row.context_for(selected);
+        let context = Some(context.to_text(key_request.keyspace, key_request.key));
         let count = (merge == MergeStrategy::Siblings).then_some(siblings.len() as u32);
-        let receipt = Receipt { siblings: count, context, ..receipt };
+        let receipt = Receipt { siblings: count, context, expires_at, ..receipt };
         // A single sibling is already returned in `value`.
         if siblings.len() == 1 {
             siblings.clear();
@@ -606,7 +632,7 @@ fn build_reply(
         return Reply {
             value,
             siblings,
-            kind: ValueKind::for_merge_strategy(merge),
+            kind: kind.into(),
             receipt,
             ..Reply::default()
         };

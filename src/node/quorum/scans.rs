@@ -162,7 +162,7 @@ fn read_page(replica: &LocalNode, scan: &Scan) -> Result<(ScanPage, u64), Replic
     loop {
         let page = next.as_ref().unwrap_or(&first_page);
         let within = page.rows.iter().take_while(|(key, _)| is_within(key));
-        within.for_each(|(key, record)| digest.toggle_row(key, record.version));
+        within.for_each(|(key, record)| digest.toggle_row(key, record.row_version()));
         let after = page.rows.last().map(|(key, _)| key.clone());
         if page.done || after.as_ref().is_none_or(|last| !is_within(last)) {
             break;

@@ -55,7 +55,8 @@ pub(super) struct WritePlan {
 pub(super) enum RecordOrigin {
     /// A client's write to a last-write-wins keyspace. The coordinator assigns its version.
     Client,
-    /// A CRDT row that a replica returned in this ring epoch or a later one.
+    /// A row that a replica returned in this ring epoch or a later one: a CRDT row, or a value whose
+    /// TTL is being changed.
     Replica(Epoch),
     /// A backup.
     Backup,
@@ -115,7 +116,7 @@ impl Coordinator {
         self.verify_context(key_request, seen, None).await?;
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
-        let record = Record { version, value: value.cloned(), expires_at };
+        let record = Record::new(version, value.cloned()).with_expiry(expires_at);
         let receipt =
             self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
@@ -324,7 +325,7 @@ impl Coordinator {
     }
 
     /// Starts one attempt of a write, and returns a future for its result.
-    fn start_write_attempt(
+    pub(super) fn start_write_attempt(
         &self,
         topology: &Topology,
         plan: WritePlan,
@@ -525,7 +526,7 @@ impl Coordinator {
 
     /// Returns a new version. If `above` is set, the version's timestamp is later than that
     /// timestamp.
-    fn new_version_after(&self, above: Option<Timestamp>) -> Version {
+    pub(super) fn new_version_after(&self, above: Option<Timestamp>) -> Version {
         Version {
             timestamp: self.ownership.replica.clock.timestamp_for_client_write(above),
             incarnation: self.incarnation,
@@ -617,7 +618,7 @@ impl WriteOperation {
 
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have
 /// applied.
-fn with_unknown_outcome(mut error: RequestError) -> RequestError {
+pub(super) fn with_unknown_outcome(mut error: RequestError) -> RequestError {
     if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
         &mut error
     {

@@ -344,7 +344,7 @@ impl WalReplay<'_> {
     }
 
     fn add_rows_to_store(&mut self, lsn: Lsn, rows: &[(PartitionId, Row)]) {
-        let timestamps = rows.iter().map(|(_, row)| row.record.version.timestamp);
+        let timestamps = rows.iter().map(|(_, row)| row.record.latest_timestamp());
         self.max_timestamp = timestamps.fold(self.max_timestamp, Timestamp::max);
         let rows = rows.iter().map(|(partition, row)| (*partition, row));
         self.store.publish_rows(lsn, rows, self.now);

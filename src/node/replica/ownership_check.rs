@@ -122,21 +122,19 @@ impl OwnershipCheckedReplica {
     pub(crate) fn apply_crdt_update(
         &self,
         partition: PartitionId,
-        update: CrdtUpdate,
+        request: CrdtUpdate,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
-        let CrdtUpdate {
-            keyspace, key, change, context, epoch, time_left, floor, unverified, ..
-        } = update;
-        if !change.is_valid_for(keyspace.merge_strategy()) {
+        let CrdtUpdate { keyspace, key, update, epoch, time_left, floor, unverified, .. } = request;
+        if !update.change.is_valid_for(keyspace.merge_strategy()) {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
         // This node accepts no new writes with a timestamp at or below its reap fence, because
         // tombstones up to that timestamp may be purged. Advance the clock past the fence, so that
         // the update gets a later timestamp.
-        self.replica.clock.observe_remote_timestamp(self.fence.fence_timestamp());
+        let fence = self.fence.fence_timestamp();
+        self.replica.clock.observe_remote_timestamp(fence);
         let row = Row { keyspace, key, record: Record::new(Version::NONE, None) };
-        let update = committer::ClientCrdtUpdate { change, context };
         self.topology.with_current(|topology| {
             topology.check_can_serve_request(
                 self.local_id,
@@ -146,9 +144,10 @@ impl OwnershipCheckedReplica {
             )?;
             self.check_rows_are_current(topology, (keyspace, partition), floor)?;
             self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
+            let floor = topology.agreed_floor((keyspace, partition)).at;
             let queued = self.replica.write(
                 row,
-                Some(update),
+                Some(Box::new(committer::ClientCrdtUpdate::new(*update, fence, floor))),
                 partition,
                 TrafficClass::Client,
                 time_left,
@@ -167,7 +166,8 @@ impl OwnershipCheckedReplica {
     /// * An old row whose sender did not know about `floor` yet, as shown by the sender's ring
     ///   `epoch`.
     /// * A new client write with a timestamp at or below this node's reap fence, the timestamp up
-    ///   to which the node has promised to accept no new writes.
+    ///   to which the node has promised to accept no new writes. For a change of a TTL, this is
+    ///   the expiry version, because the value may be arbitrarily old.
     pub(crate) fn check_cannot_resurrect_key(
         &self,
         floor: ReapFloor,
@@ -179,7 +179,7 @@ impl OwnershipCheckedReplica {
             self.replica.metrics.outdated_writes_rejected.inc();
             return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
-        if is_client_write && record.version.timestamp <= self.fence.fence_timestamp() {
+        if is_client_write && record.latest_timestamp() <= self.fence.fence_timestamp() {
             self.replica.metrics.outdated_writes_rejected.inc();
             return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
 };
-use coterie_core::version::dvv::Siblings;
+use coterie_core::version::dvv::CrdtRow;
 use coterie_proto::v1::Activity;
 use coterie_storage::store::Store;
 use parking_lot::Mutex;
@@ -299,10 +299,11 @@ fn holds_elements(location: KeyspacePartition) -> bool {
 }
 
 fn has_live_value(record: &Record, merge: MergeStrategy, now_ms: u64) -> bool {
-    match merge {
-        MergeStrategy::Lww => record.value.is_some() && !record.is_expired(now_ms),
-        _ => Siblings::from_record(record).is_ok_and(|row| row.values().next().is_some()),
-    }
+    let has_value = || match merge.is_crdt() {
+        true => CrdtRow::from_record(record).is_ok_and(|row| !row.is_empty()),
+        false => record.value.is_some(),
+    };
+    !record.is_expired(now_ms) && has_value()
 }
 
 #[cfg(test)]

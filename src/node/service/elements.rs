@@ -59,13 +59,14 @@ impl ElementService {
         };
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
         let operation = ElementOperation::List { cursor: cursor.transpose()?, limit };
-        match self.call(ElementRequest { key, operation }, options).await? {
+        match self.call(ElementRequest { key, operation, default_ttl_ms: None }, false, options).await? {
             ElementReply::Page(page) => Ok(Some(page)),
             _ => Ok(None),
         }
     }
 
-    /// Writes one batch of a collection that is being loaded. The call is idempotent.
+    /// Writes one batch of a collection that is being loaded. The call is idempotent. With
+    /// `applies_default_ttl`, a new collection without an expiry time gets the default TTL.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] if the batch does not continue the key's collection, or any error
@@ -74,6 +75,7 @@ impl ElementService {
         &self,
         key: Key,
         batch: ElementBatch,
+        applies_default_ttl: bool,
         options: RequestOptions,
     ) -> Result<(), RequestError> {
         let count = batch.elements.len();
@@ -84,8 +86,8 @@ impl ElementService {
             return Err(RequestError::invalid_field("elements", problem));
         }
         let ElementBatch { collection_type, offset, .. } = batch;
-        let request = ElementRequest { key, operation: ElementOperation::Put(batch) };
-        if self.call(request, options).await? == ElementReply::Written {
+        let request = ElementRequest { key, operation: ElementOperation::Put(batch), default_ttl_ms: None };
+        if self.call(request, applies_default_ttl, options).await? == ElementReply::Written {
             return Ok(());
         }
         let problem = format!(
@@ -98,6 +100,7 @@ impl ElementService {
     async fn call(
         &self,
         request: ElementRequest,
+        applies_default_ttl: bool,
         options: RequestOptions,
     ) -> Result<ElementReply, RequestError> {
         let key = &request.key;
@@ -116,16 +119,16 @@ impl ElementService {
             options: &options,
             scope: Scope::Key { key, access, input_bytes: input.len(), largest_value_bytes },
         };
-        self.requests.serve(&described, |admitted| execute(admitted, key, input, writes)).await
+        self.requests.serve(&described, |admitted| execute(admitted, &request, input, applies_default_ttl)).await
     }
 }
 
 /// Executes a request at the leader, and converts the replies that are errors for any request.
 async fn execute(
     admitted: Admitted<'_>,
-    key: &Key,
+    request: &ElementRequest,
     input: Bytes,
-    writes: bool,
+    applies_default_ttl: bool,
 ) -> Result<ElementReply, RequestError> {
     let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
         let feature = KeyspaceFeature::StrongOnly("a collection");
@@ -133,13 +136,18 @@ async fn execute(
         let merge = admitted.keyspace.keyspace_id().merge_strategy();
         return Err(RequestError::feature_not_available(feature, name, merge));
     };
+    // The request was encoded before its keyspace was known.
+    let input = match keyspace.default_ttl_ms.filter(|_| applies_default_ttl) {
+        None => input,
+        default_ttl_ms => ElementRequest { default_ttl_ms, ..request.clone() }.encode(),
+    };
     let call = ShardCall {
-        group: keyspace.group_for_key(key).expect("invariant: a strong keyspace has shards"),
+        group: keyspace.group_for_key(&request.key).expect("invariant: a strong keyspace has shards"),
         procedure: ProcedureId::ELEMENTS,
         input,
         permissions: admitted.key_permissions()?,
         user: admitted.user,
-        has_session: writes,
+        has_session: matches!(request.operation, ElementOperation::Put(_)),
         max_wait: Duration::ZERO,
         timeout: admitted.timeout,
         cancellation: None,

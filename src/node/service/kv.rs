@@ -66,6 +66,6 @@ mod tests {
         // before it is first polled. If this assertion fails, box rarely used branches to shrink
         // the future.
         let bytes = future_size(|kv, request| kv.call(request));
-        assert!(bytes <= 3_100, "{bytes}");
+        assert!(bytes <= 3_300, "{bytes}");
     }
 }

@@ -19,8 +19,9 @@ use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
 };
-use coterie_core::version::dvv::Siblings;
-use coterie_core::version::merging::CrdtContent;
+use coterie_core::version::content::CrdtContent;
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::fields::{FieldValue, Fields};
 use coterie_net::budget::ByteReservation;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -85,7 +86,8 @@ pub struct KeyPage {
 pub struct ListedRow {
     /// The key.
     pub key: Key,
-    /// The value, or `None` if only keys were requested or the key holds a collection.
+    /// The value, or `None` if only keys were requested or the key holds a collection or named
+    /// fields.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: Version,
@@ -98,13 +100,17 @@ pub struct ListedRow {
     pub kind: ValueKind,
     /// The type and the length of a collection. It is set even if only keys were requested.
     pub collection: Option<CollectionSummary>,
+    /// The named fields of a record, unless only keys were requested.
+    pub fields: Option<Fields>,
 }
 
 impl ListedRow {
     /// Returns the size of the row in a response, without its key.
     fn size_bytes(&self) -> usize {
         const ROW_OVERHEAD_BYTES: usize = 64;
-        self.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES
+        let field_bytes = |(name, value): (&Bytes, &FieldValue)| name.len() + value.size_bytes();
+        let fields: usize = self.fields.iter().flatten().map(field_bytes).sum();
+        self.value.as_ref().map_or(0, Bytes::len) + fields + ROW_OVERHEAD_BYTES
     }
 }
 
@@ -375,9 +381,11 @@ impl ListingService {
         let row = |(key, record): (Key, Record)| {
             let row = to_listed_row(key.clone(), record, merge, wall_ms)?;
             let kind = kinds.get(&row.key).copied().unwrap_or(row.kind);
-            let ReportedValue { bytes, collection } = ReportedValue::new(kind, row.value);
-            let value = bytes.filter(|_| !keys_only);
-            Some((key, ListedRow { kind, value, collection, ..row }))
+            // A collection's summary is reported even if only keys were requested.
+            let stored = row.value.filter(|_| !keys_only || kind == ValueKind::Collection);
+            let ReportedValue { bytes: value, collection, fields } =
+                ReportedValue::new(kind, stored);
+            Some((key, ListedRow { kind, value, collection, fields, ..row }))
         };
         Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
     }
@@ -410,18 +418,25 @@ fn to_listed_row(
     if record.is_expired(wall_ms) {
         return None;
     }
-    // In a CRDT keyspace, skip a stored value that cannot be decoded as a set of siblings. This is
-    // only a safeguard, because a healthy replica never sends such a value.
-    let merged = merge.is_crdt().then(|| Siblings::from_record(&record)).transpose().ok()?;
-    let Record { version, value, expires_at } = record;
-    let CrdtContent { value, siblings } = match merged {
-        None => CrdtContent { value, ..CrdtContent::default() },
-        Some(row) => CrdtContent::from_row(&row, merge),
+    let version = record.version;
+    let CrdtContent { value, kind, siblings, expires_at } = match merge.is_crdt() {
+        // A row that cannot be decoded is skipped. A healthy replica never sends such a row.
+        true => CrdtContent::from_row(&CrdtRow::from_record(&record).ok()?, merge, wall_ms),
+        false => {
+            let Record { value, expires_at, .. } = record;
+            CrdtContent { value, expires_at, ..CrdtContent::default() }
+        }
     };
-    let value = Some(value?);
-    let siblings = Some(siblings.len() as u32).filter(|siblings| *siblings > 1);
-    let kind = ValueKind::for_merge_strategy(merge);
-    Some(ListedRow { key, value, version, expires_at, siblings, kind, collection: None })
+    Some(ListedRow {
+        key,
+        value: Some(value?),
+        version,
+        expires_at,
+        siblings: Some(siblings.len() as u32).filter(|siblings| *siblings > 1),
+        kind: kind.into(),
+        collection: None,
+        fields: None,
+    })
 }
 
 /// Returns the maximum number of keys that the request lists or counts.

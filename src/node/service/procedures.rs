@@ -53,16 +53,23 @@ pub struct KeyspaceLayout {
     pub id: KeyspaceId,
     /// The mode. Only strong keyspaces execute procedures.
     pub mode: Mode,
+    /// The default TTL of a strong keyspace in milliseconds, for the input of a procedure.
+    pub default_ttl_ms: Option<u64>,
     shards: Option<Partitioning>,
 }
 
 impl KeyspaceLayout {
     fn new(keyspace: &ResolvedKeyspace) -> KeyspaceLayout {
-        let shards = match keyspace {
+        let strong = match keyspace {
             ResolvedKeyspace::Quorum(_) => None,
-            ResolvedKeyspace::Strong(keyspace) => keyspace.shard_partitioning(),
+            ResolvedKeyspace::Strong(keyspace) => Some(keyspace),
         };
-        KeyspaceLayout { id: keyspace.keyspace_id(), mode: keyspace.mode(), shards }
+        KeyspaceLayout {
+            id: keyspace.keyspace_id(),
+            mode: keyspace.mode(),
+            default_ttl_ms: strong.and_then(|keyspace| keyspace.default_ttl_ms),
+            shards: strong.and_then(|keyspace| keyspace.shard_partitioning()),
+        }
     }
 
     /// Returns the number of shards, which is 0 for a quorum keyspace.

@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::access::{KeyPermissions, RequiredAccess};
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
-use coterie_core::kv::{Reply, Request, RequestError, RequestOptions};
+use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::load::rate_limit::{RateLimitExceeded, RequestCost};
 use coterie_core::load::shares::UserId;
 use coterie_core::plant;
@@ -65,7 +65,8 @@ use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
 
-/// Estimated memory of one operation of a transaction and its result, excluding keys and values.
+/// Estimated memory of one operation of a transaction or an update, and of its result, excluding
+/// keys and values.
 const OPERATION_MEMORY_BYTES: u64 = 384;
 
 /// Admits and records the requests of all data services.
@@ -311,7 +312,8 @@ impl RequestService {
     pub fn record_rejection(&self, request: RejectedRequest, code: &'static str) {
         let RejectedRequest { operation, command, keyspace, keys, caller } = request;
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
-        let reads = !matches!(operation, OperationKind::Put | OperationKind::Delete);
+        let reads =
+            !matches!(operation, OperationKind::Put | OperationKind::Delete | OperationKind::Expire);
         let access = DataAccess { reads, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
         let mut audit_event = self.audit.start_audit_event(operation, access, &options, || keys);
@@ -350,8 +352,14 @@ impl RequestService {
     ) -> Result<Option<ByteReservation>, RequestError> {
         // A Raft group holds each value twice: in the log entry and in the resulting row.
         let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
-        // The operations of a call stay encoded, whereas those of a transaction are decoded.
-        let operations = if matches!(scope, Scope::KeyValue(_)) { cost.operations } else { 0 };
+        // The operations of a call stay encoded, whereas those of other requests are decoded.
+        let operations = match scope {
+            Scope::KeyValue(request) => match &request.operation {
+                Operation::Update { operations, .. } => operations.len() as u64,
+                _ => cost.operations,
+            },
+            _ => 0,
+        };
         let bytes = bytes + operations * OPERATION_MEMORY_BYTES;
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let values = &self.local.admission.values;
@@ -482,6 +490,7 @@ impl RequestService {
             timeout: self.request_timeout(),
             keyspace,
             user,
+            applies_default_ttl: true,
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
@@ -28,7 +29,7 @@ use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::{StoredValue, ValueKind};
 use coterie_core::shard::value::find_bound_violation;
 use coterie_core::shard::{ValueError, WriteRejection};
-use coterie_core::time::ttl::ttl_to_ms;
+use coterie_core::time::ttl::{Ttl, ttl_to_ms};
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Record, Revision};
@@ -72,6 +73,13 @@ fn check_set_element_count(operations: &[TxnOp]) -> Result<(), RequestError> {
     Err(RequestError::invalid_field("operations", problem))
 }
 
+/// Returns the action that gives a key this TTL. Fails if the TTL is out of range.
+fn ttl_action(ttl: Ttl) -> Result<Action, RequestError> {
+    let Ttl::After(duration) = ttl else { return Ok(Action::SetExpiry(None)) };
+    let ttl_ms = ttl_to_ms(duration).map_err(|error| RequestError::invalid_field("ttl", error))?;
+    Ok(Action::SetTtl(ttl_ms))
+}
+
 /// The record of a key, and the point in the group's history at which it was read.
 struct RecordRead {
     record: Option<Record>,
@@ -109,6 +117,8 @@ pub(crate) struct StrongKeyspaceCoordinator<'a> {
     pub(crate) keyspace: &'a Keyspace,
     /// The user whose shares of the shards' tables the requests use.
     pub(crate) user: UserId,
+    /// Whether writes get the keyspace's default TTL. Only the writes of clients do.
+    pub(crate) applies_default_ttl: bool,
 }
 
 impl StrongKeyspaceCoordinator<'_> {
@@ -119,6 +129,7 @@ impl StrongKeyspaceCoordinator<'_> {
     /// effect.
     pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
         let Request { key, operation, options } = request;
+        let is_expire = matches!(operation, Operation::Expire(_));
         let (action, ttl) = match operation {
             Operation::Get { .. } | Operation::Exists => {
                 let needs_members = matches!(operation, Operation::Get { .. });
@@ -128,21 +139,35 @@ impl StrongKeyspaceCoordinator<'_> {
                 let write = self.prepare_write(operations, &options)?;
                 return self.write(&write).await;
             }
+            Operation::Update { .. } => return Err(self.unsupported(KeyspaceFeature::UpdateFields)),
+            Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
             Operation::Put { value, ttl } => (Action::Put(value), ttl),
             Operation::Delete => (Action::Delete, None),
-            Operation::Increment { by, bounds } => (Action::increment(by, bounds), None),
-            Operation::UpdateSet(update) => (Action::UpdateSet(update), None),
+            Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
+            Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
+            Operation::Expire(ttl) => (ttl_action(ttl)?, None),
         };
-        let ttl_ms = ttl.map(ttl_to_ms).transpose();
-        let ttl_ms = ttl_ms.map_err(|error| RequestError::invalid_field("ttl", error))?;
         let is_set_update = matches!(action, Action::UpdateSet(_));
-        let set_ttl = ttl_ms.map(|ttl_ms| (key.clone(), Action::SetTtl(ttl_ms)));
-        let write = self.prepare_write(std::iter::once((key, action)).chain(set_ttl), &options)?;
+        let has_ttl = ttl.is_some();
+        let set_ttl = ttl.map(ttl_action).transpose()?.map(|action| (key.clone(), action));
+        let operations = std::iter::once((key, action)).chain(set_ttl);
+        let mut write = self.prepare_write(operations, &options)?;
+        if has_ttl {
+            // The TTL is a second action, but not a second operation of the client.
+            write.is_single = true;
+            write.command.default_ttl_ms = None;
+        }
         let mut reply = self.write(&write).await?;
-        if let Some(result) = reply.results.last() {
+        if let Some(result) = reply.results.iter().nth_back(usize::from(has_ttl)) {
             reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
+            reply.existed = is_expire && result.existed;
         }
         Ok(reply)
+    }
+
+    fn unsupported(&self, feature: KeyspaceFeature) -> RequestError {
+        let merge = self.keyspace.id.merge_strategy();
+        RequestError::feature_not_available(feature, &self.keyspace.name, merge)
     }
 
     /// Validates a write and builds its command. If the request options contain a condition, it is
@@ -185,7 +210,10 @@ impl StrongKeyspaceCoordinator<'_> {
         if spans_shards {
             check_cross_shard_key_count(&operations)?;
         }
+        let needs_default_ttl = self.applies_default_ttl
+            && operations.iter().any(|operation| operation.action.may_create_key());
         let mut command = self.build_write_command(operations, session);
+        command.default_ttl_ms = self.keyspace.default_ttl_ms.filter(|_| needs_default_ttl);
         // Bind the session to the user, so that no other user can use it.
         let state = self.client.gateway.system_state_if_auth_enabled();
         let user_name = state.as_ref().and_then(|state| {

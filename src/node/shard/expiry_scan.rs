@@ -84,7 +84,7 @@ async fn scan_shard(
     };
     let user = UserId::ANONYMOUS;
     let strong =
-        StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace, user };
+        StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace, user, applies_default_ttl: false };
     let location = group.data_location();
     let mut after = None::<Key>;
     loop {

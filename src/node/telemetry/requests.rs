@@ -58,6 +58,10 @@ pub enum OperationKind {
     Increment,
     /// A change to the elements of a set.
     UpdateSet,
+    /// A change to the fields of a record.
+    Update,
+    /// A change to the TTL of a key.
+    Expire,
     /// A transaction.
     Transact,
     /// A call to a procedure that may write.
@@ -67,7 +71,7 @@ pub enum OperationKind {
 }
 
 /// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 14] = [
+const OPERATIONS: [&str; 16] = [
     "get",
     "exists",
     "list",
@@ -79,6 +83,8 @@ const OPERATIONS: [&str; 14] = [
     "delete_range",
     "increment",
     "update_set",
+    "update",
+    "expire",
     "transact",
     "write_call",
     "unparsed",
@@ -87,12 +93,14 @@ const OPERATIONS: [&str; 14] = [
 impl OperationKind {
     pub(crate) fn from_request(operation: &kv::Operation) -> OperationKind {
         match operation {
-            kv::Operation::Get { .. } => OperationKind::Get,
+            kv::Operation::Get { .. } | kv::Operation::GetFields(_) => OperationKind::Get,
             kv::Operation::Exists => OperationKind::Exists,
             kv::Operation::Put { .. } => OperationKind::Put,
             kv::Operation::Delete => OperationKind::Delete,
             kv::Operation::Increment { .. } => OperationKind::Increment,
-            kv::Operation::UpdateSet(_) => OperationKind::UpdateSet,
+            kv::Operation::UpdateSet { .. } => OperationKind::UpdateSet,
+            kv::Operation::Update { .. } => OperationKind::Update,
+            kv::Operation::Expire(_) => OperationKind::Expire,
             kv::Operation::Transact(_) => OperationKind::Transact,
         }
     }

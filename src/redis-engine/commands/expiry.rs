@@ -3,32 +3,36 @@
 use coterie_core::shard::procedure::rows::Value;
 use coterie_core::types::Expiry;
 
-use crate::arguments::{parse_integer, to_key, to_upper};
+use crate::arguments::{to_key, to_upper};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
-use crate::options::invalid_time_error;
+use crate::options::parse_expire_time;
 use crate::reply::RespValue;
-use crate::route::KeyRead;
+use crate::route::{KeyRead, KeyWrite};
 use crate::time_unit::TimeUnit;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("expire", -3, Write, KeySpec::FIRST, |context, arguments| {
         expire(context, arguments, TimeUnit::Seconds)
-    }),
+    })
+    .quorum_write(KeyWrite::Expire(TimeUnit::Seconds)),
     Command::new("expireat", -3, Write, KeySpec::FIRST, |context, arguments| {
         expire(context, arguments, TimeUnit::UnixSeconds)
-    }),
+    })
+    .quorum_write(KeyWrite::Expire(TimeUnit::UnixSeconds)),
     Command::new("expiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::UnixSeconds)
     })
     .quorum_read(KeyRead::Expiry(TimeUnit::UnixSeconds)),
-    Command::new("persist", 2, Write, KeySpec::FIRST, persist),
+    Command::new("persist", 2, Write, KeySpec::FIRST, persist).quorum_write(KeyWrite::Persist),
     Command::new("pexpire", -3, Write, KeySpec::FIRST, |context, arguments| {
         expire(context, arguments, TimeUnit::Milliseconds)
-    }),
+    })
+    .quorum_write(KeyWrite::Expire(TimeUnit::Milliseconds)),
     Command::new("pexpireat", -3, Write, KeySpec::FIRST, |context, arguments| {
         expire(context, arguments, TimeUnit::UnixMilliseconds)
-    }),
+    })
+    .quorum_write(KeyWrite::Expire(TimeUnit::UnixMilliseconds)),
     Command::new("pexpiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
         ttl(context, arguments, TimeUnit::UnixMilliseconds)
     })
@@ -95,8 +99,7 @@ impl ExpireConditions {
 
 fn expire(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) -> CommandResult {
     let conditions = ExpireConditions::parse(&arguments[3..])?;
-    let expiry = unit.to_expiry(parse_integer(&arguments[2])?, context.ttl_start_ms());
-    let expiry = expiry.ok_or_else(|| invalid_time_error(&arguments[0]))?;
+    let expiry = parse_expire_time(arguments, unit, context.ttl_start_ms())?;
     let key = to_key(&arguments[1]);
     let current = context.transaction.get_for_update(&key)?;
     let Some(value) = current.filter(|value| conditions.allow(value.expires_at, expiry)) else {
@@ -125,7 +128,7 @@ fn ttl(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) ->
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::TestDatabase;
+    use crate::testing::{TestDatabase, render};
 
     #[test]
     fn key_expires_after_its_ttl() {
@@ -142,6 +145,37 @@ mod tests {
         database.shard.time_ms += 1;
         database.check("GET k", "nil");
         database.check("PERSIST k", "0");
+    }
+
+    #[test]
+    fn default_ttl_applies_to_created_and_replaced_keys() {
+        // Each case lists a command that creates `k`, and its TTL if the command is run again
+        // after `PERSIST`.
+        let cases = [
+            ("SET k 1", "100"),
+            ("MSET k 1", "100"),
+            ("GETSET k 1", "100"),
+            ("SUNIONSTORE k set", "100"),
+            ("ZUNIONSTORE k 1 set", "100"),
+            ("SORT set STORE k", "100"),
+            ("EVAL redis.call('SET','k',1) 0", "100"),
+            ("SET k 1 KEEPTTL", "-1"),
+            ("INCR k", "-1"),
+            ("APPEND k 1", "-1"),
+            ("HINCRBY k f 1", "-1"),
+            ("RPUSH k 1", "-1"),
+            ("SADD k 1", "-1"),
+            ("ZINCRBY k 1 m", "-1"),
+        ];
+        for (command, ttl_if_present) in cases {
+            let mut database = TestDatabase { default_ttl_ms: Some(100_000), ..TestDatabase::default() };
+            database.check("SADD set 1", "1");
+            database.run(command);
+            assert_eq!(render(&database.run("TTL k")), "100", "{command}");
+            database.check("PERSIST k", "1");
+            database.run(command);
+            assert_eq!(render(&database.run("TTL k")), ttl_if_present, "{command}");
+        }
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("spop", -2, Write, KeySpec::FIRST, spop),
     Command::new("srandmember", -2, Read, KeySpec::FIRST, srandmember),
     Command::new("srem", -3, Write, KeySpec::FIRST, srem).quorum_write(KeyWrite::RemoveMembers),
-    Command::new("sscan", -3, Read, KeySpec::FIRST, sscan),
+    Command::new("sscan", -3, Read, KeySpec::FIRST, sscan).quorum_read(KeyRead::ScanMembers),
     Command::new("sunion", -2, Read, KeySpec::ALL, sunion),
     Command::new("sunionstore", -3, Write, KeySpec::ALL, sunionstore),
 ];
@@ -281,7 +281,8 @@ fn combine_and_store(
     let destination = to_key(&arguments[1]);
     context.transaction.check_access(Permission::Write, &destination)?;
     let members = operation(context.transaction, &load_all(context, &arguments[2..])?)?;
-    Set::build_map(context.transaction, &members, None)?
+    let expires_at = context.transaction.default_expiry();
+    Set::build_map(context.transaction, &members, expires_at)?
         .store(context.transaction, &destination)?;
     Ok(RespValue::count(members.len()))
 }

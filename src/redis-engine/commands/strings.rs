@@ -62,14 +62,15 @@ fn string_reply(value: Option<Value>) -> RespValue {
     RespValue::bulk_or_null(value.map(|value| value.bytes))
 }
 
-/// Replaces the bytes of `current`, the value of `key`, and keeps its TTL.
+/// Replaces the bytes of `current`, the value of `key`, and keeps its TTL. A missing key gets the
+/// default TTL.
 fn update(
     context: &mut Context<'_, '_>,
     key: &Key,
     current: Option<&Value>,
     bytes: impl Into<Bytes>,
 ) -> Result<(), CommandError> {
-    let expires_at = current.and_then(|value| value.expires_at);
+    let expires_at = current.map_or(context.transaction.default_expiry(), |value| value.expires_at);
     Ok(context.transaction.put(key, Value { expires_at, ..Value::string(bytes) })?)
 }
 
@@ -120,9 +121,9 @@ fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>
     } else {
         None
     };
-    let expires_at = match write.keeps_ttl {
-        true => previous.as_ref().and_then(|value| value.expires_at),
-        false => write.expires_at,
+    let expires_at = match &previous {
+        Some(previous) if write.keeps_ttl => previous.expires_at,
+        _ => write.expires_at.or(context.transaction.default_expiry()),
     };
     let is_allowed = write.must_exist.is_none_or(|must_exist| must_exist == previous.is_some());
     if is_allowed {
@@ -139,7 +140,7 @@ fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>
 fn getset(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let key = to_key(&arguments[1]);
     let previous = read_string(context, &key)?;
-    context.transaction.put(&key, Value::string(to_value(&arguments[2])))?;
+    update(context, &key, None, to_value(&arguments[2]))?;
     Ok(string_reply(previous))
 }
 
@@ -163,7 +164,7 @@ fn getex(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
 
 fn put_pairs(context: &mut Context<'_, '_>, pairs: &[[Argument; 2]]) -> Result<(), CommandError> {
     for [key, value] in pairs {
-        context.transaction.put(&to_key(key), Value::string(to_value(value)))?;
+        update(context, &to_key(key), None, to_value(value))?;
     }
     Ok(())
 }

@@ -91,12 +91,12 @@ impl ReapSchedule {
     pub(super) fn track_row(&mut self, location: KeyspacePartition, record: &Record) {
         // The reap floor is the timestamp up to which tombstones and expired values may be purged.
         // A tombstone can be purged once the floor passes its timestamp. For a value with a TTL,
-        // the floor must pass both its timestamp and its expiry. Other values are never purged.
+        // the floor must pass its timestamps and its expiry. Other values are never purged.
         let expiry_ms =
             if record.value.is_none() { Some(0) } else { record.expires_at.map(|expiry| expiry.0) };
         if let Some(expiry_ms) = expiry_ms {
             let deadline = self.deadline_mut(location);
-            deadline.at_ms = deadline.at_ms.min(expiry_ms.max(record.version.timestamp.wall_ms()));
+            deadline.at_ms = deadline.at_ms.min(expiry_ms.max(record.latest_timestamp().wall_ms()));
             if record.value.is_none() {
                 let TombstoneSummary { count, oldest } = &mut deadline.tombstones;
                 let timestamp = record.version.timestamp;
@@ -267,7 +267,7 @@ impl Store {
             let (unflushed, _) = tables.lookup(location, key);
             let should_remove = can_purge(&record) && unflushed.is_none();
             // A newer row replaces this one at the next flush, and is tracked then.
-            let is_superseded = unflushed.is_some_and(|newer| newer.version > record.version);
+            let is_superseded = unflushed.is_some_and(|newer| newer.row_version() > record.row_version());
             if !should_remove && !is_superseded {
                 schedule.track_row(location, &record);
             }

@@ -14,7 +14,7 @@ use coterie_core::listing::Page;
 use coterie_core::plant;
 use coterie_core::quorum::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
+    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, RowVersion, cost_bytes,
 };
 use parking_lot::Mutex;
 
@@ -176,7 +176,7 @@ impl Store {
             for row in self.intact_rows(location, None) {
                 let (key, record) = row?;
                 self.trees.add_to_bytes_read(&key, &record);
-                refresh.add_row(&key, record.version);
+                refresh.add_row(&key, record.row_version());
                 rows += 1;
             }
             // If the tree was invalidated during the scan, for example because the partition was
@@ -199,13 +199,13 @@ impl Store {
         location: KeyspacePartition,
         buckets: &BucketSet,
         after: Option<Key>,
-    ) -> Result<Page<Version>, StoreError> {
+    ) -> Result<Page<RowVersion>, StoreError> {
         let mut list = Page::default();
         for (scanned, row) in (1..).zip(self.intact_rows(location, after)) {
             let (key, record) = row?;
             self.trees.add_to_bytes_read(&key, &record);
             if buckets.contains(bucket_for_key(&key)) {
-                list.rows.push((key.clone(), record.version));
+                list.rows.push((key.clone(), record.row_version()));
             }
             if list.rows.len() == MAX_LIST_ROWS || scanned == MAX_LIST_SCANNED_ROWS {
                 list.reached = Some(key);

@@ -221,6 +221,17 @@ mod tests {
     }
 
     #[test]
+    fn encoding_of_row_with_expiry_version_is_stable() {
+        let mut row = sample_row(None);
+        row.record = row.record.with_changed_expiry(Some(Expiry(9)), Timestamp(4));
+        let record = WalRecord::Row(row);
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+        assert!(bytes.ends_with(&[b'v', 3, 9, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]));
+        assert_eq!(WalRecord::decode(&bytes), Ok(record));
+    }
+
+    #[test]
     fn unknown_record_kind_is_reported() {
         let unknown_kind =
             |bytes: &[u8]| WalRecord::unknown_kind(WalRecord::decode(bytes).unwrap_err());

@@ -72,6 +72,8 @@ fn kv_calls() -> Vec<AccessCase> {
         |action| vec![v1::Operation { key: key(), action: Some(action), ..Default::default() }];
     let item = v1::BatchPutItem { key: key(), data: data(), ..Default::default() };
     let items = || vec![item.clone()];
+    let remove = v1::field_operation::Action::Remove(true);
+    let removal = v1::FieldOperation { field: key(), action: Some(remove) };
     let prefix = || "user:".to_owned();
     let version = "0000000000000001-0000000000000001".to_owned();
     kv_calls! {
@@ -102,6 +104,10 @@ fn kv_calls() -> Vec<AccessCase> {
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }
         "UpdateSet" READ_AND_WRITE QUORUM UpdateSetRequest { key: key(), add: vec![key()] }
+        "Get" READ QUORUM GetRequest { key: key(), fields: vec![key()] }
+        "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
+        "Expire" WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
+        "Expire" WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
         "Append" READ_AND_WRITE STRONG AppendRequest { key: key(), data: data() }
         "CompareAndSet" READ_AND_WRITE STRONG CompareAndSetRequest { key: key(), expect: absent() }
         "GetAndSet" READ_AND_WRITE STRONG GetAndSetRequest { key: key(), data: data() }
@@ -189,6 +195,8 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}/{*key}", "GET", "/v1/visits/users", "", READ_ALL),
     ("/v1/{keyspace}/{*key}", "PUT", "/v1/visits/user:1", VALUE, WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=increment", "", READ_AND_WRITE),
+    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=update", UPDATE, READ_AND_WRITE),
+    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=expire&ttl=none", "", WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/orders/user:1?op=append", VALUE, READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/orders/user:1?watch=true", "", READ),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/nowhere/user:1", "", USERS),
@@ -230,6 +238,7 @@ const HTTP_CASES: &[HttpCase] = &[
 ];
 
 const VALUE: &str = r#"{"value":"v"}"#;
+const UPDATE: &str = r#"{"operations":[{"field":"f","set":"v"}]}"#;
 const TRANSACTION: &str = r#"{"operations":[{"key":"user:1","put":"v"}]}"#;
 const GETS: &str = r#"{"operations":[{"op":"get","key":"user:1"},{"op":"exists","key":"user:2"}]}"#;
 const GET_OUTSIDE_PREFIX: &str =

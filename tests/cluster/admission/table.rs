@@ -58,11 +58,10 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) const ALL: [Kind; 6] = [
+    pub(super) const ALL: [Kind; 5] = [
         Kind::Quorum { merge: "lww" },
         Kind::Quorum { merge: "siblings" },
-        Kind::Quorum { merge: "counter" },
-        Kind::Quorum { merge: "set" },
+        Kind::Quorum { merge: "record" },
         Kind::Strong { shards: 1 },
         Kind::Strong { shards: 4 },
     ];
@@ -196,8 +195,11 @@ impl Cell {
 
     /// Returns whether the keyspace supports the request.
     pub(super) fn is_supported(&self) -> bool {
-        let Kind::Quorum { merge } = self.kind else { return true };
-        self.row.merge_strategies.split(',').any(|listed| listed == merge || listed == "all")
+        match (self.kind, self.row.merge_strategies) {
+            (kind, "only-record") => kind == Kind::Quorum { merge: "record" },
+            (Kind::Strong { .. }, _) | (_, "all") => true,
+            (Kind::Quorum { merge }, listed) => listed.split(',').any(|listed| listed == merge),
+        }
     }
 
     /// Returns the request with its placeholders replaced. `padding` lengthens every key.
@@ -226,9 +228,8 @@ impl Cell {
             let key = self.key(name);
             Some(match (self.kind, name) {
                 (_, "new" | "remote_new") => return None,
-                (Kind::Quorum { merge: "counter" }, _) => format!("INCR {key}"),
-                (Kind::Quorum { merge: "set" }, _) => format!("SADD {key} a {value}"),
-                (Kind::Quorum { .. }, _) => format!("SET {key} {value}"),
+                (Kind::Quorum { merge: "lww" | "siblings" }, "hash" | "set")
+                | (Kind::Quorum { .. }, "list" | "zset") => format!("SET {key} {value}"),
                 (_, "number") => format!("SET {key} 1"),
                 (_, "expiring") => format!("SET {key} {value} EX 3600"),
                 (_, "list") => format!("RPUSH {key} a {value}"),

@@ -103,6 +103,12 @@ def check_rare_responses():
         {"op": "get", "key": "missing"},
         {"op": "increment", "key": "b"},
     ]
+    update = [
+        {"field": "text", "set": "a"},
+        {"field": "binary", "set_hex": "ff"},
+        {"field": "counter", "increment": 1},
+        {"field": "set", "add_elements": ["x"]},
+    ]
     cases = [
         ("POST", "strong?", {"operations": transaction}, 200, "KeyResult"),
         ("POST", "strong?op=batch&", {"operations": batch}, 200, "BatchResponse"),
@@ -111,8 +117,12 @@ def check_rare_responses():
         ("PUT", "siblings/k?w=3&", {"value": "a"}, 200, "KeyResult"),
         ("PUT", "siblings/k?w=3&", {"value": "b"}, 200, "KeyResult"),
         ("GET", "siblings/k?", None, 300, "KeyResult"),
-        ("POST", "set/k?op=update&", {"add": ["x"]}, 200, "KeyResult"),
-        ("GET", "set/k?", None, 200, "KeyResult"),
+        ("POST", "record/set?op=update&", {"add": ["x"]}, 200, "KeyResult"),
+        ("GET", "record/set?", None, 200, "KeyResult"),
+        ("POST", "record/k?op=update&", {"operations": update}, 200, "KeyResult"),
+        ("POST", "record/k?op=expire&ttl=1h&", None, 200, "KeyResult"),
+        ("GET", "record/k?", None, 200, "KeyResult"),
+        ("GET", "record?", None, 200, "KeyPage"),
     ]
     for method, path, body, status, schema in cases:
         response = client.get_httpx_client().request(method, f"/v1/{path}timeout=30s", json=body)

@@ -11,7 +11,7 @@ import zlib
 
 import schemathesis
 
-KEYSPACES = ["default", "strong", "strong", "siblings", "counter", "set"]
+KEYSPACES = ["default", "strong", "strong", "siblings", "record", "record"]
 QUORUM_ONLY = {"level", "r", "w", "sloppy"}
 FREE_FORM = {
     "consistency", "context", "cursor", "max_staleness", "timeout", "ttl",

@@ -135,7 +135,7 @@ fn check_single_key_commands(node: &NodeProcess) {
     assert_eq!(run(node, "cas debt --expect-at-most -1 5").0, 0);
     assert_eq!(run(node, "cas debt --expect-at-least 4 0").0, 0);
 
-    run_expecting_success(node, "keyspace create hits --merge counter");
+    run_expecting_success(node, "keyspace create hits --merge record");
     let reason = "an increment with min or max requires a strong keyspace";
     run_expecting_failure(node, "increment home --max 5 -k hits", reason);
 }

@@ -97,7 +97,7 @@ const STRONG_CASES: [(&str, &str); 16] = [
 const QUORUM_CASES: [(&str, &str); 5] = [
     ("SELECT default; SET q 1 EX 100; GET q; TTL r; DEL q r; GET q", "OK; OK; 1; -2; 1; nil"),
     ("MSET q 1 r 2; MGET q r none; EXISTS q r none; TYPE q", "OK; [1 2 nil]; 2; string"),
-    ("INCR q; SADD q a; SETNX q 2; EXPIRE q 5; WATCH q; GET q", "ERR; ERR; ERR; ERR; ERR; 1"),
+    ("INCR q; SADD q a; SETNX q 2; EXPIRE q 5 NX; WATCH q; GET q", "ERR; ERR; ERR; ERR; ERR; 1"),
     ("UNWATCH; MULTI; SET q 5; EXEC; GET q; SET q 5", "OK; OK; QUEUED; ERR; 1; OK"),
     ("SELECT nowhere; GET q; SELECT 0; GET q", "ERR; 5; OK; nil"),
 ];

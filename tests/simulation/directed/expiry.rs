@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::{Action, Precondition};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Expiry, Key, KeyspaceId, Revision, Row};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
@@ -41,7 +42,7 @@ async fn start_cluster_with_expiring_key(skew_ms: i64) -> (Arc<Cluster>, Key) {
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     cluster.machine(2).set_skew_ms(skew_ms);
-    let put = Operation::Put { value: Bytes::from_static(b"v"), ttl: Some(TTL) };
+    let put = Operation::Put { value: Bytes::from_static(b"v"), ttl: Some(Ttl::After(TTL)) };
     let node = cluster.session(0).expect("node is running").node;
     let written =
         node.request(key.clone(), put, strong_options()).await.expect("write should succeed");

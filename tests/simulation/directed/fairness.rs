@@ -87,6 +87,7 @@ async fn send_each_kind_of_write(
             units: vec![Unit::Command(command)],
             script_limits: None,
             is_audited: false,
+            default_ttl_ms: None,
         }
         .encode(),
         mode: CallMode::Write,

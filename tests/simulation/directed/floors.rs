@@ -58,7 +58,7 @@ fn options(keyspace: &str, level: Level) -> RequestOptions {
 
 fn add_element(element: &'static str) -> Operation {
     let add = BTreeSet::from([Bytes::from_static(element.as_bytes())]);
-    Operation::UpdateSet(SetUpdate { add, ..SetUpdate::default() })
+    Operation::UpdateSet { update: SetUpdate { add, ..SetUpdate::default() }, ttl: None }
 }
 
 fn contains_original(value: Option<Bytes>) -> bool {
@@ -79,7 +79,7 @@ impl Fixture {
     async fn start(spec: ClusterSpec) -> Fixture {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
-        create_keyspace_with_merge_strategy(&cluster, SETS, MergeStrategy::Set, TIMEOUT).await;
+        create_keyspace_with_merge_strategy(&cluster, SETS, MergeStrategy::Record, TIMEOUT).await;
         let fixture = Fixture { cluster, destination: BackupDestination::new() };
         let value = Bytes::from_static(ORIGINAL.as_bytes());
         fixture.write_all_keys(KEYSPACES[0], Operation::Put { value, ttl: None }).await;

@@ -10,6 +10,7 @@ use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
@@ -94,12 +95,15 @@ fn receipt_reports_level_and_region() {
 async fn assert_requests_stay_local(cluster: &Cluster, machine: usize) {
     let node = node_on(cluster, machine);
     let elements = || BTreeSet::from([Bytes::from("e")]);
+    let update_set = |update| Operation::UpdateSet { update, ttl: None };
     let requests = [
         (DEFAULT_KEYSPACE_NAME, Operation::Put { value: Bytes::from("v"), ttl: None }),
         (DEFAULT_KEYSPACE_NAME, Operation::Get { one: false }),
-        ("counter", Operation::Increment { by: 1, bounds: Default::default() }),
-        ("set", Operation::UpdateSet(SetUpdate { add: elements(), ..SetUpdate::default() })),
-        ("set", Operation::UpdateSet(SetUpdate { remove: elements(), ..SetUpdate::default() })),
+        ("counter", Operation::Increment { by: 1, bounds: Default::default(), ttl: None }),
+        ("counter", Operation::Expire(Ttl::Never)),
+        ("counter", Operation::Delete),
+        ("set", update_set(SetUpdate { add: elements(), ..SetUpdate::default() })),
+        ("set", update_set(SetUpdate { remove: elements(), ..SetUpdate::default() })),
         ("siblings", Operation::Put { value: Bytes::from("v"), ttl: None }),
         ("siblings", Operation::Delete),
     ];
@@ -127,8 +131,11 @@ fn local_requests_never_wait_for_a_region_that_is_cut_off() {
     run_in_virtual_time(async {
         // With four nodes per region, some coordinators are not replicas.
         let cluster = &start_cluster(8, local_by_default()).await;
-        for merge in [MergeStrategy::Counter, MergeStrategy::Set, MergeStrategy::Siblings] {
-            create_keyspace_in_regions(cluster, merge.name(), merge, local_by_default()).await;
+        let record = MergeStrategy::Record;
+        for (name, merge) in
+            [("counter", record), ("set", record), ("siblings", MergeStrategy::Siblings)]
+        {
+            create_keyspace_in_regions(cluster, name, merge, local_by_default()).await;
         }
         cluster.set_region_cut_off("us", true);
         // The first rounds run before any node has noticed the partition.

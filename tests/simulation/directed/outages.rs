@@ -236,7 +236,7 @@ fn set_replicas(replicas: &str) -> SystemCommand {
         replication: ReplicationOptions::default(),
         regions: RegionOptions { replicas, ..RegionOptions::default() },
         limits: LimitOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 

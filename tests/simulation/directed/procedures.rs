@@ -114,7 +114,7 @@ impl Fixture {
             true => vec![Unit::Transaction { watched: Vec::new(), commands: parsed.collect() }],
             false => parsed.map(Unit::Command).collect(),
         };
-        let batch = Batch { units, script_limits: None, is_audited: false };
+        let batch = Batch { units, script_limits: None, is_audited: false, default_ttl_ms: None };
         let call = ProcedureCall {
             procedure: ProcedureId::REDIS,
             shard: self.group.shard,

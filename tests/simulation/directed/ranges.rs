@@ -32,8 +32,8 @@ const JOINER: usize = 4;
 const QUORUM_KEYSPACES: [(&str, MergeStrategy); 4] = [
     ("lww", MergeStrategy::Lww),
     ("siblings", MergeStrategy::Siblings),
-    ("counter", MergeStrategy::Counter),
-    ("set", MergeStrategy::Set),
+    ("counter", MergeStrategy::Record),
+    ("set", MergeStrategy::Record),
 ];
 
 /// Starts four nodes, and creates a strong keyspace with four shards.
@@ -97,11 +97,13 @@ impl ModelKeyspace {
             let (operation, value) = match self.name {
                 _ if self.values.contains_key(&key) => (Operation::Delete, None),
                 "counter" => {
-                    (Operation::Increment { by: number, bounds: IntegerBounds::NONE }, Some(text))
+                    let bounds = IntegerBounds::NONE;
+                    (Operation::Increment { by: number, bounds, ttl: None }, Some(text))
                 }
                 "set" => {
                     let update = SetUpdate { add: [text].into(), ..SetUpdate::default() };
-                    (Operation::UpdateSet(update), Some(format!("[\"{number}\"]").into()))
+                    let json = format!("[\"{number}\"]");
+                    (Operation::UpdateSet { update, ttl: None }, Some(json.into()))
                 }
                 _ => (Operation::Put { value: text.clone(), ttl: None }, Some(text)),
             };

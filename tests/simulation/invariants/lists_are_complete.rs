@@ -140,6 +140,7 @@ mod tests {
             kind: ValueKind::String,
             siblings: None,
             collection: None,
+            fields: None,
         };
         let lists = vec![ListResult {
             region: None,

@@ -25,7 +25,6 @@ pub(crate) mod groups_serve_after_healing;
 pub(crate) mod healthy_regions_serve_local_levels;
 pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
-pub(crate) mod increments_are_counted_once;
 pub(crate) mod increments_respect_bounds;
 pub(crate) mod keys_survive_operations;
 pub(crate) mod later_writes_supersede;
@@ -43,6 +42,7 @@ pub(crate) mod readiness_is_accurate;
 pub(crate) mod reads_respect_context;
 pub(crate) mod reads_return_written_values;
 pub(crate) mod receipts_are_accurate;
+pub(crate) mod records_match_their_history;
 pub(crate) mod rejected_writes_are_never_read;
 pub(crate) mod removed_replicas_leave_nothing;
 pub(crate) mod replica_ids_are_unique;
@@ -53,7 +53,6 @@ pub(crate) mod replicas_of_a_group_agree;
 pub(crate) mod rows_are_in_their_shard;
 pub(crate) mod session_at_most_once;
 pub(crate) mod sessions_execute_once;
-pub(crate) mod sets_are_add_wins;
 pub(crate) mod shortage_requires_force;
 pub(crate) mod siblings_are_the_causal_maximum;
 pub(crate) mod stale_reads_are_fresh_enough;
@@ -102,9 +101,8 @@ const POST_RUN_INVARIANTS: &[(&str, InvariantCheck)] = &[
     (replicas_of_a_group_agree::NAME, replicas_of_a_group_agree::check),
     (sessions_execute_once::NAME, sessions_execute_once::check),
     (siblings_are_the_causal_maximum::NAME, siblings_are_the_causal_maximum::check),
-    (increments_are_counted_once::NAME, increments_are_counted_once::check),
+    (records_match_their_history::NAME, records_match_their_history::check),
     (increments_respect_bounds::NAME, increments_respect_bounds::check),
-    (sets_are_add_wins::NAME, sets_are_add_wins::check),
     (stale_reads_are_fresh_enough::NAME, stale_reads_are_fresh_enough::check),
     (transactions_are_atomic::NAME, transactions_are_atomic::check),
     (values_expire_on_time::NAME, values_expire_on_time::check),

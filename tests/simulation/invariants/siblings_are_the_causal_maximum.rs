@@ -11,9 +11,9 @@
 //! vectors), replicas always merge the rows that they receive with their own, and a read merges the
 //! rows of its quorum.
 
-use crate::crdt_checker::{self, MultiValueOp};
-use crate::crdt_workload::{CrdtCall, CrdtResult};
-use crate::history::{ReadWindow, RecordedRun};
+use crate::crdt_checker::{self, ReadCheck};
+use crate::crdt_workload::CrdtCall;
+use crate::history::RecordedRun;
 use crate::siblings::{SiblingHistory, SiblingOp};
 
 pub(crate) const NAME: &str = "siblings_are_the_causal_maximum";
@@ -21,38 +21,56 @@ pub(crate) const NAME: &str = "siblings_are_the_causal_maximum";
 /// Returns a violation for each sibling value that was lost, resurrected or never written.
 pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
     let SiblingHistory { calls, final_reads: final_values } = &evidence.siblings;
-    crdt_checker::check_reads(
-        evidence,
-        calls,
-        final_values,
-        CrdtResult::values,
-        crdt_checker::check_read_returns_live_values,
-    )
+    crdt_checker::check_reads(evidence, calls, final_values, check_read)
 }
 
-impl MultiValueOp for SiblingOp {
-    fn added_value(&self) -> Option<&str> {
-        match self {
-            SiblingOp::Put(value) => Some(value),
-            SiblingOp::Delete | SiblingOp::Get => None,
+/// Checks that a read returns exactly the values that were written and not superseded.
+fn check_read(check: &ReadCheck<'_, SiblingOp>) -> Vec<String> {
+    let mut violations = Vec::new();
+    let observed = || check.calls.iter().filter(|call| call.must_be_observed(check.span));
+    for value in check.read {
+        if !find_put(check, value).is_some_and(|put| may_precede_read(put, check)) {
+            violations.push(format!("{value} was returned but never written"));
+        } else if let Some(write) = observed().find(|write| supersedes_value(write, value)) {
+            let CrdtCall { op, invoked, .. } = write;
+            violations
+                .push(format!("{value} was returned but had been removed by {op:?} at {invoked}"));
         }
     }
-
-    fn must_remove(
-        write: &CrdtCall<SiblingOp>,
-        put: &CrdtCall<SiblingOp>,
-        _visibility: ReadWindow<'_>,
-    ) -> bool {
-        put.op.added_value().is_some_and(|value| supersedes_value(write, value))
+    for call in observed() {
+        if let SiblingOp::Put(value) = &call.op
+            && is_lost(check, value)
+        {
+            violations.push(format!("{value} was acknowledged but is missing"));
+        }
     }
+    let lost = check.seen().into_iter().flatten().filter(|value| is_lost(check, value));
+    violations.extend(lost.map(|value| format!("{value} was read before but is missing")));
+    violations
+}
 
-    fn may_remove(write: &CrdtCall<SiblingOp>, value: &str, since: u64) -> bool {
-        // A delete without a causal context removes all values that the replica handling it stores
-        // at that moment. It may therefore have removed any value that was written before the
-        // delete completed.
-        let is_blind = write.op == SiblingOp::Delete && write.seen.is_none();
-        supersedes_value(write, value) || (is_blind && write.completed > since)
-    }
+/// Returns the put of `value`. Values are unique, so there is at most one.
+fn find_put<'e>(check: &ReadCheck<'e, SiblingOp>, value: &str) -> Option<&'e CrdtCall<SiblingOp>> {
+    check.calls.iter().copied().find(|call| matches!(&call.op, SiblingOp::Put(put) if put == value))
+}
+
+fn may_precede_read(call: &CrdtCall<SiblingOp>, check: &ReadCheck<'_, SiblingOp>) -> bool {
+    call.may_have_applied() && call.invoked < check.span.ended
+}
+
+/// Returns whether `value` is missing although no operation can have removed it.
+fn is_lost(check: &ReadCheck<'_, SiblingOp>, value: &str) -> bool {
+    let since = find_put(check, value).map_or(0, |put| put.invoked);
+    let mut writes = check.calls.iter().filter(|call| may_precede_read(call, check));
+    !check.read.contains(value) && !writes.any(|write| may_remove(write, value, since))
+}
+
+/// Returns whether `write` may have removed `value`, which may exist from the position `since` on.
+fn may_remove(write: &CrdtCall<SiblingOp>, value: &str, since: u64) -> bool {
+    // A delete without a causal context removes all values that it finds. It may therefore have
+    // removed any value that was written before the delete completed.
+    let is_blind = write.op == SiblingOp::Delete && write.seen.is_none();
+    supersedes_value(write, value) || (is_blind && write.completed > since)
 }
 
 /// Returns whether `write` supersedes `value`. It does if `write` is a put or delete, and its
@@ -65,6 +83,7 @@ fn supersedes_value(write: &CrdtCall<SiblingOp>, value: &str) -> bool {
 mod tests {
     use super::*;
     use crate::crdt_checker::{parse_values, two_of_three_write_receipt};
+    use crate::crdt_workload::CrdtResult;
 
     fn write_call(at: u64, value: &str, seen: Option<&str>) -> CrdtCall<SiblingOp> {
         let operation =
@@ -72,7 +91,8 @@ mod tests {
         let invoked = at;
         let completed = at + 1;
         let result = CrdtResult::Changed(two_of_three_write_receipt());
-        CrdtCall { key: 0, op: operation, seen: seen.map(parse_values), invoked, completed, result }
+        let seen = seen.map(parse_values);
+        CrdtCall { key: 0, op: operation, seen, invoked, completed, period_ms: 0..1, result }
     }
 
     fn read_call(at: u64, result: &str, seen: Option<&str>) -> CrdtCall<SiblingOp> {

@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, KeyspaceId};
+use coterie_core::types::{Key, KeyspaceId, MergeStrategy};
+use coterie_core::version::content::CrdtContent;
+use coterie_core::version::dvv::CrdtRow;
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use futures_util::future::join_all;
@@ -217,7 +219,7 @@ impl Datasets {
         for id in self.ids() {
             let Dataset { name, mode: Mode::Quorum, .. } = self.get(id) else { continue };
             for key in 0..KEYS {
-                let values = self.stored_values(&name, &key_name(key))?;
+                let values = self.stored_values(&name, id.merge_strategy(), &key_name(key))?;
                 match values.values().next() {
                     Some(first) if values.values().all(|value| value == first) => {
                         self.check(id, key, self.tick()..self.tick(), *first, "all replicas");
@@ -230,11 +232,23 @@ impl Datasets {
     }
 
     /// Returns the value of a key on each of its primaries, by machine.
-    fn stored_values(&self, keyspace: &str, key: &Key) -> Result<BTreeMap<usize, Value>, String> {
+    fn stored_values(
+        &self,
+        keyspace: &str,
+        merge: MergeStrategy,
+        key: &Key,
+    ) -> Result<BTreeMap<usize, Value>, String> {
         let read = |machine: usize| -> Result<(usize, Value), String> {
             let session = self.cluster.session(machine).ok_or("a replica is down")?;
             let record = read_local_record(&session.node, Some(keyspace), key)?;
-            Ok((machine, parse_value(record.and_then(|record| record.value).as_ref())))
+            let value = match record {
+                Some(record) if merge.is_crdt() => {
+                    let row = CrdtRow::from_record(&record).map_err(|error| format!("{error:?}"))?;
+                    CrdtContent::from_row(&row, merge, self.cluster.true_wall_ms()).value
+                }
+                record => record.and_then(|record| record.value),
+            };
+            Ok((machine, parse_value(value.as_ref())))
         };
         self.cluster.primary_machines_in(keyspace, key).into_iter().map(read).collect()
     }

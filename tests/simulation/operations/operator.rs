@@ -88,7 +88,7 @@ impl Operator {
             let factor = self.random_factor();
             if *mode == Mode::Quorum {
                 let replication = Some(Replication::with_majority_quorums(factor));
-                let merge = MergeStrategy::Lww;
+                let merge = self.random_merge_strategy();
                 let regions = RegionOptions::default();
                 keyspaces::create_quorum_keyspace(&self.cluster, name, merge, replication, regions)
                     .await;
@@ -106,6 +106,17 @@ impl Operator {
             self.datasets.live.borrow_mut().insert(id, dataset);
             // The model covers writes that fail.
             let _result = self.datasets.send_for_all_keys(id, || KeyRequest::Put).await;
+        }
+    }
+
+    /// Picks the merge strategy of the quorum keyspace. A bare value in a record keyspace is a
+    /// register too, but not after a rollback: a write removes only the values that its quorum
+    /// has, and an image can bring back a value on a single node.
+    fn random_merge_strategy(&self) -> MergeStrategy {
+        let rolls_back = self.scenario.actions.iter().any(|action| action.is_rollback());
+        match !rolls_back && self.rng.borrow().fork("merge strategy").chance(400) {
+            true => MergeStrategy::Record,
+            false => MergeStrategy::Lww,
         }
     }
 

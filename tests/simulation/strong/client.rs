@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{ClientId, Expiry, Key, Moment};
 use coterie_test_support::linearizability::appends;
@@ -428,7 +429,7 @@ async fn execute_request(
             };
             let response = match writes {
                 [(key, Action::Put(value)), (_, Action::SetExpiry(Some(ttl)))] => {
-                    let ttl = Some(Duration::from_millis(ttl.0));
+                    let ttl = Some(Ttl::After(Duration::from_millis(ttl.0)));
                     let put = Operation::Put { value: value.clone(), ttl };
                     let options = RequestOptions { expect, ..options };
                     session.node.request(key.clone(), put, options).await

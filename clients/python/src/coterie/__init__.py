@@ -19,14 +19,18 @@ from coterie._errors import (
     WatchLostError,
 )
 from coterie._model import (
+    NO_TTL,
     ChangeBatch,
     Collection,
     Condition,
     Element,
     Entry,
+    FieldValue,
     OperationResult,
     Receipt,
     TransactionResult,
+    Ttl,
+    UpdateResult,
     WatchEvent,
 )
 from coterie._sync._client import Client
@@ -35,6 +39,7 @@ from coterie._sync._locks import Lease, Lock
 from coterie._sync._watch import Watch
 
 __all__ = [
+    "NO_TTL",
     "ChangeBatch",
     "Client",
     "Collection",
@@ -43,6 +48,7 @@ __all__ = [
     "CoterieError",
     "Element",
     "Entry",
+    "FieldValue",
     "Keyspace",
     "Lease",
     "Lock",
@@ -52,7 +58,9 @@ __all__ = [
     "Outcome",
     "Receipt",
     "TransactionResult",
+    "Ttl",
     "UnavailableError",
+    "UpdateResult",
     "Watch",
     "WatchEvent",
     "WatchLostError",

@@ -1,11 +1,12 @@
 """Keys, values, conditions and results, and their conversion to and from protobuf messages."""
 
+import enum
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
-from coterie.v1 import collection_pb2, kv_pb2, receipt_pb2, transaction_pb2, watch_pb2
+from coterie.v1 import collection_pb2, kv_pb2, receipt_pb2, record_pb2, transaction_pb2, watch_pb2
 
 Key = str | bytes
 """A key. Text is encoded as UTF-8."""
@@ -15,8 +16,22 @@ Level = Literal["one", "quorum", "all", "local_one", "local_quorum", "each_quoru
 """Which replicas must respond in a quorum keyspace. "Local" refers to the client's region."""
 Consistency = Literal["linearizable", "lease", "stale"]
 """The freshness of a read in a strong keyspace."""
+FieldValue = bytes | int | set[str]
+"""The content of a field of a record: a value, a counter or a set."""
 
 Receipt = receipt_pb2.Receipt
+
+
+class NoTtl(enum.Enum):
+    """The type of `NO_TTL`."""
+
+    NO_TTL = enum.auto()
+
+
+NO_TTL: Final = NoTtl.NO_TTL
+"""The TTL of a key that never expires. It overrides the keyspace's default TTL."""
+Ttl = float | NoTtl
+"""A TTL in seconds, or `NO_TTL`."""
 
 
 def to_bytes(data: str | bytes) -> bytes:
@@ -29,6 +44,11 @@ def to_bytes(data: str | bytes) -> bytes:
 
 def to_milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else round(seconds * 1000)
+
+
+def ttl_fields(ttl: Ttl | None) -> dict[str, Any]:
+    """Returns the fields that specify a TTL in a write request."""
+    return {"no_ttl": True} if isinstance(ttl, NoTtl) else {"ttl_ms": to_milliseconds(ttl)}
 
 
 @dataclass(frozen=True)
@@ -139,6 +159,18 @@ class Entry(KeyValue):
     """All values, if `get` found several concurrent ones in a siblings keyspace."""
     receipt: Receipt | None = None
     """How `get` was served, and the causal `context`. `None` in a scan."""
+    fields: dict[str, FieldValue] = field(default_factory=dict, hash=False)
+    """The named fields, if the key holds a record. `value` is then empty."""
+
+
+@dataclass(frozen=True)
+class UpdateResult:
+    """The result of `Keyspace.update`. It may omit concurrent updates on other replicas."""
+
+    counts: dict[str, int]
+    """The new total of each incremented counter, and the new size of each changed set."""
+    receipt: Receipt
+    """How the update was served, and the expiry time of the record."""
 
 
 @dataclass(frozen=True)
@@ -216,6 +248,18 @@ def element_from_message(element: collection_pb2.Element) -> Element:
     )
 
 
+def fields_of(message: kv_pb2.GetResponse | kv_pb2.ListedRow) -> dict[str, FieldValue]:
+    return {name: field_value(message.fields[name]) for name in sorted(message.fields)}
+
+
+def field_value(message: record_pb2.Field) -> FieldValue:
+    if message.HasField("counter"):
+        return message.counter
+    if message.HasField("set"):
+        return set(message.set.elements)
+    return message.value_bytes or message.value.encode()
+
+
 def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
     receipt = response.receipt
     siblings = tuple(value_of(sibling) for sibling in response.siblings)
@@ -227,6 +271,7 @@ def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
         expires_at_ms,
         siblings,
         receipt,
+        fields_of(response),
         collection=collection_of(response),
     )
 
@@ -234,7 +279,14 @@ def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
 def entry_from_row(row: kv_pb2.ListedRow) -> Entry:
     key = row.key_bytes or row.key.encode()
     expires_at_ms = row.expires_at_ms or None
-    return Entry(key, value_of(row), row.version, expires_at_ms, collection=collection_of(row))
+    return Entry(
+        key,
+        value_of(row),
+        row.version,
+        expires_at_ms,
+        fields=fields_of(row),
+        collection=collection_of(row),
+    )
 
 
 def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
@@ -265,6 +317,39 @@ def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:
         for result in response.results
     ]
     return TransactionResult(results, response.receipt)
+
+
+def field_operations(
+    values: Mapping[str, Value],
+    increments: Mapping[str, int],
+    additions: Mapping[str, Iterable[str]],
+    removals: Mapping[str, Iterable[str]],
+    removed_fields: Iterable[str],
+) -> list[record_pb2.FieldOperation]:
+    """Returns the operations of an update, with the removals first."""
+    if isinstance(removed_fields, str):
+        raise TypeError(f"remove must be a collection of field names, such as [{removed_fields!r}]")
+    operation = record_pb2.FieldOperation
+
+    def to_set(elements: Iterable[str]) -> record_pb2.FieldElements:
+        return record_pb2.FieldElements(elements=set_elements(elements))
+
+    return [
+        *(operation(field=name, remove=True) for name in removed_fields),
+        *(operation(field=name, remove_elements=to_set(each)) for name, each in removals.items()),
+        *(operation(field=name, set_bytes=to_bytes(value)) for name, value in values.items()),
+        *(operation(field=name, increment=by) for name, by in increments.items()),
+        *(operation(field=name, add_elements=to_set(each)) for name, each in additions.items()),
+    ]
+
+
+def update_result(request: kv_pb2.UpdateRequest, response: kv_pb2.UpdateResponse) -> UpdateResult:
+    counts = {
+        operation.field: result.count
+        for operation, result in zip(request.operations, response.results, strict=True)
+        if operation.WhichOneof("action") in ("increment", "add_elements", "remove_elements")
+    }
+    return UpdateResult(counts, response.receipt)
 
 
 def set_elements(elements: Iterable[str]) -> list[str]:

@@ -1,6 +1,10 @@
+use std::collections::BTreeSet;
+
 use axum::http::HeaderValue;
 use coterie_core::kv::QuorumSize;
+use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Expiry, Incarnation, NodeId, Timestamp};
+use coterie_core::version::fields::{FieldValue, Fields, encode_fields};
 use coterie_node::config::Limits;
 use serde_json::{Value, json};
 
@@ -116,6 +120,32 @@ async fn binary_value_requested_as_json_returns_406() {
 }
 
 #[tokio::test]
+async fn record_is_returned_as_json_fields_in_every_format() {
+    let fields = Fields::from([
+        (Bytes::from("name"), FieldValue::Value(Bytes::from("Ada"))),
+        (Bytes::from("photo"), FieldValue::Value(Bytes::from_static(&[0xff]))),
+        (Bytes::from("tags"), FieldValue::Set(BTreeSet::from([Bytes::from("x")]))),
+        (Bytes::from("visits"), FieldValue::Counter(-2)),
+    ]);
+    let value = Some(encode_fields(&fields));
+    let read = Reply { value, kind: ValueKind::Fields, ..sample_read_reply(None) };
+    let key = Key::from("k");
+    let fields = json!({"name": "Ada", "photo": {"value_hex": "ff"}, "tags": ["x"], "visits": -2});
+    let expected = json!({"key": "k", "fields": fields});
+    for accept in ["application/json", OCTET_STREAM] {
+        let headers = header_map(&[(header::ACCEPT, accept)]);
+        let response = build_read_response(&key, read.clone(), &headers).expect("a response");
+        let expected = merge_json_objects(expected.clone(), expected_receipt_json());
+        assert_eq!(parse_json_body(response).await, expected, "{accept}");
+    }
+    let in_batch =
+        |operation: Operation| json!(build_response_body(&operation, &key, &mut read.clone()));
+    assert_eq!(in_batch(Operation::Get { one: false }), expected);
+    assert_eq!(in_batch(Operation::GetFields(BTreeSet::new())), expected);
+    assert_eq!(in_batch(Operation::Exists), json!({"key": "k"}));
+}
+
+#[tokio::test]
 async fn not_found_response_includes_receipt() {
     let response = build_test_read_response(None, &[]);
     assert_eq!(response.status(), 404);
@@ -158,7 +188,8 @@ fn post_without_known_op_parameter_is_rejected() {
     for (query, expected) in [
         ("?op=append&w=2", PostOperation::Append),
         ("?op=increment&w=2", PostOperation::Increment),
-        ("?w=2&op=update", PostOperation::UpdateSet),
+        ("?w=2&op=update", PostOperation::Update),
+        ("?op=expire&ttl=none&w=2", PostOperation::Expire),
     ] {
         let (post, query_params) = parse_post_query(query).expect(query);
         assert_eq!(

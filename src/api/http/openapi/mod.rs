@@ -67,7 +67,7 @@ fn add_key_path_variants(paths: &mut Value) {
     for (_, operation) in entries_mut(named) {
         parameters::add_value_headers(operation);
     }
-    // An increment has no body.
+    // Increments and TTL changes have no body.
     named["post"]["requestBody"]["required"] = json!(false);
     named["head"] = head_operation(&named["get"]);
     let mut default = Map::new();

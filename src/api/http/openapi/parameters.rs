@@ -2,7 +2,11 @@
 
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::{KnownFormat, ObjectBuilder, Required, SchemaFormat, Type};
+use utoipa::openapi::{
+    ArrayBuilder, KnownFormat, ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type,
+};
+
+use crate::http::uri::FIELD_PARAM;
 
 /// Defines a type for the `params(...)` of a handler's annotation.
 ///
@@ -68,6 +72,10 @@ pub(super) fn add_path_parameters(path: &str, operation: &mut Value) {
 
 fn parameter(name: &str, location: ParameterIn, required: Required) -> Parameter {
     let (schema, description) = describe_parameter(name).unzip();
+    let schema = schema.map(|schema| -> RefOr<Schema> {
+        // OpenAPI describes a parameter that can be repeated as an array.
+        if name == FIELD_PARAM { ArrayBuilder::new().items(schema).into() } else { schema.into() }
+    });
     ParameterBuilder::new()
         .name(name)
         .parameter_in(location)
@@ -115,7 +123,17 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             example("10s"),
             "The time limit, such as `500ms` or `2s`, up to `--max-request-timeout`.",
         ),
-        "ttl" => (example("30m"), "The time after which the value expires, such as `30m`."),
+        "ttl" => (
+            example("30m"),
+            "The time after which the key expires, such as `30m`, or `none` for never. Without it, \
+             a write that creates or replaces the key uses the keyspace's default TTL, and any \
+             other write keeps the key's expiry.",
+        ),
+        FIELD_PARAM => (
+            string(),
+            "Return only this field of a record. Repeat the parameter to select several. Record \
+             keyspaces only.",
+        ),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
         "one" => (boolean(), "Fail with `several_siblings` instead of returning several values."),
         "by" => (int64(), "The amount to add with `op=increment`. Defaults to 1."),

@@ -35,6 +35,7 @@ macro_rules! message_schemas {
 message_schemas!(
     Collection,
     EventsResponse,
+    FieldResult,
     Grant,
     InspectResponse,
     ListBackupsResponse,

@@ -2,7 +2,7 @@
 
 import { getJson } from "./api.js";
 import { badge, errorMessage, h, pageHeader, pageUrl, placeholder, setContent } from "./dom.js";
-import { formatCollectionType, formatCount, formatKey, formatKeyspaceKind, plural } from "./format.js";
+import { formatCollectionType, formatCount, formatDuration, formatKey, formatKeyspaceKind, plural } from "./format.js";
 import { loadKeyDetails } from "./value.js";
 
 const PAGE_KEYS = 100;
@@ -148,7 +148,8 @@ export function createKeysPage(initialParameters, identity) {
       return;
     }
     const kind = ({ mode, merge }) => formatKeyspaceKind(mode === "strong" ? mode : merge);
-    setContent(select, keyspaces.map((keyspace) => h("option", { value: keyspace.name }, `${keyspace.name} (${kind(keyspace)})`)));
+    const ttl = ({ default_ttl_ms }) => (default_ttl_ms ? `, default TTL ${formatDuration(default_ttl_ms)}` : "");
+    setContent(select, keyspaces.map((keyspace) => h("option", { value: keyspace.name }, `${keyspace.name} (${kind(keyspace)}${ttl(keyspace)})`)));
     body.replaceChildren(form, grants, h("div", { class: "columns browser" }, listCard, detailCard));
     draw();
   }

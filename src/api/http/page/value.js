@@ -1,5 +1,5 @@
-// Shows one key: its value as text, JSON or hex, or the elements of its collection; its metadata; and
-// the copy on each replica.
+// Shows one key: its value as text, JSON or hex, the fields of its record, or the elements of its
+// collection; its metadata; and the copy on each replica.
 
 import { getJson, request, toApiError } from "./api.js";
 import { badge, errorMessage, factList, h, placeholder, setContent, table } from "./dom.js";
@@ -27,7 +27,8 @@ function toBytes({ value, value_hex }) {
 }
 
 // Reads a key. Returns its receipt, and one of these: a `collection` and its `path`, the `elements` of
-// a set, or `values`, which holds the bytes of each sibling. A key without a value has no `values`.
+// a set, the `fields` of a record, or `values`, which holds the bytes of each sibling. A key without a
+// value has no `values`.
 async function readKey(keyspace, key) {
   // A browser resolves these names as relative paths, even if they are percent-encoded.
   if (key === "." || key === "..") throw new Error("A browser cannot request this key. Use `coterie get`.");
@@ -48,6 +49,7 @@ async function readKey(keyspace, key) {
   if (!response.ok && response.status !== 300) throw await toApiError(response);
   const body = await response.json();
   if (body.collection) return { receipt: body, collection: body.collection, path };
+  if (body.fields) return { receipt: body, fields: body.fields };
   if (body.elements) return { receipt: body, elements: body.elements };
   return { receipt: body, values: (body.values ?? [body]).map(toBytes) };
 }
@@ -180,8 +182,27 @@ function collectionViewer(path, initial) {
   return [summary, output, h("div", { class: "toolbar" }, status, more)];
 }
 
-function valueSection({ values, elements, collection, path }) {
+// Returns the type of a record's field, and a cell with its content.
+function describeField(content) {
+  // Parsing JSON rounds large integers.
+  if (typeof content === "number") return { type: "counter", cell: `${Number.isSafeInteger(content) ? "" : "about "}${content}` };
+  if (Array.isArray(content)) return { type: `set of ${plural(content.length, "element")}`, cell: elementCell(JSON.stringify(content)) };
+  return { type: "value", cell: typeof content === "string" ? elementCell(content) : valueCell(content) };
+}
+
+function recordViewer(fields) {
+  const names = Object.keys(fields).sort();
+  const rows = names.slice(0, MAX_ELEMENTS).map((name) => ({ name, ...describeField(fields[name]) }));
+  const shown = names.length > MAX_ELEMENTS ? `, showing the first ${MAX_ELEMENTS}` : "";
+  return [
+    h("p", { class: "note" }, `A record of ${plural(names.length, "field")}${shown}`),
+    table(rows, { Field: ({ name }) => elementCell(name), Type: ({ type }) => type, Value: ({ cell }) => cell }),
+  ];
+}
+
+function valueSection({ values, elements, fields, collection, path }) {
   if (collection) return collectionViewer(path, collection);
+  if (fields) return recordViewer(fields);
   if (elements) {
     const shown = elements.length > MAX_ELEMENTS ? `, showing the first ${MAX_ELEMENTS}` : "";
     return [

@@ -137,6 +137,9 @@ pub struct RestoreTarget {
     /// The change feed settings, used if the keyspace is created.
     #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
     pub(crate) feed: FeedOptions,
+    /// The default TTL, used if the keyspace is created. It does not apply to the restored keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) default_ttl_ms: Option<u64>,
     /// Whether the keys of an existing keyspace may be overwritten.
     pub(crate) overwrite: bool,
     /// Whether the backup was taken in this cluster from a keyspace with this name. If so, and the
@@ -148,7 +151,7 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace.
     pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
-        let Keyspace { id, name, mode, shards, replication, regions, limits, feed, .. } = keyspace;
+        let Keyspace { id, name, mode, shards, replication, regions, limits, feed, default_ttl_ms, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
         let replication = ReplicationOptions {
             factor: Some(factor),
@@ -168,6 +171,7 @@ impl RestoreTarget {
             regions: regions.into_options(),
             limits,
             feed: feed.to_options(),
+            default_ttl_ms,
             overwrite,
             reinstate_grants,
         }

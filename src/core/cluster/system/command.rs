@@ -121,9 +121,12 @@ pub enum SystemCommand {
         limits: LimitOptions,
         #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
         feed: FeedOptions,
+        /// The default TTL in milliseconds, or 0 for none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        default_ttl_ms: Option<u64>,
     },
-    /// Changes N, the region settings or the rate limits of a keyspace, R and W of a quorum
-    /// keyspace, or the change feed of a strong keyspace. Absent values are left unchanged.
+    /// Changes N, the region settings, the rate limits or the default TTL of a keyspace, R and W of
+    /// a quorum keyspace, or the change feed of a strong keyspace. Absent values are left unchanged.
     AlterKeyspace {
         name: String,
         replication: ReplicationOptions,
@@ -132,6 +135,9 @@ pub enum SystemCommand {
         limits: LimitOptions,
         #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
         feed: FeedOptions,
+        /// The default TTL in milliseconds, or 0 for none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        default_ttl_ms: Option<u64>,
     },
     /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },

@@ -244,7 +244,7 @@ pub fn create_keyspace_command(
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 
@@ -258,7 +258,7 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         replication: Some(replication_options(Some(factor), None, None)),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 
@@ -271,7 +271,7 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 
@@ -282,7 +282,7 @@ pub fn alter_regions_command(name: &str, regions: RegionOptions) -> SystemComman
         replication: ReplicationOptions::default(),
         regions,
         limits: LimitOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 

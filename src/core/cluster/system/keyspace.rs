@@ -1,5 +1,7 @@
 //! Keyspace metadata (name, mode and replication settings) and its validation.
 
+use std::time::Duration;
+
 pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +15,7 @@ use crate::cluster::system::replication::{
 use crate::load::limits::KeyspaceLimits;
 use crate::plant;
 use crate::ring::{Partitioning, ReplicationFactor, partition_ids};
+use crate::time::ttl::{MAX_TTL, ttl_to_ms};
 use crate::types::level::Level;
 use crate::types::{Epoch, GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
 
@@ -107,6 +110,9 @@ pub struct Keyspace {
     /// The settings of the change feed. Only a strong keyspace can have one.
     #[serde(default, skip_serializing_if = "FeedSettings::is_unset")]
     pub feed: FeedSettings,
+    /// The [default TTL](Keyspace::default_ttl) in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_ttl_ms: Option<u64>,
 }
 
 impl Keyspace {
@@ -132,7 +138,18 @@ impl Keyspace {
             altered_by: Vec::new(),
             limits: KeyspaceLimits::default(),
             feed: FeedSettings::default(),
+            default_ttl_ms: None,
         }
+    }
+
+    /// Returns the TTL that a key gets if a write without a TTL replaces or creates it.
+    pub fn default_ttl(&self) -> Option<Duration> {
+        self.default_ttl_ms.map(Duration::from_millis)
+    }
+
+    /// Returns the default TTL that results from a request. `None` keeps it, and 0 removes it.
+    pub fn default_ttl_ms_after(&self, requested_ms: Option<u64>) -> Option<u64> {
+        requested_ms.or(self.default_ttl_ms).filter(|ttl_ms| *ttl_ms > 0)
     }
 
     /// Returns the division of the token space into shards, or `None` for a quorum keyspace.
@@ -251,6 +268,14 @@ pub fn check_replication(replication: Replication) -> Result<(), SystemRejection
 pub(super) fn check_replication_factor(factor: u32) -> Result<(), SystemRejection> {
     let reason = format!("must be between 1 and {}", Replication::MAX_FACTOR);
     ensure((1..=Replication::MAX_FACTOR).contains(&factor), "n", factor, reason)
+}
+
+/// Validates a requested default TTL.
+pub(super) fn check_default_ttl(requested_ms: Option<u64>) -> Result<(), SystemRejection> {
+    let ttl_ms = requested_ms.unwrap_or(0);
+    let is_valid = ttl_ms == 0 || ttl_to_ms(Duration::from_millis(ttl_ms)).is_ok();
+    let reason = format!("must be at most {} (ten years), or 0 for none", MAX_TTL.as_millis());
+    ensure(is_valid, "default_ttl_ms", ttl_ms, reason)
 }
 
 /// Validates the shard count of a strong keyspace.

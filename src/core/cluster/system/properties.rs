@@ -53,7 +53,7 @@ fn arbitrary_keyspace_command() -> impl Strategy<Value = SystemCommand> {
             create_keyspace_command(name, mode, options)
         }),
         1 => (arbitrary_keyspace_name(), options, arbitrary_limit_options()).prop_map(|(name, replication, limits)| {
-            SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits, regions: RegionOptions::default(), feed: FeedOptions::default() }
+            SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits, regions: RegionOptions::default(), feed: FeedOptions::default(), default_ttl_ms: None, }
         }),
         2 => arbitrary_keyspace_name().prop_map(drop_keyspace_command),
     ]

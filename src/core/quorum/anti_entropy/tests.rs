@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::quorum::anti_entropy::schedule::AntiEntropySchedule;
 use crate::quorum::merkle::{BucketSet, MerkleTree, bucket_for_key};
-use crate::types::{Incarnation, KeyspaceId, NodeId, PartitionId, ReplicaPair, Timestamp};
+use crate::types::{Incarnation, KeyspaceId, NodeId, PartitionId, ReplicaPair, Timestamp, Version};
 
 type RowVersions = BTreeMap<Key, Version>;
 
@@ -28,7 +28,7 @@ fn rows(entries: &[(u16, u64)]) -> RowVersions {
 fn answer_tree_query(rows: &RowVersions, request: &TreeQuery, max_rows: usize) -> TreeResult {
     let mut tree = MerkleTree::default();
     let mut refresh = tree.start_refresh_of_stale_buckets();
-    rows.iter().for_each(|(key, version)| refresh.add_row(key, *version));
+    rows.iter().for_each(|(key, version)| refresh.add_row(key, (*version).into()));
     assert_eq!(tree.finish_refresh(refresh), Some(0));
     match request {
         TreeQuery::Root => TreeResult::Hashes(vec![tree.root_hash()]),
@@ -39,10 +39,10 @@ fn answer_tree_query(rows: &RowVersions, request: &TreeQuery, max_rows: usize) -
         TreeQuery::Rows { buckets, after } => {
             let requested: BucketSet = buckets.iter().copied().collect();
             let above = |key: &&Key| after.as_ref().is_none_or(|after| *key > after);
-            let mut listed: Vec<(Key, Version)> = rows
+            let mut listed: Vec<(Key, _)> = rows
                 .iter()
                 .filter(|(key, _)| above(key) && requested.contains(bucket_for_key(key)))
-                .map(|(key, version)| (key.clone(), *version))
+                .map(|(key, version)| (key.clone(), (*version).into()))
                 .collect();
             let more = listed.len() > max_rows;
             listed.truncate(max_rows);

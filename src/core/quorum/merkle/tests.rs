@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::{Incarnation, Timestamp};
+use crate::types::{Incarnation, Timestamp, Version};
 
 type RowsByKey = BTreeMap<Key, Version>;
 
@@ -16,7 +16,7 @@ fn numbered_key(number: u16) -> Key {
 }
 
 fn add_rows_to_refresh(mut refresh: TreeRefresh, rows: &RowsByKey) -> TreeRefresh {
-    rows.iter().for_each(|(key, version)| refresh.add_row(key, *version));
+    rows.iter().for_each(|(key, version)| refresh.add_row(key, (*version).into()));
     refresh
 }
 

@@ -280,7 +280,7 @@ impl ReadModel {
 
     fn record_response(&mut self, from: NodeId, found: &ReplicaReadResult) {
         self.pending.remove(&from);
-        let version = found.record.as_ref().map(RecordOrVersion::version);
+        let version = found.record.as_ref().map(|record| record.version().version);
         if let Some(RecordOrVersion::Record(record)) = &found.record {
             self.records.insert(record.version);
         }
@@ -378,7 +378,7 @@ impl ModelReplica {
     fn read(&self, want: ReadMode) -> ReplicaReadResult {
         let holding = self.record.clone().map(|record| match want {
             ReadMode::Value => RecordOrVersion::Record(record),
-            ReadMode::Version => RecordOrVersion::Version(record.version),
+            ReadMode::Version => RecordOrVersion::Version(record.row_version()),
         });
         ReplicaReadResult { record: holding, complete: self.complete }
     }

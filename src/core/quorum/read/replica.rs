@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
 use crate::quorum::PrimaryReplica;
-use crate::types::{Moment, NodeId, Version};
+use crate::types::{Moment, NodeId, RowVersion};
 
 /// The limit on outdated responses from one replica, after which the read stops contacting that
 /// replica. A response is outdated if its version is older than one that the replica is known to
@@ -35,7 +35,7 @@ pub(super) enum ResponseState {
 pub(super) enum RepairState {
     None,
     Queued,
-    Sent(Version),
+    Sent(RowVersion),
     /// The replica acknowledged the repair.
     Done,
     /// The repair was rejected, lost or never sent.
@@ -52,12 +52,12 @@ pub(super) struct ReadReplicaState {
     pub(super) request: RequestState,
     pub(super) response: ResponseState,
     /// The newest version that the replica is known to store.
-    pub(super) version: Option<Version>,
+    pub(super) version: Option<RowVersion>,
     /// Whether the replica's record failed its checksum.
     corrupt: bool,
     /// The newest version that the replica returned in a read response. It is lower than `version`
     /// if a repair acknowledgment revealed a newer one.
-    reported: Option<Version>,
+    reported: Option<RowVersion>,
     /// The number of times that the replica returned an older version than it was known to store.
     pub(super) outdated_responses: u32,
     /// Whether a request to the replica failed. If so, it gets no further requests.
@@ -190,7 +190,7 @@ impl ReadReplicaState {
 
     /// Returns true if `found` is a duplicate of an earlier version-only response, and so does not
     /// answer the in-flight request for the value.
-    fn is_duplicate_response(&self, found: &ReplicaReadResult, version: Option<Version>) -> bool {
+    fn is_duplicate_response(&self, found: &ReplicaReadResult, version: Option<RowVersion>) -> bool {
         self.response != ResponseState::None
             && version == self.version
             && matches!(self.request, RequestState::InFlight { want: ReadMode::Value, .. })
@@ -220,7 +220,7 @@ impl ReadReplicaState {
     /// Until the read's result is decided, a repair is sent only after the previous one was
     /// acknowledged. Once `decided` is true, each newer record is sent once, without waiting for an
     /// acknowledgment.
-    pub(super) fn plan_repair(&mut self, newest: Option<Version>, decided: bool) {
+    pub(super) fn plan_repair(&mut self, newest: Option<RowVersion>, decided: bool) {
         let may_send = match self.repair {
             RepairState::None | RepairState::Queued | RepairState::Done => true,
             RepairState::Sent(version) => decided && Some(version) < newest,
@@ -232,7 +232,7 @@ impl ReadReplicaState {
     }
 
     /// Marks the queued repair, if any, as in flight, and returns the node to send it to.
-    pub(super) fn poll_repair(&mut self, version: Version) -> Option<NodeId> {
+    pub(super) fn poll_repair(&mut self, version: RowVersion) -> Option<NodeId> {
         if self.repair != RepairState::Queued {
             return None;
         }
@@ -242,10 +242,12 @@ impl ReadReplicaState {
 
     /// Records a repair acknowledgment. Returns the version that the replica now stores, or `None`
     /// if no repair was in flight.
-    pub(super) fn record_repair_ack(&mut self, rank: VersionRank) -> Option<Version> {
+    pub(super) fn record_repair_ack(&mut self, rank: VersionRank) -> Option<RowVersion> {
         let RepairState::Sent(sent) = self.repair else { return None };
-        let stored =
-            if let VersionRank::SupersededBy(newer) = rank { newer.max(sent) } else { sent };
+        let stored = match rank {
+            VersionRank::SupersededBy(newer) => sent.max(newer.into()),
+            VersionRank::Newest | VersionRank::Unknown => sent,
+        };
         self.version = self.version.max(Some(stored));
         self.repair = RepairState::Done;
         Some(stored)

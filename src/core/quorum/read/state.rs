@@ -6,7 +6,7 @@ use crate::kv::RequestError;
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection};
 use crate::quorum::owners::{OwnerQuorum, ReplicaSet};
 use crate::types::{Record, Version};
-use crate::version::dvv::{Context, Siblings};
+use crate::version::dvv::{Context, CrdtRow};
 use crate::version::merging::{is_valid_record, merge_records};
 
 impl ReadQuorum {
@@ -61,7 +61,7 @@ impl ReadQuorum {
     /// Returns the record with the newest version seen so far. Returns `None` if no replica has
     /// sent that record in full yet.
     pub(super) fn newest_record(&self) -> Option<&Record> {
-        self.record.as_ref().filter(|record| Some(record.version) >= self.newest)
+        self.record.as_ref().filter(|record| Some(record.row_version()) >= self.newest)
     }
 
     /// Returns true if the read still needs a full record from a replica. That is the case if only
@@ -94,6 +94,7 @@ impl ReadQuorum {
             return None;
         }
         let newest = self.replicas.iter().filter_map(|replica| replica.version).max();
+        let newest = newest.map(|newest| newest.version);
         let responded =
             self.replicas.iter().filter(|replica| replica.is_version_known()).count() as u32;
         let error = RequestError::ContextNotReached { required_version, newest, responded };
@@ -111,9 +112,9 @@ impl ReadQuorum {
         };
         // The merge of two CRDT records can have a higher version than either input, so update the
         // newest version again.
-        self.newest = self.newest.max(Some(merged.version));
+        self.newest = self.newest.max(Some(merged.row_version()));
         let reached = |seen: &Context| {
-            Siblings::from_record(&merged).is_ok_and(|row| seen.is_seen_by_allowing_pruned(&row))
+            CrdtRow::from_record(&merged).is_ok_and(|row| seen.is_seen_by(&row))
         };
         self.setup.seen.take_if(|seen| reached(seen));
         self.record = Some(merged);

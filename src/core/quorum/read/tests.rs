@@ -96,7 +96,7 @@ fn parse_replica_response(text: &str, complete: bool) -> ReplicaReadResult {
             Some(RecordOrVersion::Record(Record::new(version(timestamp), value)))
         }
         "t" => Some(RecordOrVersion::Record(Record::new(version(timestamp), None))),
-        "#" => Some(RecordOrVersion::Version(version(timestamp))),
+        "#" => Some(RecordOrVersion::Version(version(timestamp).into())),
         _ => None,
     };
     ReplicaReadResult { record, complete }

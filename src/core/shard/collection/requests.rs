@@ -13,7 +13,7 @@ use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 2 };
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 3 };
 const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 2 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
@@ -56,6 +56,8 @@ pub struct ElementRequest {
     pub key: Key,
     /// What to do.
     pub operation: ElementOperation,
+    /// The keyspace's default TTL in milliseconds.
+    pub default_ttl_ms: Option<u64>,
 }
 
 /// The operation of an [`ElementRequest`].
@@ -79,7 +81,8 @@ pub struct ElementBatch {
     pub collection_type: CollectionType,
     /// The number of elements in earlier batches. The batch at offset 0 replaces the key's value.
     pub offset: u64,
-    /// The expiry time of the collection.
+    /// The expiry time of the collection. If absent, the batch at offset 0 applies the default TTL,
+    /// and later ones keep the expiry.
     pub expires_at: Option<Expiry>,
     /// The elements.
     pub elements: Vec<Element>,
@@ -125,10 +128,11 @@ impl Procedure for ServeElements {
 }
 
 fn execute_request(input: &Bytes, transaction: &mut ShardTransaction<'_>) -> Bytes {
-    let ElementRequest { key, operation } = match ElementRequest::decode(input) {
+    let ElementRequest { key, operation, default_ttl_ms } = match ElementRequest::decode(input) {
         Ok(request) => request,
         Err(error) => return ElementReply::Failed(error.to_string()).encode(),
     };
+    transaction.set_default_ttl_ms(default_ttl_ms);
     let savepoint = transaction.savepoint();
     let reply = match operation {
         ElementOperation::List { cursor, limit } => list(transaction, &key, cursor, limit),
@@ -192,6 +196,7 @@ fn put(
         return Ok(if is_duplicate { ElementReply::Written } else { ElementReply::Missing });
     }
     let header = if elements.is_empty() { header } else { append(transaction, header, elements)? };
+    let expires_at = expires_at.or(header.expires_at);
     CollectionHeader { expires_at, ..header }.store(transaction, key)?;
     Ok(ElementReply::Written)
 }
@@ -219,7 +224,7 @@ impl ElementReply {
 }
 
 codec_structs! {
-    ElementRequest { key, operation }
+    ElementRequest { key, operation, default_ttl_ms }
     ElementCursor { collection, position }
     ElementBatch { collection_type, offset, expires_at, elements }
     CollectionPage { summary, expires_at, elements, cursor }
@@ -264,7 +269,7 @@ mod tests {
     use crate::shard::procedure::rows::{Table, Value};
 
     fn run(shard: &mut MemoryShard, operation: ElementOperation) -> ElementReply {
-        let input = ElementRequest { key: Key::from("k"), operation }.encode();
+        let input = ElementRequest { key: Key::from("k"), operation, default_ttl_ms: None }.encode();
         let reply = shard.transact(|transaction| execute_request(&input, transaction));
         ElementReply::decode(&reply.unwrap()).unwrap()
     }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::shard::collection::header::{CollectionHeader, CollectionType};
 use crate::shard::stored::ValueKind;
+use crate::version::fields::{Fields, decode_fields};
 
 /// The type and the length of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,21 +29,28 @@ pub struct ReportedValue {
     pub bytes: Option<Bytes>,
     /// The summary of a collection.
     pub collection: Option<CollectionSummary>,
+    /// The named fields of a key in a record keyspace.
+    pub fields: Option<Fields>,
 }
 
 impl ReportedValue {
     /// Converts the stored bytes of a value of the given kind.
     pub fn new(kind: ValueKind, stored: Option<Bytes>) -> ReportedValue {
-        if kind != ValueKind::Collection {
-            return ReportedValue { bytes: stored, collection: None };
+        let mut reported = ReportedValue::default();
+        match kind {
+            ValueKind::String | ValueKind::InlineSet => reported.bytes = stored,
+            ValueKind::Collection => {
+                let header = stored.and_then(|bytes| CollectionHeader::decode(bytes, None));
+                reported.collection = header.as_ref().map(CollectionSummary::from);
+            }
+            ValueKind::Fields => reported.fields = stored.and_then(decode_fields),
         }
-        let header = stored.and_then(|bytes| CollectionHeader::decode(bytes, None));
-        ReportedValue { bytes: None, collection: header.as_ref().map(CollectionSummary::from) }
+        reported
     }
 
     /// Returns whether there is a value of any kind.
     pub fn exists(&self) -> bool {
-        self.bytes.is_some() || self.collection.is_some()
+        self.bytes.is_some() || self.collection.is_some() || self.fields.is_some()
     }
 }
 
@@ -66,6 +74,6 @@ mod tests {
         assert_eq!(reported.collection, Some(CollectionSummary::from(&header)));
         assert!(!ReportedValue::new(ValueKind::Collection, Some("x".into())).exists());
         let string = ReportedValue::new(ValueKind::String, bytes.clone());
-        assert_eq!(string, ReportedValue { bytes, collection: None });
+        assert_eq!(string, ReportedValue { bytes, ..ReportedValue::default() });
     }
 }

@@ -102,12 +102,13 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => any::<(u64, u64)>()
             .prop_map(|(holder, at)| Operation::HoldTombstones { holder, above: Revision(at) }),
     ];
-    (any::<[u64; 2]>(), any::<u32>(), proptest::option::of(session), operation).prop_map(
-        |([timestamp, ttl_start_ms], max_value_bytes, session, operation)| Command {
+    (any::<[u64; 2]>(), any::<u32>(), proptest::option::of(session), any::<Option<u64>>(), operation).prop_map(
+        |([timestamp, ttl_start_ms], max_value_bytes, session, default_ttl_ms, operation)| Command {
             timestamp: Timestamp(timestamp),
             ttl_start_ms,
             max_value_bytes,
             session,
+            default_ttl_ms,
             operation,
         },
     )
@@ -167,6 +168,7 @@ fn decode_error_reports_unknown_version_or_kind() {
         timestamp: Timestamp(1),
         ttl_start_ms: 3,
         max_value_bytes: 9,
+        default_ttl_ms: None,
         session: None,
         operation: Operation::ExpireSessions { idle_since: Timestamp(2), max_bytes: 4 },
     };
@@ -180,7 +182,7 @@ fn decode_error_reports_unknown_version_or_kind() {
         decode_with_byte(0, 7),
         error("a command has format version 7, which this binary does not support")
     );
-    assert_eq!(decode_with_byte(18, 2), error("Command.session has unknown value 2"));
+    assert_eq!(decode_with_byte(18, 4), error("Command.flags has unknown bits"));
     assert_eq!(decode_with_byte(19, 99), error("Command.operation has unknown value 99"));
 }
 
@@ -201,6 +203,7 @@ fn command_with_session(actions: Vec<Action>) -> Command {
         timestamp: Timestamp(1),
         ttl_start_ms: 3,
         max_value_bytes: 9,
+        default_ttl_ms: None,
         session: Some(SessionTag { client, started_ms: 6, sequence, acknowledged, request: None }),
         operation: Operation::Write(actions.into_iter().map(op).collect()),
     }
@@ -217,6 +220,16 @@ fn request_fingerprint_ignores_expiry_time() {
     assert_eq!(fingerprint("v", Some(Expiry(5))), fingerprint("v", Some(Expiry(6))));
     assert_ne!(fingerprint("v", Some(Expiry(5))), fingerprint("v", None));
     assert_ne!(fingerprint("v", Some(Expiry(5))), fingerprint("w", Some(Expiry(5))));
+}
+
+#[test]
+fn default_ttl_needs_a_confirmed_time_but_does_not_change_the_fingerprint() {
+    let mut plain = command_with_session(vec![Action::Add(1)]);
+    let mut expiring = Command { default_ttl_ms: Some(5), ..plain.clone() };
+    assert!(expiring.needs_time() && !plain.needs_time());
+    plain.set_fingerprint("alice");
+    expiring.set_fingerprint("alice");
+    assert_eq!(plain.session, expiring.session);
 }
 
 #[test]

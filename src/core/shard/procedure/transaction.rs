@@ -16,7 +16,7 @@ use crate::shard::procedure::rows::{
     is_full_page,
 };
 use crate::shard::procedure::working_memory::{MemoryError, MemoryReservation, WorkingMemory};
-use crate::types::{Key, Sha256};
+use crate::types::{Expiry, Key, Sha256};
 
 /// A transaction compares the time with its deadline after the work of reading this many rows.
 const DEADLINE_CHECK_ROWS: usize = 1024;
@@ -268,6 +268,7 @@ pub struct ShardTransaction<'a> {
     recorder: RefCell<AccessRecorder>,
     deadline_ms: u64,
     cpu_deadline_ms: Option<u64>,
+    default_expiry: Option<Expiry>,
     /// The work since the deadline was last checked, in rows.
     unchecked_rows: Cell<usize>,
 }
@@ -292,8 +293,21 @@ impl<'a> ShardTransaction<'a> {
             recorder: RefCell::default(),
             deadline_ms: u64::MAX,
             cpu_deadline_ms: None,
+            default_expiry: None,
             unchecked_rows: Cell::new(0),
         }
+    }
+
+    /// Sets the TTL from which [`default_expiry`](Self::default_expiry) is derived. A new
+    /// transaction has none, so restores and internal procedures never apply a default.
+    pub fn set_default_ttl_ms(&mut self, ttl_ms: Option<u64>) {
+        let start_ms = self.environment.ttl_start_ms();
+        self.default_expiry = ttl_ms.map(|ttl_ms| Expiry(start_ms.saturating_add(ttl_ms)));
+    }
+
+    /// Returns the expiry for a key that is created or replaced without a TTL.
+    pub fn default_expiry(&self) -> Option<Expiry> {
+        self.default_expiry
     }
 
     /// Sets the limit on the call's [CPU time](CallEnvironment::cpu_ms), in milliseconds.

@@ -1,43 +1,49 @@
-//! Encoding of sibling rows for storage, and of causal contexts for clients.
+//! The canonical encoding of rows, and the parts that it shares with contexts, updates and deltas.
 //!
 //! A row is encoded as follows, with all integers big-endian:
 //!
-//! * the format version (1 byte) and the row's `height` tie-breaker (2 bytes)
-//! * the number of version vector entries (4 bytes), then for each an incarnation and a timestamp
-//!   (8 bytes each)
-//! * the number of values (4 bytes), then for each an incarnation and a timestamp (8 bytes each), a
-//!   length (4 bytes) and the value's bytes
+//! * the format version (1 byte) and the row's height (2 bytes)
+//! * the number of writers (4 bytes), then for each its incarnation, its first timestamp and its
+//!   latest timestamp (8 bytes each)
+//! * the number of entries (4 bytes), then for each a tag (1 byte), the field's name if it differs
+//!   from that of the previous entry, the dot and the payload
 //!
-//! Version vector entries and values are sorted and unique.
-//!
-//! A context is the format version, the version vector entries, and a CRC32C, in base64url without
-//! padding (RFC 4648, section 5). The checksum also includes the keyspace ID and the key, so that a
-//! context that belongs to another key or keyspace is detected. The version vector alone could not
-//! reveal this, because a node writes all keys under the same incarnation.
+//! A dot is the index of its writer in the clock (4 bytes) and a timestamp (8 bytes). Names, values
+//! and elements are prefixed with their length (4 bytes). Writers and entries are sorted and unique.
+//! The decoder accepts no other encoding of a row, so equal rows have equal hashes.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::{Buf, Bytes, TryGetError};
+use std::collections::BTreeSet;
 
-use super::{Context, Siblings};
-use crate::types::{Incarnation, Key, KeyspaceId, Timestamp, Version};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-const VERSION: u8 = 1;
-const CHECKSUM_BYTES: usize = 4;
-const CLOCK_ENTRY_BYTES: usize = 16;
-/// The encoded size of an empty value: its incarnation, timestamp and length fields.
-const MIN_VALUE_BYTES: usize = 20;
+use super::{CrdtRow, Dot, Entry, Offset, Payload, VersionVector, Writer};
+use crate::types::{Expiry, Incarnation, Timestamp};
 
-/// An error from decoding a sibling row or a context.
+/// The format version of rows, contexts, updates and deltas.
+pub(in crate::version) const FORMAT_VERSION: u8 = 2;
+
+/// The size of a row's format version and height.
+pub(super) const ROW_HEADER_BYTES: usize = 3;
+
+const VALUE_TAG: u8 = 0;
+const ELEMENT_TAG: u8 = 1;
+const SUBTOTAL_TAG: u8 = 2;
+const OFFSET_TAG: u8 = 3;
+const SETTLED_OFFSET_TAG: u8 = 4;
+const EXPIRY_TAG: u8 = 5;
+/// Set in the tag of the first entry of each named field.
+const NEW_FIELD_FLAG: u8 = 0x80;
+
+/// An error from decoding a row, a context, an update or a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SiblingsDecodeError {
+pub enum CrdtDecodeError {
     /// The input is not a valid encoding.
     #[error("invalid encoding; pass the context unchanged from an earlier response for this key")]
     Malformed,
     /// The input has an unsupported format version.
     #[error(
-        "unsupported format version {0} (expected {VERSION}); read the key again to get a new \
-         context"
+        "unsupported format version {0} (expected {FORMAT_VERSION}); read the key again to get a \
+         new context"
     )]
     Version(u8),
     /// The checksum does not match: the context belongs to another key or was modified.
@@ -45,139 +51,219 @@ pub enum SiblingsDecodeError {
     OtherKey,
 }
 
-impl From<TryGetError> for SiblingsDecodeError {
+impl From<TryGetError> for CrdtDecodeError {
     fn from(_: TryGetError) -> Self {
-        SiblingsDecodeError::Malformed
+        CrdtDecodeError::Malformed
     }
 }
 
-impl Siblings {
-    /// Encodes the row as a record value.
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut bytes = vec![VERSION];
-        bytes.extend(self.height.to_be_bytes());
-        encode_version_vector(&self.clock, &mut bytes);
-        bytes.extend((self.values.len() as u32).to_be_bytes());
-        for (dot, value) in &self.values {
-            bytes.extend(dot.incarnation.0.to_be_bytes());
-            bytes.extend(dot.timestamp.0.to_be_bytes());
-            bytes.extend((value.len() as u32).to_be_bytes());
-            bytes.extend_from_slice(value);
-        }
-        Bytes::from(bytes)
+/// The writers of a clock in order, so that each can be encoded as its index.
+pub(in crate::version) struct WriterTable(Vec<Writer>);
+
+impl WriterTable {
+    pub(in crate::version) fn new(clock: &VersionVector) -> WriterTable {
+        WriterTable(clock.0.keys().copied().collect())
     }
 
-    /// Decodes a row from a record value. The sibling values are slices of `bytes`, not copies.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Siblings, SiblingsDecodeError> {
-        check_format_version(&mut bytes)?;
-        let height = bytes.try_get_u16()?;
-        let clock = decode_version_vector(&mut bytes)?;
-        let mut row = Siblings { clock, height, ..Siblings::default() };
-        let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / MIN_VALUE_BYTES {
-            return Err(SiblingsDecodeError::Malformed);
+    pub(in crate::version) fn put(&self, out: &mut Vec<u8>, writer: Writer) {
+        let index = self.0.partition_point(|other| *other < writer);
+        debug_assert_eq!(self.0.get(index), Some(&writer), "invariant: the clock has every writer");
+        put_count(out, index);
+    }
+
+    pub(in crate::version) fn take(&self, bytes: &mut Bytes) -> Result<Writer, CrdtDecodeError> {
+        self.0.get(bytes.try_get_u32()? as usize).copied().ok_or(CrdtDecodeError::Malformed)
+    }
+}
+
+pub(super) fn encode_row(row: &CrdtRow) -> Bytes {
+    let mut out = vec![FORMAT_VERSION];
+    out.put_u16(row.height);
+    put_clock(&mut out, &row.clock);
+    put_entries(&mut out, &row.entries, &row.clock);
+    // The row may stay in a memtable, which is charged only for its length.
+    Bytes::from(out.into_boxed_slice())
+}
+
+pub(super) fn decode_row(mut bytes: Bytes) -> Result<CrdtRow, CrdtDecodeError> {
+    take_format_version(&mut bytes)?;
+    let height = bytes.try_get_u16()?;
+    let clock = take_clock(&mut bytes)?;
+    let entries = take_entries(&mut bytes, &clock)?;
+    require(bytes.is_empty())?;
+    Ok(CrdtRow { clock, entries, height })
+}
+
+pub(in crate::version) fn put_entries(
+    out: &mut Vec<u8>,
+    entries: &BTreeSet<Entry>,
+    clock: &VersionVector,
+) {
+    let writers = WriterTable::new(clock);
+    put_count(out, entries.len());
+    let mut field: &[u8] = &[];
+    for entry in entries {
+        let tag = match &entry.payload {
+            Payload::Value(_) => VALUE_TAG,
+            Payload::Element(_) => ELEMENT_TAG,
+            Payload::Subtotal { .. } => SUBTOTAL_TAG,
+            Payload::Offset(offset) if offset.is_settled => SETTLED_OFFSET_TAG,
+            Payload::Offset(_) => OFFSET_TAG,
+            Payload::Expiry { .. } => EXPIRY_TAG,
+        };
+        if entry.field == field {
+            out.put_u8(tag);
+        } else {
+            field = &entry.field;
+            out.put_u8(tag | NEW_FIELD_FLAG);
+            put_bytes(out, field);
         }
-        for _ in 0..count {
-            let incarnation = Incarnation(bytes.try_get_u64()?);
-            let timestamp = Timestamp(bytes.try_get_u64()?);
-            let dot = Version { timestamp, incarnation };
-            let length = bytes.try_get_u32()? as usize;
-            let last = row.values.last_key_value();
-            let is_sorted = last.is_none_or(|(last, _)| *last < dot);
-            if length > bytes.len() || !row.clock.covers(dot) || !is_sorted {
-                return Err(SiblingsDecodeError::Malformed);
+        writers.put(out, entry.dot.writer);
+        out.put_u64(entry.dot.timestamp.0);
+        match &entry.payload {
+            Payload::Value(bytes) | Payload::Element(bytes) => put_bytes(out, bytes),
+            Payload::Subtotal { run, sum } => {
+                out.put_u64(run.0);
+                out.put_i64(*sum);
             }
-            row.values.insert(dot, bytes.split_to(length));
-        }
-        if bytes.is_empty() { Ok(row) } else { Err(SiblingsDecodeError::Malformed) }
-    }
-}
-
-impl Context {
-    /// Encodes the context in the binary form that is sent between nodes: the format version,
-    /// followed by the version vector. Unlike `to_text`, it adds no checksum.
-    pub fn encode(&self) -> Bytes {
-        let mut bytes = vec![VERSION];
-        encode_version_vector(self, &mut bytes);
-        Bytes::from(bytes)
-    }
-
-    /// Decodes a causal context from the binary form that is sent between nodes.
-    pub fn decode(mut bytes: Bytes) -> Result<Context, SiblingsDecodeError> {
-        check_format_version(&mut bytes)?;
-        let context = decode_version_vector(&mut bytes)?;
-        if bytes.is_empty() { Ok(context) } else { Err(SiblingsDecodeError::Malformed) }
-    }
-
-    /// Encodes the context of a key as text for a client.
-    pub fn to_text(&self, keyspace: KeyspaceId, key: &Key) -> String {
-        let mut bytes = self.encode().to_vec();
-        bytes.extend(checksum(keyspace, key, &bytes).to_be_bytes());
-        URL_SAFE_NO_PAD.encode(bytes)
-    }
-
-    /// Decodes a context from a client, and checks that it belongs to the given key.
-    pub(crate) fn from_text(
-        text: &str,
-        keyspace: KeyspaceId,
-        key: &Key,
-    ) -> Result<Context, SiblingsDecodeError> {
-        let (context, body, expected) = Context::parse_text_unverified(text)?;
-        match checksum(keyspace, key, &body) == expected {
-            true => Ok(context),
-            false => Err(SiblingsDecodeError::OtherKey),
+            Payload::Offset(offset) => {
+                put_writer(out, offset.writer);
+                out.put_u64(offset.through.0);
+                out.put_u64(offset.run.0);
+                out.put_i64(offset.sum);
+            }
+            Payload::Expiry { since, at } => {
+                out.put_u64(since.0);
+                out.put_u64(at.0);
+            }
         }
     }
-
-    /// Returns true if `text` is a well-formed context, without checking which key it belongs to.
-    pub fn is_well_formed(text: &str) -> bool {
-        Context::parse_text_unverified(text).is_ok()
-    }
-
-    /// Decodes the text form of a context without verifying its checksum. Returns the context, its
-    /// binary encoding, and the checksum stored in the text.
-    fn parse_text_unverified(text: &str) -> Result<(Context, Bytes, u32), SiblingsDecodeError> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| SiblingsDecodeError::Malformed)?;
-        let split = bytes.split_last_chunk::<CHECKSUM_BYTES>();
-        let (body, expected) = split.ok_or(SiblingsDecodeError::Malformed)?;
-        let body = Bytes::copy_from_slice(body);
-        Ok((Context::decode(body.clone())?, body, u32::from_be_bytes(*expected)))
-    }
 }
 
-/// Returns the checksum that binds an encoded context to its keyspace and key.
-fn checksum(keyspace: KeyspaceId, key: &Key, body: &[u8]) -> u32 {
-    let parts = [&keyspace.0.to_be_bytes()[..], key.as_bytes(), body];
-    parts.into_iter().fold(0, crc32c::crc32c_append)
-}
-
-fn encode_version_vector(context: &Context, out: &mut Vec<u8>) {
-    out.extend((context.0.len() as u32).to_be_bytes());
-    for (incarnation, seen) in &context.0 {
-        out.extend([incarnation.0, seen.0].iter().flat_map(|field| field.to_be_bytes()));
-    }
-}
-
-fn decode_version_vector(bytes: &mut Bytes) -> Result<Context, SiblingsDecodeError> {
-    let count = bytes.try_get_u32()? as usize;
-    if count > bytes.len() / CLOCK_ENTRY_BYTES {
-        return Err(SiblingsDecodeError::Malformed);
-    }
-    let mut context = Context::default();
-    for _ in 0..count {
-        let incarnation = Incarnation(bytes.try_get_u64()?);
-        let seen = Timestamp(bytes.try_get_u64()?);
-        if context.0.last_key_value().is_some_and(|(last, _)| *last >= incarnation) {
-            return Err(SiblingsDecodeError::Malformed);
+/// Decodes entries, all of which `clock` must cover.
+pub(in crate::version) fn take_entries(
+    bytes: &mut Bytes,
+    clock: &VersionVector,
+) -> Result<BTreeSet<Entry>, CrdtDecodeError> {
+    let writers = WriterTable::new(clock);
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut field = Bytes::new();
+    for _ in 0..bytes.try_get_u32()? {
+        let tag = bytes.try_get_u8()?;
+        if tag & NEW_FIELD_FLAG != 0 {
+            let next = take_bytes(bytes)?;
+            require(next > field)?;
+            field = next;
         }
-        context.0.insert(incarnation, seen);
+        let writer = writers.take(bytes)?;
+        let dot = Dot { timestamp: take_timestamp(bytes)?, writer };
+        let payload = take_payload(bytes, tag & !NEW_FIELD_FLAG)?;
+        let is_consistent = match &payload {
+            Payload::Offset(offset) => offset.through <= dot.timestamp,
+            Payload::Expiry { since, .. } => field.is_empty() && *since <= dot.timestamp,
+            Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => true,
+        };
+        let entry = Entry { field: field.clone(), payload, dot };
+        let is_sorted = entries.last().is_none_or(|last| *last < entry);
+        require(is_consistent && is_sorted && clock.covers(dot))?;
+        entries.push(entry);
     }
-    Ok(context)
+    Ok(BTreeSet::from_iter(entries))
 }
 
-fn check_format_version(bytes: &mut Bytes) -> Result<(), SiblingsDecodeError> {
+fn take_payload(bytes: &mut Bytes, tag: u8) -> Result<Payload, CrdtDecodeError> {
+    Ok(match tag {
+        VALUE_TAG => Payload::Value(take_bytes(bytes)?),
+        ELEMENT_TAG => Payload::Element(take_bytes(bytes)?),
+        SUBTOTAL_TAG => Payload::Subtotal { run: take_timestamp(bytes)?, sum: bytes.try_get_i64()? },
+        OFFSET_TAG | SETTLED_OFFSET_TAG => Payload::Offset(Offset {
+            writer: take_writer(bytes)?,
+            through: take_timestamp(bytes)?,
+            run: take_timestamp(bytes)?,
+            sum: bytes.try_get_i64()?,
+            is_settled: tag == SETTLED_OFFSET_TAG,
+        }),
+        EXPIRY_TAG => {
+            Payload::Expiry { since: take_timestamp(bytes)?, at: Expiry(bytes.try_get_u64()?) }
+        }
+        _ => return Err(CrdtDecodeError::Malformed),
+    })
+}
+
+pub(in crate::version) fn put_clock(out: &mut Vec<u8>, clock: &VersionVector) {
+    put_count(out, clock.0.len());
+    clock.dots().for_each(|dot| put_dot(out, dot));
+}
+
+pub(in crate::version) fn take_clock(bytes: &mut Bytes) -> Result<VersionVector, CrdtDecodeError> {
+    let mut clock = VersionVector::default();
+    for _ in 0..bytes.try_get_u32()? {
+        let dot = take_dot(bytes)?;
+        require(clock.0.last_key_value().is_none_or(|(last, _)| *last < dot.writer))?;
+        clock.add(dot);
+    }
+    Ok(clock)
+}
+
+/// Encodes a dot with its writer in full.
+pub(in crate::version) fn put_dot(out: &mut Vec<u8>, dot: Dot) {
+    put_writer(out, dot.writer);
+    out.put_u64(dot.timestamp.0);
+}
+
+pub(in crate::version) fn take_dot(bytes: &mut Bytes) -> Result<Dot, CrdtDecodeError> {
+    let writer = take_writer(bytes)?;
+    Ok(Dot { timestamp: take_timestamp(bytes)?, writer })
+}
+
+fn put_writer(out: &mut Vec<u8>, writer: Writer) {
+    out.put_u64(writer.incarnation.0);
+    out.put_u64(writer.first.0);
+}
+
+fn take_writer(bytes: &mut Bytes) -> Result<Writer, CrdtDecodeError> {
+    Ok(Writer { incarnation: Incarnation(bytes.try_get_u64()?), first: take_timestamp(bytes)? })
+}
+
+fn take_timestamp(bytes: &mut Bytes) -> Result<Timestamp, CrdtDecodeError> {
+    Ok(Timestamp(bytes.try_get_u64()?))
+}
+
+pub(in crate::version) fn put_count(out: &mut Vec<u8>, count: usize) {
+    out.put_u32(count as u32);
+}
+
+pub(in crate::version) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_count(out, bytes.len());
+    out.put_slice(bytes);
+}
+
+pub(in crate::version) fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, CrdtDecodeError> {
+    let length = bytes.try_get_u32()? as usize;
+    require(length <= bytes.len())?;
+    Ok(bytes.split_to(length))
+}
+
+pub(in crate::version) fn put_elements(out: &mut Vec<u8>, elements: &BTreeSet<Bytes>) {
+    put_count(out, elements.len());
+    elements.iter().for_each(|element| put_bytes(out, element));
+}
+
+pub(in crate::version) fn take_elements(
+    bytes: &mut Bytes,
+) -> Result<BTreeSet<Bytes>, CrdtDecodeError> {
+    let count = bytes.try_get_u32()?;
+    (0..count).map(|_| take_bytes(bytes)).collect()
+}
+
+pub(in crate::version) fn take_format_version(bytes: &mut Bytes) -> Result<(), CrdtDecodeError> {
     match bytes.try_get_u8()? {
-        VERSION => Ok(()),
-        other => Err(SiblingsDecodeError::Version(other)),
+        FORMAT_VERSION => Ok(()),
+        other => Err(CrdtDecodeError::Version(other)),
     }
+}
+
+/// Returns [`CrdtDecodeError::Malformed`] unless the condition holds.
+pub(in crate::version) fn require(condition: bool) -> Result<(), CrdtDecodeError> {
+    if condition { Ok(()) } else { Err(CrdtDecodeError::Malformed) }
 }

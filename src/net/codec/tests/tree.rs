@@ -25,7 +25,7 @@ pub(super) fn merkle_tree_request_strategy() -> impl Strategy<Value = Message> {
 
 pub(super) fn merkle_tree_reply_strategy() -> impl Strategy<Value = Message> {
     let rows =
-        prop::collection::vec((bytes_strategy().prop_map(Key::from), version_strategy()), 0..5);
+        prop::collection::vec((bytes_strategy().prop_map(Key::from), row_version_strategy()), 0..5);
     let list = (rows, prop::option::of(bytes_strategy().prop_map(Key::from)))
         .prop_map(|(rows, reached)| TreeResult::Rows(VersionPage { rows, reached }));
     let hashes = prop::collection::vec(any::<u64>(), 0..40).prop_map(TreeResult::Hashes);

@@ -12,8 +12,10 @@ use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::{Reply, SetUpdate};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::ring::Partitioning;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Incarnation, MergeStrategy, Version};
-use coterie_core::version::dvv::Context;
+use coterie_core::version::fields::{FieldAction, FieldOperation};
+use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 
@@ -81,7 +83,7 @@ impl BackupFixture {
             limits,
             shards,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         };
         let created =
             self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {
@@ -126,9 +128,9 @@ impl BackupFixture {
         self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
         let worker = self.backup_worker();
         let latest_ms = worker.latest_correct_time_ms();
+        let options = RestoreOptions { from: into, into, run, latest_ms };
         let restored =
-            worker.restore_partition_backup(&source, backup, part, into, run, latest_ms).await;
-        let restored = restored.unwrap();
+            worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
         if restored.headers > 0 {
             let chain = [(backup.to_owned(), part.clone())];
             restore_collections(worker, &source, &chain, into, run).await.unwrap();
@@ -200,9 +202,9 @@ async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
     let keys = ["{t}set", "{t}ending", "{t}ended"];
     let add = [Bytes::from("b"), Bytes::from("a")].into();
     let update = SetUpdate { add, ..SetUpdate::default() };
-    execute_operation(node, "kinds", keys[0], Operation::UpdateSet(update)).await;
+    execute_operation(node, "kinds", keys[0], Operation::UpdateSet { update, ttl: None }).await;
     for (key, ttl) in [(keys[1], Duration::from_secs(3600)), (keys[2], Duration::from_millis(1))] {
-        let put = Operation::Put { value: Bytes::from("v"), ttl: Some(ttl) };
+        let put = Operation::Put { value: Bytes::from("v"), ttl: Some(Ttl::After(ttl)) };
         execute_operation(node, "kinds", key, put).await;
     }
     let partitioning = Partitioning::new(SHARDS).unwrap();
@@ -396,15 +398,15 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
     let fixture = BackupFixture::new().await;
     let node = &fixture.node;
     let put = |value: &'static str, ttl| Operation::Put { value: Bytes::from(value), ttl };
-    fixture.create_keyspace("counts", Mode::Quorum, MergeStrategy::Counter).await;
+    fixture.create_keyspace("counts", Mode::Quorum, MergeStrategy::Record).await;
     for number in 1..=40 {
-        let ttl = (number == 5).then_some(Duration::from_secs(3600));
+        let ttl = (number == 5).then_some(Ttl::After(Duration::from_secs(3600)));
         execute_operation(node, "default", &number.to_string(), put("first", ttl)).await;
         execute_operation(
             node,
             "counts",
             &number.to_string(),
-            Operation::Increment { by: number, bounds: Default::default() },
+            Operation::Increment { by: number, bounds: Default::default(), ttl: None },
         )
         .await;
     }
@@ -439,16 +441,18 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         assert_eq!(original.receipt.expires_at, restored.receipt.expires_at, "{key}");
     }
 
-    let counts = fixture.create_keyspace("recount", Mode::Quorum, MergeStrategy::Counter).await;
+    let counts = fixture.create_keyspace("recount", Mode::Quorum, MergeStrategy::Record).await;
     for partition in 0..PARTITIONS {
         let part = fixture.back_up_partition("counts", "counts", partition, None).await;
         // Restoring a counter twice must not double its value.
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         let source = fixture.dir.path().join("backups").display().to_string();
+        let options =
+            RestoreOptions { from: KeyspaceId::DEFAULT, into: counts, run: 1, latest_ms: 0 };
         let mismatch = fixture
             .backup_worker()
-            .restore_partition_backup(&source, "whole", &parts[0].1, counts, 1, 0)
+            .restore_partition_backup(&source, "whole", &parts[0].1, options)
             .await;
         assert!(matches!(mismatch, Err(BackupJobError::IncompatibleRow { .. })));
     }
@@ -489,7 +493,6 @@ async fn fenced_transaction_cannot_undo_a_later_put_or_delete() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
     const DAY_MS: u64 = 86_400_000;
-    const SEVEN: &[u8] = &7_i64.to_be_bytes();
     let fixture = BackupFixture::new().await;
     let node = &fixture.node;
     let worker = fixture.backup_worker();
@@ -498,37 +501,43 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
     let dot = |timestamp, writer| Version { timestamp, incarnation: Incarnation(writer) };
     let in_days = |days: u64| Timestamp::from_wall_ms(now_ms + days * DAY_MS);
     let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
-    let add = SetUpdate { add: [Bytes::from("new")].into(), ..SetUpdate::default() };
-    let add = Operation::UpdateSet(add);
-    let increment = Operation::Increment { by: 1, bounds: Default::default() };
-    // Each case has two stored values, a later write, and what is read before and after that write.
-    let cases: [(_, _, [&'static [u8]; 2], _, _); 4] = [
-        ("lww", MergeStrategy::Lww, [b"a", b"b"], put(), ["b", "new"]),
-        ("siblings", MergeStrategy::Siblings, [b"a", b"b"], put(), ["b", "new"]),
-        ("counter", MergeStrategy::Counter, [SEVEN, SEVEN], increment, ["14", "15"]),
-        ("set", MergeStrategy::Set, [b"a", b"b"], add, [r#"["a","b"]"#, r#"["a","b","new"]"#]),
+    let update = SetUpdate { add: [Bytes::from("new")].into(), ..SetUpdate::default() };
+    let add = Operation::UpdateSet { update, ttl: None };
+    let increment = Operation::Increment { by: 1, bounds: Default::default(), ttl: None };
+    let bare = |action| CrdtChange::Fields(vec![FieldOperation { field: Bytes::new(), action }]);
+    let puts = ["obsolete", "a", "b"].map(|value| CrdtChange::Put(Bytes::from(value)));
+    let increments = [3, 4, 7].map(|by| bare(FieldAction::Increment(by)));
+    let adds = ["a", "a", "b"].map(|it| bare(FieldAction::AddElements([Bytes::from(it)].into())));
+    // Each case has three stored changes, a later write, and what is read before and after that.
+    let cases = [
+        ("lww", MergeStrategy::Lww, puts.clone(), put(), ["b", "new"]),
+        ("siblings", MergeStrategy::Siblings, puts, put(), ["b", "new"]),
+        ("counter", MergeStrategy::Record, increments, increment, ["14", "15"]),
+        ("set", MergeStrategy::Record, adds, add, [r#"["a","b"]"#, r#"["a","b","new"]"#]),
     ];
-    for (name, merge, [first, second], write, [before, after]) in cases {
+    // The base has only the first change. The last one has a timestamp that replicas would reject.
+    let dots = [dot(in_days(3), 2), dot(in_days(4), 2), dot(Timestamp::MAX_PLAUSIBLE, 1)];
+    for (name, merge, changes, write, [before, after]) in cases {
         let into = fixture.create_keyspace(name, Mode::Quorum, merge).await;
-        // The base has an obsolete value. The first write replaces it, and the second one is
-        // concurrent with the first and has a timestamp that replicas would reject.
-        let obsolete = (dot(in_days(3), 2), &b"obsolete"[..]);
-        let writes = [(dot(in_days(4), 2), first), (dot(Timestamp(u64::MAX), 1), second)];
-        let record = |writes: &[(Version, &'static [u8])]| {
-            let mut row = Siblings::default();
-            let mut last = None;
-            for (version, value) in writes {
-                let value = Some(Bytes::from(*value));
-                row = row.with_write(*version, value.clone(), &Context::default()).unwrap();
-                last = Some(Record::new(*version, value));
-            }
-            if merge.is_crdt() { row.to_record().unwrap() } else { last.unwrap() }
-        };
-        let base = (fixture.write_part(&record(&[obsolete])).await, now_ms - 2);
-        let incremental = (fixture.write_part(&record(&writes)).await, now_ms - 1);
+        let mut row = CrdtRow::default();
+        let mut records = Vec::new();
+        for (dot, change) in dots.into_iter().zip(changes) {
+            records.push(match change {
+                CrdtChange::Put(value) if !merge.is_crdt() => {
+                    Record::new(dot, Some(value)).with_changed_expiry(None, dot.timestamp)
+                }
+                change => {
+                    row = row.with_change(merge, dot, change, None);
+                    row.to_record().unwrap()
+                }
+            });
+        }
+        let base = (fixture.write_part(&records[0]).await, now_ms - 2);
+        let incremental = (fixture.write_part(&records[2]).await, now_ms - 1);
         // A task that was reassigned can write the rows of the base again.
         for (part, latest_ms) in [&base, &incremental, &base] {
-            let restored = worker.restore_partition_backup(&source, "b", part, into, 1, *latest_ms);
+            let options = RestoreOptions { from: into, into, run: 1, latest_ms: *latest_ms };
+            let restored = worker.restore_partition_backup(&source, "b", part, options);
             assert_eq!(
                 restored.await.unwrap(),
                 RestoredRows { written: 1, backdated: 1, headers: 0 }
@@ -541,6 +550,33 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         assert_eq!(read_value(node, name, "k").await.unwrap(), after);
     }
     assert!(worker.ownership.replica.clock.highest_timestamp() < in_days(1));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    let source = fixture.create_keyspace("source", Mode::Quorum, MergeStrategy::Lww).await;
+    let copy = fixture.create_keyspace("copy", Mode::Quorum, MergeStrategy::Lww).await;
+    let version = Version { timestamp: Timestamp::from_wall_ms(1), incarnation: Incarnation(1) };
+    let old = fixture.write_part(&Record::new(version, Some(Bytes::from("v")))).await;
+    fixture.restore_partition("b", &old, source).await;
+    let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into()).0;
+
+    let full = fixture.back_up_partition("full", "source", partition, None).await;
+    let same = fixture.back_up_partition("same", "source", partition, Some(&full)).await;
+    let expire = Operation::Expire(Ttl::After(Duration::from_secs(3600)));
+    let changed = execute_operation(node, "source", "k", expire).await;
+    let later = fixture.back_up_partition("later", "source", partition, Some(&same)).await;
+    assert_eq!([full.rows, same.rows, later.rows], [1, 0, 1]);
+
+    fixture.restore_partition("full", &full, copy).await;
+    fixture.restore_partition("later", &later, copy).await;
+    let restored = execute_operation(node, "copy", "k", Operation::Get { one: false }).await;
+    assert_eq!(restored.receipt.version, Some(version));
+    assert!(restored.receipt.expires_at.is_some());
+    assert_eq!(restored.receipt.expires_at, changed.receipt.expires_at);
     node.stop().await;
 }
 

@@ -19,10 +19,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Incarnation, Key, KeyspacePartition, Record, Row, Timestamp, Version};
-use coterie_core::version::dvv::{Context, MAX_INCARNATIONS, Siblings};
-use coterie_core::version::merging::{CrdtChange, is_valid_record, merge_records};
-use coterie_core::version::{counter, set};
+use coterie_core::types::{
+    Incarnation, Key, KeyspacePartition, MergeStrategy, Record, Timestamp, Version,
+};
+use coterie_core::version::merging::merge_incoming;
+use coterie_core::version::update::{CrdtChange, OwnerState, TypeMismatch, UpdateError};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
@@ -123,13 +124,11 @@ pub(super) fn merge_batch(
     merger.engine_error
 }
 
-/// Returns whether the record `merged` has a value that `stored` does not.
-fn has_new_values(merged: &Record, stored: Option<&Record>) -> bool {
-    let decode = |record: &Record| Siblings::from_record(record).unwrap_or_default();
-    let merged = decode(merged);
-    let stored = stored.map(decode).unwrap_or_default();
-    let known: BTreeSet<_> = stored.values().collect();
-    merged.values().any(|value| !known.contains(&value))
+/// The record of a key after a merge or an update.
+struct NewRecord {
+    record: Record,
+    /// Whether it has a value, element or increment that the stored record lacks.
+    adds_content: bool,
 }
 
 impl<'s> BatchMerger<'s> {
@@ -165,11 +164,9 @@ impl<'s> BatchMerger<'s> {
     /// equals the stored record.
     fn merge_row(&mut self, queued: &mut QueuedRow) -> Result<RowStatus, ReplicaRejection> {
         let partition_key = queued.location();
-        let update = queued.update.take();
+        let update = queued.update.as_deref_mut();
         let row = &mut queued.row;
-        if update.is_none() && !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
-            return Err(ReplicaRejection::Corrupt);
-        }
+        let merge = row.keyspace.merge_strategy();
         let stored = match self.read_current_record(partition_key, &row.key) {
             // The stored row is corrupt, and the incoming row repairs it.
             //
@@ -197,19 +194,22 @@ impl<'s> BatchMerger<'s> {
             }
             self.rewritten_bytes += stored_bytes;
         }
-        let after = match update {
-            Some(update) => apply_update(self.dot_generator, stored.as_ref(), *update)?,
-            None => self.merge_with_stored_record(stored.clone(), row),
+        let NewRecord { record, adds_content } = match update {
+            Some(client) => self.apply_update(merge, stored.as_ref(), client)?,
+            None => self.merge_with_stored_record(merge, stored.as_ref(), &row.record)?,
         };
-        row.record = after;
+        row.record = record;
         if stored.as_ref() == Some(&row.record) {
             return Ok(RowStatus::Skipped);
         }
-        if !queued.may_add_values && has_new_values(&row.record, stored.as_ref()) {
+        if adds_content && !queued.may_add_values {
             return Err(ReplicaRejection::DiskFull);
         }
         if row.record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
-            return Err(ReplicaRejection::TooManySiblings);
+            return Err(match merge {
+                MergeStrategy::Record => ReplicaRejection::RecordTooLarge,
+                MergeStrategy::Lww | MergeStrategy::Siblings => ReplicaRejection::TooManySiblings,
+            });
         }
         Ok(RowStatus::Accepted)
     }
@@ -227,78 +227,65 @@ impl<'s> BatchMerger<'s> {
         }
     }
 
-    /// Merges an incoming row with the stored record.
-    fn merge_with_stored_record(&self, stored: Option<Record>, row: &Row) -> Record {
-        let incarnation = self.dot_generator.incarnation();
-        let latest_local = |record: &Record| {
-            Siblings::from_record(record).ok()?.latest_timestamp_from(incarnation)
-        };
+    /// Validates an incoming record and merges it with the stored one.
+    fn merge_with_stored_record(
+        &self,
+        merge: MergeStrategy,
+        stored: Option<&Record>,
+        incoming: &Record,
+    ) -> Result<NewRecord, ReplicaRejection> {
+        let merged = merge_incoming(merge, stored, incoming, self.dot_generator.incarnation());
+        let merged = merged.ok_or(ReplicaRejection::Corrupt)?;
         // The incoming row may contain one of this node's own writes. If the stored row lacks that
         // write, this node has lost it. A later write under the same writer ID (incarnation) would
         // wrongly supersede the lost one, so switch to a new ID.
-        if latest_local(&row.record) > stored.as_ref().and_then(latest_local) {
+        if merged.has_lost_writes {
             self.dot_generator.start_new_incarnation();
         }
-        let incoming = row.record.clone();
-        plant!(RowsReplacedWithoutMerge, return incoming);
-        match stored {
-            Some(stored) => merge_records(row.keyspace.merge_strategy(), stored, incoming),
-            None => incoming,
+        let record = merged.record;
+        plant!(RowsReplacedWithoutMerge, let record = incoming.clone());
+        Ok(NewRecord { record, adds_content: merged.adds_content })
+    }
+
+    /// Applies a client's update to the stored record under a new dot, and saves the update's
+    /// results in `client`.
+    fn apply_update(
+        &self,
+        merge: MergeStrategy,
+        stored: Option<&Record>,
+        client: &mut ClientCrdtUpdate,
+    ) -> Result<NewRecord, ReplicaRejection> {
+        plant!(CrdtUpdateIgnoresContext, client.update.context = None);
+        // The dot must be later than every write in the stored row and in the update's contexts.
+        let stored_at = stored.map(|record| record.version.timestamp);
+        let dot = self.dot_generator.next_dot(client.update.latest_timestamp().max(stored_at));
+        let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
+        let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
+        let applied = client.update.apply(stored, owner).map_err(to_rejection)?;
+        if client.update.change == CrdtChange::Expire && !applied.existed {
+            return Err(ReplicaRejection::KeyNotFound);
         }
+        client.existed = applied.existed;
+        client.results = applied.results;
+        Ok(NewRecord { record: applied.record, adds_content: applied.adds_content })
     }
 }
 
-/// Applies a client's CRDT update to the stored record and returns the new record. The update is
-/// identified by a newly generated dot.
-fn apply_update(
-    dot_generator: &DotGenerator,
-    stored: Option<&Record>,
-    update: ClientCrdtUpdate,
-) -> Result<Record, ReplicaRejection> {
-    let row =
-        stored.map(Siblings::from_record).transpose().map_err(|_| ReplicaRejection::Corrupt)?;
-    let row = row.unwrap_or_default();
-    let ClientCrdtUpdate { change, context } = update;
-    plant!(CrdtUpdateIgnoresContext, let context = None);
-    let latest = context.as_ref().and_then(Context::latest_timestamp);
-    // The new write's dot (unique write ID) must have a later timestamp than every write in the
-    // stored row and in the client's causal context.
-    let above = latest.max(stored.map(|record| record.version.timestamp));
-    let dot = dot_generator.next_dot(above);
-    let seen = context.unwrap_or_default();
-    let write =
-        |value| row.with_write(dot, value, &seen).map_err(|_| ReplicaRejection::TooManySiblings);
-    let after = match change {
-        CrdtChange::Put(value) => write(Some(value))?,
-        CrdtChange::Delete => write(None)?,
-        CrdtChange::Add(by) => {
-            counter::apply_increment(&row, dot, by).map_err(|_| ReplicaRejection::OutOfRange)?
-        }
-        CrdtChange::Elements { added, removed } => {
-            if !removed.is_empty() && !seen.is_seen_by(&row) {
-                // The client's context includes additions that this replica has not received yet,
-                // so the replica cannot remove them. Reject the update.
-                return Err(ReplicaRejection::ContextNotReached);
-            }
-            // Generate the dots (unique write IDs) for this set update: one for the removals,
-            // followed by one for each added element.
-            let mut dots = vec![dot];
-            for index in 0..added.len() {
-                dots.push(dot_generator.next_dot(Some(dots[index].timestamp)));
-            }
-            let after = set::apply_set_update(&row, dots, &added, &removed, &seen);
-            match set::update_exceeds_set_limits(&after, &row) {
-                true => return Err(ReplicaRejection::TooManySiblings),
-                false => after,
-            }
-        }
-    };
-    // `to_record` only fails for a row without any write. This row contains the write that was just
-    // applied, so the error cannot occur.
-    after
-        .with_pruned_version_vector(&row, MAX_INCARNATIONS)
-        .to_record()
-        .ok_or(ReplicaRejection::Corrupt)
+fn to_rejection(error: UpdateError) -> ReplicaRejection {
+    match error {
+        UpdateError::Corrupt => ReplicaRejection::Corrupt,
+        UpdateError::ContextNotReached => ReplicaRejection::ContextNotReached,
+        UpdateError::TooManySiblings => ReplicaRejection::TooManySiblings,
+        UpdateError::RecordTooLarge => ReplicaRejection::RecordTooLarge,
+        UpdateError::Overflow => ReplicaRejection::OutOfRange,
+        UpdateError::WrongType { mismatch, .. } => match mismatch {
+            TypeMismatch::NotAnInteger => ReplicaRejection::NotAnInteger,
+            TypeMismatch::IsCollection => ReplicaRejection::IsCollection,
+            TypeMismatch::NotASet => ReplicaRejection::NotASet,
+            TypeMismatch::NotARecord => ReplicaRejection::NotARecord,
+        },
+        UpdateError::StaleContext => ReplicaRejection::StaleContext,
+    }
 }
 
 #[cfg(test)]

@@ -6,10 +6,13 @@
 
 use std::sync::Arc;
 
-use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
-use coterie_core::types::{KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Version};
-use coterie_core::version::dvv::{Context, Siblings};
-use coterie_core::version::merging::CrdtChange;
+use coterie_core::message::{ReplicaRejection, RequestId, UpdatedRow, WriteAck};
+use coterie_core::types::{
+    KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
+};
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::fields::FieldResult;
+use coterie_core::version::update::RowUpdate;
 use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
@@ -27,7 +30,7 @@ pub(crate) enum ReplyTo {
     /// The outcome goes to the peer that sent this CRDT update request.
     PeerCrdtUpdate(NodeId, RequestId),
     /// A local task that waits for the row resulting from a CRDT update.
-    LocalCrdtUpdate(oneshot::Sender<Result<Record, ReplicaRejection>>),
+    LocalCrdtUpdate(oneshot::Sender<Result<UpdatedRow, ReplicaRejection>>),
     /// A local task that waits for the commit.
     Waiter(oneshot::Sender<Result<(), ReplicaRejection>>),
     /// The outcome is discarded, for example because the caller waits for another row of the same
@@ -56,9 +59,22 @@ impl ReplyTo {
 /// (unique write ID).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientCrdtUpdate {
-    pub(crate) change: CrdtChange,
-    /// The causal context that the client supplied, if any.
-    pub(crate) context: Option<Context>,
+    pub(crate) update: RowUpdate,
+    /// This node's reap fence. A row that expired before it counts as expired even if the clock is
+    /// behind, because other owners may reap that row.
+    pub(crate) fence: Timestamp,
+    /// The reap floor of the key's partition.
+    pub(crate) floor: Timestamp,
+    /// Whether the key existed. Set when the update is applied.
+    pub(super) existed: bool,
+    /// The result of each operation on a field. Set when the update is applied.
+    pub(super) results: Vec<FieldResult>,
+}
+
+impl ClientCrdtUpdate {
+    pub(crate) fn new(update: RowUpdate, fence: Timestamp, floor: Timestamp) -> ClientCrdtUpdate {
+        ClientCrdtUpdate { update, fence, floor, existed: false, results: Vec::new() }
+    }
 }
 
 /// A row that is submitted for commit.
@@ -67,7 +83,7 @@ pub(crate) struct RowSubmission {
     pub(crate) row: Row,
     /// The CRDT update to apply, if any. If set, `row` only identifies the key, and its value and
     /// version are ignored.
-    pub(crate) update: Option<ClientCrdtUpdate>,
+    pub(crate) update: Option<Box<ClientCrdtUpdate>>,
     pub(crate) partition: PartitionId,
     /// The deadline after which the row is rejected instead of committed.
     pub(crate) deadline: Moment,
@@ -79,7 +95,7 @@ impl RowSubmission {
     /// limit.
     pub(super) fn queue_cost_bytes(&self) -> usize {
         match &self.update {
-            Some(update) => self.row.key.0.len() + update.change.size_bytes(),
+            Some(client) => self.row.key.0.len() + client.update.size_bytes(),
             None => self.row.cost_bytes(),
         }
     }
@@ -138,7 +154,6 @@ impl From<RowSubmission> for QueuedRow {
             Some(RequestKind::Read) => RowOrigin::ReadRepair,
             _ => RowOrigin::Copy,
         };
-        let update = update.map(Box::new);
         let status = RowStatus::Accepted;
         let ack = WriteAck::default();
         QueuedRow {
@@ -220,31 +235,31 @@ impl QueueEntry {
     }
 
     /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
-    /// set and Raft records are accepted.
+    /// record, TTL changes and Raft records are accepted.
     pub(super) fn admit_on_full_disk(&mut self) -> bool {
         match self {
-            QueueEntry::Row(QueuedRow { update: Some(update), .. }) => match &update.change {
-                CrdtChange::Delete => true,
-                CrdtChange::Elements { added, .. } => added.is_empty(),
-                CrdtChange::Put(_) | CrdtChange::Add(_) => false,
-            },
-            // A removal from a set is replicated as the resulting row, so it can only be recognized
-            // during the merge. The check is deferred to the merge only for client writes. Senders
-            // of copied rows wait for only one row of a batch, and would miss the rejection of any
+            // Whether a CRDT update or its resulting row only removes values is known only during
+            // the merge. The check is deferred to the merge only for client writes. Senders of
+            // copied rows wait for only one row of a batch, and would miss the rejection of any
             // other row.
             QueueEntry::Row(QueuedRow {
                 origin: RowOrigin::Crdt,
+                update,
                 reply_to,
                 may_add_values,
                 ..
-            }) if reply_to.is_client_write() => {
+            }) if update.is_some() || reply_to.is_client_write() => {
                 *may_add_values = false;
                 true
             }
             QueueEntry::Row(QueuedRow { row, origin: RowOrigin::Crdt, .. }) => {
-                Siblings::from_record(&row.record).is_ok_and(|row| row.values().next().is_none())
+                CrdtRow::from_record(&row.record).is_ok_and(|row| row.is_empty())
             }
-            QueueEntry::Row(QueuedRow { row, .. }) => row.record.value.is_none(),
+            // A client may free space by shortening a TTL.
+            QueueEntry::Row(QueuedRow { row, origin, .. }) => {
+                row.record.value.is_none()
+                    || (*origin == RowOrigin::ClientWrite && row.record.has_expiry_version())
+            }
             QueueEntry::Groups(..) => true,
         }
     }
@@ -258,9 +273,12 @@ impl QueueEntry {
             QueueEntry::Row(QueuedRow {
                 status: RowStatus::Rejected(rejection), reply_to, ..
             }) => (reply_to, commit.and(Err(rejection))),
-            QueueEntry::Row(QueuedRow { row, origin, ack, reply_to, .. }) => {
-                let record = (origin == RowOrigin::Crdt).then_some(row.record);
-                (reply_to, commit.map(|()| CommittedWrite { stored: ack, record }))
+            QueueEntry::Row(QueuedRow { row, update, ack, reply_to, .. }) => {
+                let updated = update.map(|client| {
+                    let ClientCrdtUpdate { existed, results, .. } = *client;
+                    Box::new(UpdatedRow { record: row.record, existed, results })
+                });
+                (reply_to, commit.map(|()| CommittedWrite { stored: ack, updated }))
             }
             QueueEntry::Groups(_, reply_to) => {
                 (reply_to, commit.map(|()| CommittedWrite::default()))
@@ -290,6 +308,6 @@ pub(crate) struct CommittedWrite {
     /// The acknowledgment for the coordinator, which reports a conflicting or newer version, if
     /// there is one.
     pub(crate) stored: WriteAck,
-    /// For a write to a CRDT keyspace, the key's value and version after the write was merged.
-    pub(crate) record: Option<Record>,
+    /// The result of a client's CRDT update. It is boxed because most writes have none.
+    pub(crate) updated: Option<Box<UpdatedRow>>,
 }

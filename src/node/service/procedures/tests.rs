@@ -132,7 +132,7 @@ impl Fixture {
                 limits: Default::default(),
                 shards: Some(shards),
                 regions: Default::default(),
-                feed: Default::default(),
+                feed: Default::default(), default_ttl_ms: None,
             };
             node.cluster().propose(command).await.unwrap();
         }
@@ -270,7 +270,7 @@ async fn full_disk_rejects_only_writes_that_add_data() {
     fixture.fill_disk().await;
     for operation in [
         Operation::Put { value: "v".into(), ttl: None },
-        Operation::Increment { by: 1, bounds: IntegerBounds::NONE },
+        Operation::Increment { by: 1, bounds: IntegerBounds::NONE, ttl: None },
     ] {
         assert_disk_full(fixture.try_request(options("a"), operation).await);
     }

@@ -93,8 +93,12 @@ impl Scope<'_> {
         };
         let (reads, writes) = request.required_read_write_access();
         let reveals_data = match keyspace {
-            // In a CRDT keyspace, the response to a write contains the merged state.
-            Some(ResolvedKeyspace::Quorum(keyspace)) => keyspace.merge_strategy().is_crdt(),
+            // In a CRDT keyspace, the response to a write contains the merged state, unless the
+            // write only changes the TTL.
+            Some(ResolvedKeyspace::Quorum(keyspace)) => {
+                keyspace.merge_strategy().is_crdt()
+                    && !matches!(request.operation, Operation::Expire(_))
+            }
             // The response to a delete reveals whether the key existed.
             Some(ResolvedKeyspace::Strong(_)) => matches!(request.operation, Operation::Delete),
             None => true,

@@ -12,7 +12,7 @@ fn tree_from_scan(store: &Store, partition: PartitionId) -> MerkleTree {
     let mut tree = MerkleTree::default();
     let mut refresh = tree.start_refresh_of_stale_buckets();
     let page = store.scan((KEYSPACE, partition), None, usize::MAX).unwrap();
-    page.rows.iter().for_each(|(key, record)| refresh.add_row(key, record.version));
+    page.rows.iter().for_each(|(key, record)| refresh.add_row(key, record.row_version()));
     assert_eq!((page.done, tree.finish_refresh(refresh)), (true, Some(0)));
     tree
 }

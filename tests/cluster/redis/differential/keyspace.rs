@@ -59,9 +59,16 @@ impl KeyspaceKind {
     pub(super) fn supports(self, command: &Command) -> bool {
         let name = command.name();
         let is_distant = |word: &Vec<u8>| DISTANT_TIMES.iter().any(|time| word.starts_with(time));
-        let needs_strong_keyspace = name == "set"
-            && (STRONG_SET_OPTIONS.iter().any(|option| command.has_argument(option))
-                || command.arguments.iter().any(is_distant));
+        let has_distant_time = command.arguments.iter().any(is_distant);
+        let needs_strong_keyspace = match name.as_str() {
+            "set" => {
+                has_distant_time || STRONG_SET_OPTIONS.iter().any(|option| command.has_argument(option))
+            }
+            "expire" | "pexpire" | "expireat" | "pexpireat" => {
+                has_distant_time || command.arguments.len() > 3
+            }
+            _ => false,
+        };
         self.supports_name(&name) && !(needs_strong_keyspace && self == KeyspaceKind::Quorum)
     }
 }

@@ -97,8 +97,8 @@ class Client:
             name: The name of the keyspace.
             timeout: Overrides the client's timeout.
             level: Which replicas must respond. Quorum keyspaces only.
-            idempotent: Retries `put`, `delete` and `update_set` in a quorum keyspace even after an
-                unknown outcome. Such a retry can overwrite another client's write.
+            idempotent: Retries `put`, `delete`, `update_set` and `expire` in a quorum keyspace even
+                after an unknown outcome. Such a retry can overwrite another client's write.
             consistency: The freshness of reads. Strong keyspaces only.
             max_staleness: The maximum age of the data in seconds, for `stale` reads.
         """
@@ -111,7 +111,7 @@ class Client:
         name: str,
         *,
         mode: Literal["quorum", "strong"] = "quorum",
-        merge: Literal["lww", "siblings", "counter", "set"] | None = None,
+        merge: Literal["lww", "siblings", "record"] | None = None,
         replication_factor: int | None = None,
         replicas: Mapping[str, int] | None = None,
         leader_region: str | None = None,
@@ -119,6 +119,7 @@ class Client:
         write_level: Level | None = None,
         shards: int | None = None,
         feed_retention: float | None = None,
+        default_ttl: float | None = None,
         exist_ok: bool = False,
         force: bool = False,
     ) -> Keyspace:
@@ -128,12 +129,17 @@ class Client:
         `read_level` and `write_level` are the defaults of a quorum keyspace, and `leader_region` is
         the preferred region of a strong keyspace's leaders.
 
+        `default_ttl` is the TTL in seconds of a key that is created or replaced without one.
         `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
         many seconds. `force` allows more replicas than the cluster or a region has nodes.
 
         With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
         strategy and, if given, number of shards.
         """
+        default_ttl_ms = to_milliseconds(default_ttl)
+        # The node would take 0 to mean that keys never expire.
+        if default_ttl_ms is not None and default_ttl_ms < 1:
+            raise ValueError(f"default_ttl must be at least 0.001 seconds, not {default_ttl}")
         request = keyspace_pb2.CreateKeyspaceRequest(
             name=name,
             mode=mode,
@@ -145,6 +151,7 @@ class Client:
             write_level=write_level,
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
+            default_ttl_ms=default_ttl_ms,
             force=force,
             if_not_exists=exist_ok,
         )

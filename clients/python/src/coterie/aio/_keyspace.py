@@ -2,29 +2,35 @@
 
 import dataclasses
 import math
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, get_args
 
 from google.protobuf.message import Message
 
-from coterie._errors import CoterieError
+from coterie._errors import CoterieError, Outcome
 from coterie._model import (
     Condition,
     Consistency,
     Element,
     Entry,
+    FieldValue,
     Key,
     Level,
     Receipt,
     TransactionResult,
+    Ttl,
+    UpdateResult,
     Value,
     element_from_message,
     entry_from_get,
     entry_from_row,
+    field_operations,
     set_elements,
     to_bytes,
     to_milliseconds,
     transaction_result,
+    ttl_fields,
+    update_result,
 )
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie.aio._core import ClientCore, Response
@@ -86,6 +92,9 @@ class Keyspace:
     * `condition`: the write raises `ConditionFailedError` unless it holds. Strong keyspaces only.
     * `context`: the `version` or `context` of an earlier receipt for the key. A read returns
       nothing older, and a write supersedes what the context covers. Quorum keyspaces only.
+    * `ttl`: the key expires after that many seconds, or never if it is `NO_TTL`. Without it, a
+      write that creates or replaces the key uses the keyspace's default TTL, and any other write
+      keeps the key's expiry.
     * `prefix`, `start` and `end`: a range contains the keys that have the prefix, are at least
       `start`, and are below `end`.
     """
@@ -101,9 +110,28 @@ class Keyspace:
 
     async def get(self, key: Key, *, context: str | None = None) -> Entry | None:
         """Returns the entry of a key, or `None` if the key has no value."""
+        return await self._get(key, (), context)
+
+    async def get_fields(
+        self, key: Key, *names: str, context: str | None = None
+    ) -> dict[str, FieldValue]:
+        """Returns the fields of a record that have these names, or all of them without names.
+
+        Missing fields are omitted, and a missing key has no fields. A key that holds anything else
+        raises a `CoterieError` with the code `wrong_value`.
+        """
+        entry = await self._get(key, names, context)
+        # Without names, the request is an ordinary read, for which the node accepts any value.
+        if entry and not names and not entry.fields:
+            message = f"key {entry.key!r} has no named fields; read it with get"
+            raise CoterieError(message, "wrong_value", Outcome.FAILED)
+        return entry.fields if entry else {}
+
+    async def _get(self, key: Key, names: Iterable[str], context: str | None) -> Entry | None:
         request = kv_pb2.GetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
+            fields=names,
             context=context,
             **self._options.read_fields(),
         )
@@ -128,19 +156,19 @@ class Keyspace:
         key: Key,
         value: Value,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         condition: Condition | None = None,
         context: str | None = None,
     ) -> Receipt:
-        """Sets the value of a key. With a `ttl`, the value expires after that many seconds."""
+        """Sets the value of a key."""
         request = kv_pb2.PutRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             value_bytes=to_bytes(value),
-            ttl_ms=to_milliseconds(ttl),
             condition=condition.message if condition else None,
             context=context,
             level=self._options.level_name(),
+            **ttl_fields(ttl),
         )
         return (await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)).receipt
 
@@ -165,9 +193,10 @@ class Keyspace:
         *,
         min: int | None = None,
         max: int | None = None,
+        ttl: Ttl | None = None,
         condition: Condition | None = None,
     ) -> int:
-        """Adds to an integer and returns the total. Requires a counter or strong keyspace.
+        """Adds to an integer and returns the total. Requires a record or strong keyspace.
 
         A missing key counts as 0. In a strong keyspace, the call raises `ConditionFailedError` if
         the total would be below `min` or above `max`.
@@ -180,6 +209,7 @@ class Keyspace:
             max=max,
             condition=condition.message if condition else None,
             level=self._options.level_name(),
+            **ttl_fields(ttl),
         )
         # Without a session, a retry could count twice even on an `idempotent` handle.
         response = await self._call(
@@ -197,10 +227,11 @@ class Keyspace:
         *,
         add: Iterable[str] = (),
         remove: Iterable[str] = (),
+        ttl: Ttl | None = None,
         condition: Condition | None = None,
         context: str | None = None,
     ) -> int:
-        """Changes a set and returns its new size. Requires a set or strong keyspace."""
+        """Changes a set and returns its new size. Requires a record or strong keyspace."""
         request = kv_pb2.UpdateSetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
@@ -209,9 +240,57 @@ class Keyspace:
             condition=condition.message if condition else None,
             context=context,
             level=self._options.level_name(),
+            **ttl_fields(ttl),
         )
         key = request.key_bytes
         return (await self._write("UpdateSet", request, kv_pb2.UpdateSetResponse, key)).size
+
+    async def update(
+        self,
+        key: Key,
+        *,
+        set: Mapping[str, Value] | None = None,
+        increment: Mapping[str, int] | None = None,
+        add: Mapping[str, Iterable[str]] | None = None,
+        remove_elements: Mapping[str, Iterable[str]] | None = None,
+        remove: Iterable[str] = (),
+        ttl: Ttl | None = None,
+        context: str | None = None,
+    ) -> UpdateResult:
+        """Changes fields of a record atomically, and creates it if needed. Record keyspaces only.
+
+        The changes are applied in this order: `remove` removes whole fields, `remove_elements`
+        removes from sets, `set` replaces fields with values, `increment` adds to counters, and
+        `add` adds to sets. An update is never retried after an unknown outcome.
+        """
+        operations = field_operations(
+            set or {}, increment or {}, add or {}, remove_elements or {}, remove
+        )
+        request = kv_pb2.UpdateRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            operations=operations,
+            context=context,
+            level=self._options.level_name(),
+            **ttl_fields(ttl),
+        )
+        # An update has no session, so it is not passed a key that could select a strong shard.
+        response = await self._call(
+            "Update", request, kv_pb2.UpdateResponse, Idempotency.NON_IDEMPOTENT, None
+        )
+        return update_result(request, response)
+
+    async def expire(self, key: Key, ttl: Ttl, *, condition: Condition | None = None) -> bool:
+        """Changes the TTL of a key. Returns `False`, and changes nothing, if the key is missing."""
+        request = kv_pb2.ExpireRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            condition=condition.message if condition else None,
+            level=self._options.level_name(),
+            **ttl_fields(ttl),
+        )
+        response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
+        return response.existed
 
     async def append(self, key: Key, value: Value, *, condition: Condition | None = None) -> int:
         """Appends to a value and returns its new size in bytes. Strong keyspaces only."""

@@ -97,6 +97,7 @@ impl SystemState {
             regions,
             limits,
             feed,
+            default_ttl_ms,
             overwrite,
             reinstate_grants,
         } = target;
@@ -110,6 +111,7 @@ impl SystemState {
                 regions: regions.clone(),
                 limits: *limits,
                 feed: *feed,
+                default_ttl_ms: *default_ttl_ms,
             };
             self.create_keyspace(index, request_id, name, options)?;
             let id = self.keyspace_id_by_name(name)?;

@@ -7,7 +7,7 @@ use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::keyspace::{
     Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
-    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_replication,
+    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_default_ttl, check_replication,
     check_replication_factor, check_shard_count,
 };
 use crate::cluster::system::planner::PlanScope;
@@ -33,6 +33,17 @@ pub(super) struct KeyspaceOptions {
     pub(super) regions: RegionOptions,
     pub(super) limits: LimitOptions,
     pub(super) feed: FeedOptions,
+    pub(super) default_ttl_ms: Option<u64>,
+}
+
+/// The requested changes of a keyspace's settings.
+#[derive(Clone, Copy)]
+pub(super) struct KeyspaceChanges<'a> {
+    pub(super) replication: ReplicationOptions,
+    pub(super) regions: &'a RegionOptions,
+    pub(super) limits: LimitOptions,
+    pub(super) feed: FeedOptions,
+    pub(super) default_ttl_ms: Option<u64>,
 }
 
 impl SystemState {
@@ -45,7 +56,7 @@ impl SystemState {
         name: &str,
         options: KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions { mode, merge, shards, replication: requested, regions, limits, feed } =
+        let KeyspaceOptions { mode, merge, shards, replication: requested, regions, limits, feed, default_ttl_ms } =
             options;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
@@ -59,6 +70,7 @@ impl SystemState {
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
         let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
         feed.validate(mode == Mode::Strong)?;
+        check_default_ttl(default_ttl_ms)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
@@ -66,6 +78,7 @@ impl SystemState {
         let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
         keyspace.limits = limits.apply_to(keyspace.limits);
         keyspace.feed = feed.apply_to(keyspace.feed);
+        keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);
         keyspace.shards = shards;
         keyspace.regions = regions;
         if mode == Mode::Quorum {
@@ -165,11 +178,10 @@ impl SystemState {
         &mut self,
         request_id: u64,
         name: &str,
-        requested: ReplicationOptions,
-        regions: &RegionOptions,
-        limits: LimitOptions,
-        feed: FeedOptions,
+        changes: KeyspaceChanges<'_>,
     ) -> ApplyResult {
+        let KeyspaceChanges { replication: requested, regions, limits, feed, default_ttl_ms } =
+            changes;
         if let Some(existing) =
             self.find_keyspace_id(|candidate| candidate.altered_by.contains(&request_id))
         {
@@ -181,8 +193,10 @@ impl SystemState {
         regions.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
         let mut keyspace = with_altered_replication(&before, requested, regions)?;
         feed.validate(mode == Mode::Strong)?;
+        check_default_ttl(default_ttl_ms)?;
         keyspace.limits = limits.apply_to(keyspace.limits);
         keyspace.feed = feed.apply_to(keyspace.feed);
+        keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);
         keyspace.altered_by.push(request_id);
         let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
         keyspace.altered_by.drain(..excess);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::cluster::access::AccessCommand;
 use crate::cluster::membership::Member;
-use crate::cluster::system::apply::keyspaces::KeyspaceOptions;
+use crate::cluster::system::apply::keyspaces::{KeyspaceChanges, KeyspaceOptions};
 use crate::cluster::system::command::{ApplyResult, SystemCommand, SystemReply, SystemRequest};
 use crate::cluster::system::member_validation::validate_member_metadata;
 use crate::cluster::system::placement::allocate_replica_id;
@@ -87,6 +87,7 @@ impl SystemState {
                 regions,
                 limits,
                 feed,
+                default_ttl_ms,
             } => {
                 let requested = replication.unwrap_or_default();
                 let options = KeyspaceOptions {
@@ -97,11 +98,19 @@ impl SystemState {
                     regions: regions.clone(),
                     limits: *limits,
                     feed: *feed,
+                    default_ttl_ms: *default_ttl_ms,
                 };
                 self.create_keyspace(index, id, name, options)
             }
-            SystemCommand::AlterKeyspace { name, replication, regions, limits, feed } => {
-                self.alter_keyspace(id, name, *replication, regions, *limits, *feed)
+            SystemCommand::AlterKeyspace { name, replication, regions, limits, feed, default_ttl_ms } => {
+                let changes = KeyspaceChanges {
+                    replication: *replication,
+                    regions,
+                    limits: *limits,
+                    feed: *feed,
+                    default_ttl_ms: *default_ttl_ms,
+                };
+                self.alter_keyspace(id, name, changes)
             }
             SystemCommand::DropKeyspace { name } => self.drop_keyspace(index, id, name),
             SystemCommand::ReportConverged { groups } => {

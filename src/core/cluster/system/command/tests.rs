@@ -56,7 +56,7 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             replication: replication_options(None, Some(1), None),
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         },
         drop_keyspace_command("orders"),
         drop_keyspace_command("orders").forced_if(true),
@@ -102,7 +102,7 @@ fn system_command_encoding_is_stable() {
             replication: replication_options(Some(3), None, None),
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         },
     };
     let text = concat!(
@@ -118,12 +118,13 @@ fn restore_command_encoding_is_stable() {
     let target = RestoreTarget {
         name: "orders".to_owned(),
         mode: Mode::Quorum,
-        merge: MergeStrategy::Set,
+        merge: MergeStrategy::Record,
         shards: None,
         replication: replication_options(Some(3), Some(2), Some(2)),
         regions: RegionOptions::default(),
         limits: LimitOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
         overwrite: false,
         reinstate_grants: false,
     };
@@ -134,7 +135,7 @@ fn restore_command_encoding_is_stable() {
     let request = SystemRequest { request_id: 9, command };
     let text = concat!(
         r#"{"version":1,"request_id":9,"command":{"backup":{"restore":{"backup":"b","keyspaces":"#,
-        r#"[{"name":"orders","mode":"quorum","merge":"set","replication":{"factor":3,"#,
+        r#"[{"name":"orders","mode":"quorum","merge":"record","replication":{"factor":3,"#,
         r#""read_quorum":2,"write_quorum":2},"limits":{},"overwrite":false}],"run":5}}}}"#
     );
     assert_eq!(String::from_utf8(request.encode()).unwrap(), text);

@@ -434,3 +434,36 @@ fn recreating_steps_reproduce_a_backed_up_value() {
         assert_eq!(copied, original.value);
     }
 }
+
+#[test]
+fn default_ttl_applies_to_created_and_replaced_keys() {
+    let put = || Action::Put(bytes("1"));
+    let default = Some(Expiry(150));
+    // Each case lists an action, and the expiry after it if the key is missing or never expires.
+    let cases = [
+        (put(), default, default),
+        (Action::GetAndSet(bytes("1")), default, default),
+        (compare_and_set_action(Precondition::Compare(Comparison::AtLeast, 0), Some("1")), default, default),
+        (Action::Replace(bytes("1")), default, None),
+        (Action::Append(bytes("1")), default, None),
+        (Action::Add(1), default, None),
+        (Action::SetTtl(7), None, Some(Expiry(107))),
+        (Action::Read, None, None),
+    ];
+    let expiry_after = |existing: Option<Action>, actions: Vec<Action>| {
+        let mut replica = new_replica();
+        if let Some(existing) = existing {
+            apply_action(&mut replica, 1, existing).unwrap();
+        }
+        let ops = actions.into_iter().map(|action| txn_op("k", action)).collect();
+        let command = Command { ttl_start_ms: 100, default_ttl_ms: Some(50), ..write_command(2, ops) };
+        assert!(matches!(replica.apply_command(&command), CommandReply::Written { .. }));
+        read_from_replica(&replica, "k").and_then(|stored| stored.expires_at)
+    };
+    for (action, if_missing, if_present) in cases {
+        assert_eq!(expiry_after(None, vec![action.clone()]), if_missing, "{action:?}");
+        assert_eq!(expiry_after(Some(put()), vec![action.clone()]), if_present, "{action:?}");
+    }
+    assert_eq!(expiry_after(None, vec![put(), Action::SetExpiry(None)]), None);
+    assert_eq!(expiry_after(Some(put()), vec![Action::Delete, Action::Add(1)]), default);
+}

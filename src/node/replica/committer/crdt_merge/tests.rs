@@ -1,9 +1,14 @@
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
-use coterie_core::types::{KeyspaceId, Lsn, MergeStrategy, Moment, PartitionId};
+use coterie_core::types::{Expiry, KeyspaceId, Lsn, Moment, PartitionId, Row};
+use coterie_core::version::content::CrdtContent;
+use coterie_core::version::dvv::{Context, CrdtRow, NEVER};
+use coterie_core::version::fields::{
+    FieldAction, FieldOperation, FieldValue, Fields, decode_fields,
+};
+use coterie_core::version::update::RowUpdate;
 use coterie_storage::engine::{self, Engine};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use coterie_storage::wal::WalRecordRef;
@@ -25,6 +30,7 @@ fn test_keyspace_id() -> KeyspaceId {
 
 /// A test replica in which each commit is visible to the next.
 struct CrdtTestReplica {
+    keyspace: KeyspaceId,
     store: Store,
     dot_generator: DotGenerator,
     commits: u64,
@@ -35,6 +41,13 @@ impl CrdtTestReplica {
         CrdtTestReplica::with_engine(MemoryEngine::open(MemoryDisk::new()))
     }
 
+    fn for_records() -> CrdtTestReplica {
+        let keyspace = KeyspaceId::from_parts(2, MergeStrategy::Record);
+        let replica = CrdtTestReplica { keyspace, ..CrdtTestReplica::new() };
+        replica.store.create_keyspace(keyspace).expect("keyspace is created");
+        replica
+    }
+
     fn with_engine(engine: MemoryEngine) -> CrdtTestReplica {
         let store = Store::new(Arc::new(engine)).expect("store opens");
         store.create_keyspace(test_keyspace_id()).expect("keyspace is created");
@@ -42,6 +55,7 @@ impl CrdtTestReplica {
         let offset = Duration::from_secs(1);
         let clock = Arc::new(Clock::new(Arc::clone(&env), Timestamp(0), offset));
         CrdtTestReplica {
+            keyspace: test_keyspace_id(),
             store,
             dot_generator: DotGenerator::new(env, clock, MAX_ROW_BYTES),
             commits: 0,
@@ -57,12 +71,12 @@ impl CrdtTestReplica {
                 CommitInput::Update(update) => (Record::new(Version::NONE, None), Some(update)),
                 CommitInput::Row(record) => (record, None),
                 CommitInput::Drop => {
-                    let records = vec![WalRecord::DropPartition(test_keyspace_id(), PARTITION)];
+                    let records = vec![WalRecord::DropPartition(self.keyspace, PARTITION)];
                     batch.push(QueueEntry::Groups(Arc::new(records), ReplyTo::Discard));
                     continue;
                 }
             };
-            let row = Row { keyspace: test_keyspace_id(), key: Key::from("k"), record };
+            let row = Row { keyspace: self.keyspace, key: Key::from("k"), record };
             let queued = QueuedRow::for_test(PARTITION, row, None);
             batch.push(QueueEntry::Row(QueuedRow { update: update.map(Box::new), ..queued }));
         }
@@ -82,10 +96,11 @@ impl CrdtTestReplica {
                 WalRecordRef::Record(_) => {}
             }
         }
-        let outcomes = batch.into_iter().filter_map(|entry| {
-            let (_, outcome) = entry.into_outcome(Ok(()));
-            outcome.map(|committed| committed.record).transpose()
-        });
+        let outcomes =
+            batch.iter().filter_map(QueueEntry::as_row).map(|queued| match queued.status {
+                RowStatus::Rejected(rejection) => Err(rejection),
+                RowStatus::Accepted | RowStatus::Skipped => Ok(queued.row.record.clone()),
+            });
         (written, outcomes.collect())
     }
 
@@ -95,7 +110,7 @@ impl CrdtTestReplica {
 
     fn stored_sibling_values(&self) -> Vec<Bytes> {
         let stored =
-            self.store.read((test_keyspace_id(), PARTITION), &Key::from("k")).expect("readable");
+            self.store.read((self.keyspace, PARTITION), &Key::from("k")).expect("readable");
         stored.map_or(Vec::new(), |record| sibling_values(&record))
     }
 }
@@ -106,23 +121,24 @@ enum CommitInput {
     Drop,
 }
 
-fn put_input(value: &'static str, context: Option<Context>) -> CommitInput {
-    CommitInput::Update(ClientCrdtUpdate {
-        change: CrdtChange::Put(Bytes::from_static(value.as_bytes())),
-        context,
-    })
+fn update_input(update: RowUpdate) -> CommitInput {
+    CommitInput::Update(ClientCrdtUpdate::new(update, Timestamp(0), Timestamp(0)))
+}
+
+fn put_input(value: impl Into<Bytes>, context: Option<Context>) -> CommitInput {
+    update_input(RowUpdate { context, ..RowUpdate::new(CrdtChange::Put(value.into())) })
 }
 
 fn delete_input(context: Option<Context>) -> CommitInput {
-    CommitInput::Update(ClientCrdtUpdate { change: CrdtChange::Delete, context })
+    update_input(RowUpdate { context, ..RowUpdate::new(CrdtChange::Delete) })
 }
 
-fn decode_siblings(record: &Record) -> Siblings {
-    Siblings::from_record(record).expect("siblings")
+fn decode_siblings(record: &Record) -> CrdtRow {
+    CrdtRow::from_record(record).expect("siblings")
 }
 
 fn sibling_values(record: &Record) -> Vec<Bytes> {
-    decode_siblings(record).values().map(|(_, value)| value.clone()).collect()
+    decode_siblings(record).values().into_iter().map(|(_, value)| value).collect()
 }
 
 #[test]
@@ -147,9 +163,7 @@ fn one_commit_rewrites_a_limited_amount_of_large_rows() {
     let mut replica = CrdtTestReplica::new();
     let small = replica.commit_one(put_input("a", None)).expect("taken");
     let seen = decode_siblings(&small).context();
-    let change = CrdtChange::Put(vec![7; 60 << 10].into());
-    let large = CommitInput::Update(ClientCrdtUpdate { change, context: None });
-    replica.commit_one(large).expect("taken");
+    replica.commit_one(put_input(vec![7_u8; 60 << 10], None)).expect("taken");
     // Each delete leaves the large sibling in the row.
     let (_, results) = replica.commit((0..300).map(|_| delete_input(Some(seen.clone()))).collect());
     assert!(results[0].is_ok());
@@ -170,48 +184,57 @@ fn delete_removes_only_the_values_in_its_context() {
     assert!(sibling_values(&deleted).is_empty() && deleted.expires_at.is_some(), "{deleted:?}");
 }
 
-#[test]
-fn increments_on_one_replica_are_stored_as_one_subtotal() {
-    let mut replica = CrdtTestReplica::new();
-    let add =
-        |by| CommitInput::Update(ClientCrdtUpdate { change: CrdtChange::Add(by), context: None });
-    let (written, both) = replica.commit(vec![add(5), add(-2)]);
-    let total =
-        |record: &Record| (counter::total(&decode_siblings(record)), decode_siblings(record).len());
-    assert_eq!((written, total(both[1].as_ref().expect("taken"))), (1, (3, 1)));
-    replica.commit_one(add(i64::MAX - 3)).expect("taken");
-    assert_eq!(replica.commit_one(add(1)), Err(ReplicaRejection::OutOfRange));
-    assert_eq!(
-        replica.commit_one(add(-1)).map(|record| total(&record).0),
-        Ok(i128::from(i64::MAX - 1))
-    );
-}
-
-fn set_update_input(
-    added: &[&'static str],
-    removed: &[&'static str],
-    seen: Option<Context>,
-) -> CommitInput {
-    let set = |item: &[&'static str]| -> BTreeSet<Bytes> {
-        item.iter().map(|item| (*item).into()).collect()
-    };
-    let change = CrdtChange::Elements { added: set(added), removed: set(removed) };
-    CommitInput::Update(ClientCrdtUpdate { change, context: seen })
+fn field_update(action: FieldAction) -> RowUpdate {
+    RowUpdate::new(CrdtChange::Fields(vec![FieldOperation { field: "f".into(), action }]))
 }
 
 #[test]
-fn removing_set_element_requires_replica_to_have_seen_the_causal_context() {
-    let mut local = CrdtTestReplica::new();
-    let mut remote = CrdtTestReplica::new();
-    let first = local.commit_one(set_update_input(&["a", "b"], &[], None)).expect("taken");
-    let seen = decode_siblings(&first).context();
-    let input = || set_update_input(&["c"], &["a"], Some(seen.clone()));
-    assert_eq!(remote.commit_one(input()), Err(ReplicaRejection::ContextNotReached));
+fn rejected_increment_does_not_affect_the_others_of_its_commit() {
+    let mut replica = CrdtTestReplica::for_records();
+    let add = |by| update_input(field_update(FieldAction::Increment(by)));
+    let (written, results) = replica.commit(vec![add(5), add(i64::MAX), add(-2)]);
+    assert_eq!((written, &results[1]), (1, &Err(ReplicaRejection::OutOfRange)));
+    let expected = Fields::from([("f".into(), FieldValue::Counter(3))]);
+    assert_eq!(decode_record_fields(results[2].as_ref().expect("taken")), expected);
+}
+
+fn decode_record_fields(record: &Record) -> Fields {
+    let content = CrdtContent::from_row(&decode_siblings(record), MergeStrategy::Record, 0);
+    content.value.and_then(decode_fields).unwrap_or_default()
+}
+
+#[test]
+fn removal_requires_the_replica_to_cover_the_prior_read() {
+    let mut local = CrdtTestReplica::for_records();
+    let mut remote = CrdtTestReplica::for_records();
+    let set = field_update(FieldAction::Set("v".into()));
+    let first = local.commit_one(update_input(set)).expect("taken");
+    let mut removal = field_update(FieldAction::Remove);
+    removal.set_prior_read(MergeStrategy::Record, Some(&first));
+    let rejected = remote.commit(vec![update_input(removal.clone())]);
+    assert_eq!(rejected, (0, vec![Err(ReplicaRejection::ContextNotReached)]));
     remote.commit_one(CommitInput::Row(first)).expect("taken");
-    let after = remote.commit_one(input()).expect("taken");
-    assert_eq!(sibling_values(&after), ["b", "c"]);
+    let after = remote.commit_one(update_input(removal)).expect("taken");
     let merged = local.commit_one(CommitInput::Row(after)).expect("taken");
-    assert_eq!(sibling_values(&merged), ["b", "c"], "the removed element must not be resurrected");
+    assert_eq!(decode_record_fields(&merged), Fields::new());
+}
+
+#[test]
+fn ttl_change_writes_nothing_if_the_key_is_missing_or_expired_at_the_fence() {
+    let mut replica = CrdtTestReplica::for_records();
+    let persist = || RowUpdate { expiry: Some(NEVER), ..RowUpdate::new(CrdtChange::Expire) };
+    let not_found: (usize, Vec<MergeResult>) = (0, vec![Err(ReplicaRejection::KeyNotFound)]);
+    assert_eq!(replica.commit(vec![update_input(persist())]), not_found);
+
+    let expiry_ms = replica.dot_generator.time_ms() + 3_600_000;
+    let increment = field_update(FieldAction::Increment(1));
+    let increment = RowUpdate { expiry: Some(Expiry(expiry_ms)), ..increment };
+    replica.commit_one(update_input(increment)).expect("taken");
+    let fence = Timestamp::from_wall_ms(expiry_ms);
+    let fenced = CommitInput::Update(ClientCrdtUpdate::new(persist(), fence, Timestamp(0)));
+    assert_eq!(replica.commit(vec![fenced]), not_found);
+    let persisted = replica.commit_one(update_input(persist())).expect("taken");
+    assert_eq!(persisted.expires_at, None);
 }
 
 #[test]
@@ -221,7 +244,7 @@ fn merge_that_changes_nothing_is_not_written_to_the_wal() {
     let local_record = local.commit_one(put_input("a", None)).expect("taken");
     let remote_record = remote.commit_one(put_input("b", None)).expect("taken");
     let merged = local.commit_one(CommitInput::Row(remote_record.clone())).expect("taken");
-    assert_eq!(decode_siblings(&merged).len(), 2);
+    assert_eq!(decode_siblings(&merged).values().len(), 2);
     for old in [remote_record, local_record, merged.clone()] {
         let (written, outcomes) = local.commit(vec![CommitInput::Row(old)]);
         assert_eq!((written, outcomes), (0, vec![Ok(merged.clone())]));
@@ -258,16 +281,13 @@ fn write_over_sibling_limit_is_rejected() {
 /// for a peer message. A merge that would exceed the row size limit must be rejected.
 #[test]
 fn merge_over_row_size_limit_is_rejected() {
-    let large = |bytes: usize| ClientCrdtUpdate {
-        change: CrdtChange::Put(Bytes::from(vec![7; bytes])),
-        context: None,
-    };
+    let large = || put_input(vec![7_u8; MAX_ROW_BYTES / 5], None);
     let mut replica = CrdtTestReplica::new();
-    replica.commit_one(CommitInput::Update(large(MAX_ROW_BYTES / 5))).expect("taken");
+    replica.commit_one(large()).expect("taken");
     let mut others: Vec<CrdtTestReplica> = (0..5).map(|_| CrdtTestReplica::new()).collect();
     let remote_results = others
         .iter_mut()
-        .map(|item| item.commit_one(CommitInput::Update(large(MAX_ROW_BYTES / 5))));
+        .map(|item| item.commit_one(large()));
     let remote_records: Vec<Record> = remote_results.map(|item| item.expect("taken")).collect();
     let accepted =
         remote_records.into_iter().map(|item| replica.commit_one(CommitInput::Row(item)));
@@ -320,7 +340,7 @@ fn partition_drop_within_commit_switches_to_new_writer_id() {
         replica.commit(vec![put_input("a", None), CommitInput::Drop, put_input("b", None)]);
     let [before, after] =
         [0, 1].map(|index| decode_siblings(written[index].as_ref().expect("taken")));
-    assert_eq!(after.merged_with(&before).len(), 2);
+    assert_eq!(after.merged_with(&before).values().len(), 2);
     assert_eq!(replica.stored_sibling_values(), ["b"]);
 }
 
@@ -355,7 +375,7 @@ fn replica_switches_to_new_writer_id_after_losing_a_row() {
         "an unknown local dot must start a new incarnation"
     );
     let third = restored.commit_one(put_input("c", None)).expect("taken");
-    assert_eq!(decode_siblings(&third).merged_with(&decode_siblings(&second)).len(), 2);
+    assert_eq!(decode_siblings(&third).merged_with(&decode_siblings(&second)).values().len(), 2);
 }
 
 /// Writes a key before and after dropping its partition, and returns the number of siblings after
@@ -366,7 +386,7 @@ fn count_siblings_across_partition_drop() -> usize {
     replica.commit(vec![CommitInput::Drop]);
     assert!(replica.stored_sibling_values().is_empty());
     let after = replica.commit_one(put_input("b", None)).expect("taken");
-    decode_siblings(&after).merged_with(&decode_siblings(&before)).len()
+    decode_siblings(&after).merged_with(&decode_siblings(&before)).values().len()
 }
 
 #[test]

@@ -38,18 +38,18 @@ fn complete_restore_command(keyspaces: &[KeyspaceId], run: u64) -> SystemCommand
 fn restore_into_existing_keyspace_requires_overwrite_unless_resuming() {
     let mut cluster = ClusterFixture::with_nodes(1);
     let lww = MergeStrategy::Lww;
-    let set = MergeStrategy::Set;
-    let ids = [1, 2].map(|number| KeyspaceId::from_parts(number, set));
+    let record = MergeStrategy::Record;
+    let ids = [1, 2].map(|number| KeyspaceId::from_parts(number, record));
     let restored = complete_restore_command(&ids, 0);
     // Each case lists the command, part of the expected error (empty for success), and how many
     // keyspaces are marked as being restored afterward.
     let cases = [
-        (start_restore_command("a", &["x", "y"], set, false), "", 2),
-        (start_restore_command("a", &["x", "y"], set, false), "", 2),
-        (start_restore_command("b", &["x"], set, false), "--overwrite", 2),
-        (start_restore_command("b", &["x"], set, true), "", 2),
+        (start_restore_command("a", &["x", "y"], record, false), "", 2),
+        (start_restore_command("a", &["x", "y"], record, false), "", 2),
+        (start_restore_command("b", &["x"], record, false), "--overwrite", 2),
+        (start_restore_command("b", &["x"], record, true), "", 2),
         (restored, "", 0),
-        (start_restore_command("b", &["new", "x"], set, false), "--overwrite", 0),
+        (start_restore_command("b", &["new", "x"], record, false), "--overwrite", 0),
         (start_restore_command("b", &["x"], lww, true), "mode quorum and merge type lww", 0),
     ];
     for (number, (command, expected_error, restoring)) in cases.into_iter().enumerate() {
@@ -126,4 +126,16 @@ fn aborted_restore_cannot_be_resumed_without_overwrite() {
     // A late report of the aborted run changes nothing.
     cluster.apply(complete_restore_command(&[orders], 0)).unwrap();
     assert_eq!(*cluster.state.backups(), aborted);
+}
+
+#[test]
+fn restore_creates_keyspace_with_its_default_ttl() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    let mut keyspace = cluster.state.default_keyspace().clone();
+    keyspace.name = "copy".to_owned();
+    keyspace.default_ttl_ms = Some(5);
+    let keyspaces = vec![RestoreTarget::new(keyspace, false)];
+    let restore = BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 0 };
+    cluster.apply(SystemCommand::Backup(restore)).unwrap();
+    assert_eq!(cluster.state.keyspace_named("copy").unwrap().default_ttl_ms, Some(5));
 }

@@ -24,7 +24,7 @@ fn alter_keyspace_command(name: &str, replication: ReplicationOptions) -> System
         replication,
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     }
 }
 
@@ -344,7 +344,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
             replication,
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
+            feed: FeedOptions::default(), default_ttl_ms: None,
         };
         cluster.apply(created).unwrap();
         let mut alter_limits = |limits| {
@@ -354,7 +354,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
                 replication,
                 limits,
                 regions: RegionOptions::default(),
-                feed: FeedOptions::default(),
+                feed: FeedOptions::default(), default_ttl_ms: None,
             };
             cluster.apply(altered).unwrap();
             let KeyspaceLimits { operations_per_second, bytes_per_second } =
@@ -378,7 +378,7 @@ fn keyspace_id_encodes_merge_strategy() {
         replication: Some(UNSPECIFIED_REPLICATION),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
+        feed: FeedOptions::default(), default_ttl_ms: None,
     };
     let error = cluster.expect_rejected(create("s", Mode::Strong, MergeStrategy::Siblings));
     assert!(error.contains("merge") && error.contains("no conflicts to merge"), "{error}");
@@ -392,4 +392,32 @@ fn keyspace_id_encodes_merge_strategy() {
     cluster.apply(SystemCommand::DropKeyspace { name: "siblings".to_owned() }).unwrap();
     assert!(cluster.state.is_keyspace_dropped(KeyspaceId::from_parts(1, MergeStrategy::Siblings)));
     assert!(!cluster.state.is_keyspace_dropped(KeyspaceId::from_parts(3, MergeStrategy::Siblings)));
+}
+
+#[test]
+fn default_ttl_is_set_kept_and_removed() {
+    let with_ttl = |mut command: SystemCommand, requested_ms: Option<u64>| {
+        if let SystemCommand::CreateKeyspace { default_ttl_ms, .. }
+        | SystemCommand::AlterKeyspace { default_ttl_ms, .. } = &mut command
+        {
+            *default_ttl_ms = requested_ms;
+        }
+        command
+    };
+    let create = || create_keyspace_command("k", Mode::Quorum, UNSPECIFIED_REPLICATION);
+    let alter = || alter_keyspace_command("k", UNSPECIFIED_REPLICATION);
+    let mut cluster = ClusterFixture::with_nodes(3);
+    let error = cluster.expect_rejected(with_ttl(create(), Some(u64::MAX)));
+    assert!(error.contains("default_ttl_ms") && error.contains("ten years"), "{error}");
+    for (command, expected_ms) in [
+        (with_ttl(create(), Some(5)), Some(5)),
+        (with_ttl(alter(), None), Some(5)),
+        (with_ttl(alter(), Some(7)), Some(7)),
+        (with_ttl(alter(), Some(0)), None),
+    ] {
+        cluster.apply(command).unwrap();
+        assert_eq!(cluster.state.keyspace_named("k").unwrap().default_ttl_ms, expected_ms);
+    }
+    let error = cluster.expect_rejected(with_ttl(alter(), Some(u64::MAX)));
+    assert!(error.contains("ten years"), "{error}");
 }

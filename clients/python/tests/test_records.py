@@ -1,0 +1,79 @@
+"""Records, default TTLs, and changes of a TTL."""
+
+import pytest
+
+from coterie import NO_TTL, Client, CoterieError, Keyspace
+
+
+@pytest.fixture(scope="module")
+def records(client: Client) -> Keyspace:
+    return client.create_keyspace("records", merge="record", default_ttl=3600, exist_ok=True)
+
+
+def expiry_of(keyspace: Keyspace, key: str) -> int | None:
+    entry = keyspace.get(key)
+    assert entry is not None
+    return entry.expires_at_ms
+
+
+def test_fields_are_updated_read_and_scanned(records: Keyspace) -> None:
+    result = records.update(
+        "ada",
+        set={"name": "Ada", "photo": b"\xff"},
+        increment={"visits": 2},
+        add={"tags": ["a", "b"]},
+    )
+    assert result.counts == {"visits": 2, "tags": 2}
+    fields = {"name": b"Ada", "photo": b"\xff", "visits": 2, "tags": {"a", "b"}}
+    assert records.get_fields("ada") == fields
+    assert records.get_fields("ada", "visits", "missing") == {"visits": 2}
+    assert records.get_fields("ada", "missing") == {}
+    assert records.get_fields("nobody") == {}
+    assert [(entry.value, entry.fields) for entry in records.scan("ada")] == [(b"", fields)]
+
+
+def test_removals_are_applied_first(records: Keyspace) -> None:
+    records.update("order", set={"old": "1"}, increment={"total": 5}, add={"tags": ["a", "b"]})
+    records.update(
+        "order",
+        increment={"total": 1},
+        add={"tags": ["a"]},
+        remove_elements={"tags": ["a", "b"]},
+        remove=["old", "total"],
+    )
+    assert records.get_fields("order") == {"total": 1, "tags": {"a"}}
+    with pytest.raises(TypeError):
+        records.update("order", remove="total")
+
+
+@pytest.mark.parametrize("names", [(), ("name",)])
+def test_bare_value_has_no_fields(records: Keyspace, names: tuple[str, ...]) -> None:
+    records.put("bare", "value")
+    with pytest.raises(CoterieError) as raised:
+        records.get_fields("bare", *names)
+    assert raised.value.code == "wrong_value"
+
+
+def test_update_is_rejected_by_other_keyspaces(keyspace: Keyspace) -> None:
+    with pytest.raises(CoterieError) as raised:
+        keyspace.update("record", set={"name": "Ada"})
+    assert raised.value.code == "not_available"
+
+
+def test_default_ttl_applies_unless_the_write_has_one(records: Keyspace) -> None:
+    records.increment("ttl/default")
+    records.increment("ttl/none", ttl=NO_TTL)
+    records.update_set("ttl/longer", add=["a"], ttl=7200)
+    default = expiry_of(records, "ttl/default")
+    longer = expiry_of(records, "ttl/longer")
+    assert default and longer and longer - default > 3_000_000
+    assert expiry_of(records, "ttl/none") is None
+
+
+def test_ttl_is_set_and_removed(keyspace: Keyspace) -> None:
+    assert not keyspace.expire("ttl/changed", 3600)
+    keyspace.put("ttl/changed", "value")
+    assert keyspace.expire("ttl/changed", 3600)
+    assert expiry_of(keyspace, "ttl/changed")
+    assert keyspace.expire("ttl/changed", NO_TTL)
+    assert expiry_of(keyspace, "ttl/changed") is None

@@ -1,0 +1,121 @@
+//! Deltas, which describe one update of a record without the rest of its row.
+//!
+//! A row whose clock covers a dot reflects everything that the dot's writer had seen. A replica that
+//! covers the clock from before an update therefore has the owner's previous row, and applying the
+//! delta equals merging the owner's new row. This is the causal delta-merging condition (Almeida,
+//! Shoker and Baquero, "Delta State Replicated Data Types", 2018).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::plant;
+use crate::types::Version;
+use crate::version::dvv::codec::{
+    FORMAT_VERSION, put_clock, put_dot, put_entries, require, take_clock, take_dot, take_entries,
+    take_format_version,
+};
+use crate::version::dvv::{CrdtDecodeError, CrdtRow, Dot, Entry, Payload, VersionVector};
+use crate::version::merging::has_text_names;
+
+/// The difference that one update made to a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delta {
+    /// The owner's clock before the update.
+    base: VersionVector,
+    dot: Dot,
+    added: BTreeSet<Entry>,
+    /// The identities of the removed entries.
+    removed: BTreeSet<Entry>,
+}
+
+/// The result of applying a [`Delta`] to a row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeltaOutcome {
+    /// The row already reflects the update.
+    Duplicate,
+    /// The row after the update.
+    Applied(CrdtRow),
+    /// The row lacks earlier updates, and must be merged with a full row first.
+    Gap,
+}
+
+impl Delta {
+    /// Returns the delta of the update that turned `before` into `after`, or `None` if the clocks
+    /// do not differ by exactly one update.
+    pub fn between(before: &CrdtRow, after: &CrdtRow) -> Option<Delta> {
+        let dot = after.clock.dots().max()?;
+        let base = before.clock.clone();
+        if base.latest_timestamp() >= Some(dot.timestamp) || with_dot(&base, dot) != after.clock {
+            return None;
+        }
+        let added: BTreeSet<Entry> = after.entries.difference(&before.entries).cloned().collect();
+        let removed = before.entries.difference(&after.entries).map(identity).collect();
+        let is_one_update = added.iter().all(|entry| entry.dot == dot);
+        is_one_update.then_some(Delta { base, dot, added, removed })
+    }
+
+    /// Returns the update's timestamp and incarnation, which fences and floors check.
+    pub fn dot(&self) -> Version {
+        self.dot.version()
+    }
+
+    /// Applies the delta to a replica's row. The result equals the merge with the owner's new row,
+    /// including its height.
+    pub fn apply(&self, row: &CrdtRow) -> DeltaOutcome {
+        if row.clock.covers(self.dot) {
+            return DeltaOutcome::Duplicate;
+        }
+        let has_gap = !self.base.dots().all(|dot| row.clock.covers(dot));
+        plant!(DeltaAppliedAcrossGap, let has_gap = false);
+        if has_gap {
+            return DeltaOutcome::Gap;
+        }
+        let kept = row.entries.iter().filter(|entry| !self.removed.contains(&identity(entry)));
+        let entries = kept.chain(&self.added).cloned().collect();
+        let applied = CrdtRow { clock: with_dot(&row.clock, self.dot), entries, height: 0 };
+        // The owner's row has height 0. A row with more updates must supersede it, even if it has no
+        // later timestamp.
+        let is_latest = applied.clock.latest_timestamp() == Some(self.dot.timestamp);
+        let above_owner = u16::from(is_latest && row.clock != self.base);
+        let height = applied.min_height_to_supersede(row).max(above_owner);
+        DeltaOutcome::Applied(CrdtRow { height, ..applied })
+    }
+
+    /// Encodes the delta for other replicas.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![FORMAT_VERSION];
+        put_clock(&mut out, &self.base);
+        put_dot(&mut out, self.dot);
+        put_entries(&mut out, &self.added, &with_dot(&VersionVector::default(), self.dot));
+        put_entries(&mut out, &self.removed, &self.base);
+        Bytes::from(out)
+    }
+
+    /// Decodes a delta, and checks that applying it to a valid record gives a valid record.
+    pub fn decode(mut bytes: Bytes) -> Result<Delta, CrdtDecodeError> {
+        take_format_version(&mut bytes)?;
+        let base = take_clock(&mut bytes)?;
+        let dot = take_dot(&mut bytes)?;
+        let added = take_entries(&mut bytes, &with_dot(&VersionVector::default(), dot))?;
+        let removed = take_entries(&mut bytes, &base)?;
+        require(bytes.is_empty() && base.latest_timestamp() < Some(dot.timestamp))?;
+        require(added.iter().all(|entry| entry.dot == dot && has_text_names(entry)))?;
+        Ok(Delta { base, dot, added, removed })
+    }
+}
+
+fn with_dot(clock: &VersionVector, dot: Dot) -> VersionVector {
+    let mut clock = clock.clone();
+    clock.add(dot);
+    clock
+}
+
+/// Returns the entry without its value. An update leaves at most one value in a field, so the field
+/// and the dot identify it.
+fn identity(entry: &Entry) -> Entry {
+    match entry.payload {
+        Payload::Value(_) => Entry { payload: Payload::Value(Bytes::new()), ..entry.clone() },
+        _ => entry.clone(),
+    }
+}

@@ -1,0 +1,366 @@
+//! Updates of rows in siblings and record keyspaces.
+//!
+//! The coordinator builds a [`RowUpdate`], reads the key first if the update requires it, and sends
+//! the update to one owner. That owner calls [`RowUpdate::apply`], which takes these steps under a
+//! single dot:
+//!
+//! 1. It removes the expired entries, as a delete would.
+//! 2. It applies the change.
+//! 3. It replaces the expiry entries with one that applies to all remaining content.
+//! 4. It prunes the offsets that no subtotal can need any more.
+
+mod codec;
+mod editor;
+
+use bytes::Bytes;
+
+use crate::types::{Expiry, MergeStrategy, Record, Timestamp, Version};
+use crate::version::dvv::{
+    Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
+    MAX_SIBLINGS_BYTES, NEVER, Offset, Payload,
+};
+use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
+use editor::RowEditor;
+
+/// A client's change to a key in a siblings or record keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CrdtChange {
+    /// Replaces the content that the client has seen with a bare value.
+    Put(Bytes),
+    /// Removes the content that the client has seen.
+    Delete,
+    /// Applies operations to the fields of a record, atomically and in order.
+    Fields(Vec<FieldOperation>),
+    /// Changes only the expiry.
+    Expire,
+}
+
+/// A change, with everything that the coordinator has determined for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowUpdate {
+    /// The change to the content.
+    pub change: CrdtChange,
+    /// Restricts removals to what the client has read. Without a context, they affect all entries
+    /// of a record, but no siblings.
+    pub context: Option<Context>,
+    /// The writes that the owner must have before it applies the update.
+    pub observed: Context,
+    /// The requested expiry, which may be [`NEVER`].
+    pub expiry: Option<Expiry>,
+    /// The expiry under the keyspace's default TTL.
+    pub default_expiry: Option<Expiry>,
+}
+
+/// The state of the owner that applies an update.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnerState {
+    /// The keyspace's merge strategy.
+    pub merge: MergeStrategy,
+    /// A new timestamp and the owner's incarnation. The timestamp must be above the stored version
+    /// and [`RowUpdate::latest_timestamp`].
+    pub dot: Version,
+    /// The Unix millisecond up to which entries have expired. They are removed permanently.
+    pub now_ms: u64,
+    /// The partition's reap floor. All owners have the updates at or below it.
+    pub floor: Timestamp,
+}
+
+/// The result of a successful update.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedUpdate {
+    /// The new row.
+    pub record: Record,
+    /// Whether the key had unexpired content before the update.
+    pub existed: bool,
+    /// The result of each field operation.
+    pub results: Vec<FieldResult>,
+    /// Whether the update added a value, an element or a subtotal.
+    pub adds_content: bool,
+}
+
+/// The reason why an owner did not apply an update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UpdateError {
+    /// The stored row cannot be decoded, or the change is not valid in the keyspace.
+    #[error("the stored row or the update is malformed")]
+    Corrupt,
+    /// The owner's row lacks writes in [`RowUpdate::observed`].
+    #[error("the replica has not received all writes that the update must supersede")]
+    ContextNotReached,
+    /// The write would exceed the limit on the number or total size of siblings.
+    #[error("write would exceed the limit on the number or total size of siblings")]
+    TooManySiblings,
+    /// The update would exceed [`MAX_RECORD_ITEMS`] or [`MAX_RECORD_BYTES`].
+    #[error("update would exceed the limit on the size of a record")]
+    RecordTooLarge,
+    /// An increment would overflow the total or the owner's subtotal.
+    #[error("increment would overflow a signed 64-bit integer")]
+    Overflow,
+    /// An operation does not apply to the type of its field or record.
+    #[error("operation {operation} does not apply to the type of the stored value")]
+    WrongType {
+        /// The index of the operation.
+        operation: u16,
+        /// How the types differ.
+        mismatch: TypeMismatch,
+    },
+    /// The client's context lacks the subtotal of a counter that has changed since.
+    #[error("a counter has changed and is not in the context; read again, with fewer fields")]
+    StaleContext,
+}
+
+/// How an operation conflicts with the stored type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TypeMismatch {
+    /// An increment of a value that is not a decimal integer.
+    NotAnInteger,
+    /// An increment of a set, or a bare increment of a record with named fields.
+    IsCollection,
+    /// An operation on the elements of something other than a set.
+    NotASet,
+    /// An operation on a named field of a bare value, counter or set.
+    NotARecord,
+}
+
+impl TypeMismatch {
+    /// All variants, in the order of their discriminants.
+    pub const ALL: [TypeMismatch; 4] = [
+        TypeMismatch::NotAnInteger,
+        TypeMismatch::IsCollection,
+        TypeMismatch::NotASet,
+        TypeMismatch::NotARecord,
+    ];
+}
+
+impl CrdtChange {
+    /// Returns true if this change is valid in a keyspace with the given merge strategy.
+    pub fn is_valid_for(&self, merge: MergeStrategy) -> bool {
+        match self {
+            CrdtChange::Put(_) | CrdtChange::Delete | CrdtChange::Expire => merge.is_crdt(),
+            CrdtChange::Fields(operations) => {
+                merge == MergeStrategy::Record && operations.iter().all(FieldOperation::is_utf8)
+            }
+        }
+    }
+}
+
+impl RowUpdate {
+    /// Creates an update without a context or a TTL.
+    pub fn new(change: CrdtChange) -> RowUpdate {
+        let observed = Context::default();
+        RowUpdate { change, context: None, observed, expiry: None, default_expiry: None }
+    }
+
+    /// Returns true if the coordinator must read the key from a quorum and call
+    /// [`RowUpdate::set_prior_read`], so that the update supersedes all acknowledged writes.
+    pub fn requires_prior_read(&self, merge: MergeStrategy) -> bool {
+        let is_record = merge == MergeStrategy::Record;
+        let supersedes = |operation: &FieldOperation| match &operation.action {
+            FieldAction::Set(_) | FieldAction::Remove => true,
+            FieldAction::RemoveElements(elements) => !elements.is_empty(),
+            FieldAction::Increment(_) | FieldAction::AddElements(_) => false,
+        };
+        match &self.change {
+            CrdtChange::Put(_) => is_record,
+            CrdtChange::Delete => is_record || self.context.is_none(),
+            CrdtChange::Fields(operations) => {
+                self.expiry.is_some() || operations.iter().any(supersedes)
+            }
+            CrdtChange::Expire => true,
+        }
+    }
+
+    /// Records the row that the coordinator has read from a quorum.
+    pub fn set_prior_read(&mut self, merge: MergeStrategy, read: Option<&Record>) {
+        let clock = read.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
+        if let Some(context) = &mut self.context {
+            context.restrict_to(&clock);
+        }
+        let read = Context::new(clock, []);
+        if merge == MergeStrategy::Siblings && self.change == CrdtChange::Delete {
+            // An owner can remove siblings that it has not received, so it need not wait for them.
+            self.context.get_or_insert(read);
+        } else {
+            self.observed = read;
+        }
+    }
+
+    /// Returns the highest timestamp that the update refers to. Its dot must be later.
+    pub fn latest_timestamp(&self) -> Option<Timestamp> {
+        let seen = self.context.as_ref().and_then(Context::latest_timestamp);
+        seen.max(self.observed.latest_timestamp())
+    }
+
+    /// Returns the approximate size in bytes, without encoding overhead.
+    pub fn size_bytes(&self) -> usize {
+        let change = match &self.change {
+            CrdtChange::Put(value) => value.len(),
+            CrdtChange::Fields(operations) => {
+                operations.iter().map(FieldOperation::size_bytes).sum()
+            }
+            CrdtChange::Delete | CrdtChange::Expire => 0,
+        };
+        change + self.context.as_ref().map_or(0, Context::size_bytes) + self.observed.size_bytes()
+    }
+
+    /// Encodes the update for the owner that applies it.
+    pub fn encode(&self) -> Bytes {
+        codec::encode_update(self)
+    }
+
+    /// Decodes the output of [`RowUpdate::encode`].
+    pub fn decode(bytes: Bytes) -> Result<RowUpdate, CrdtDecodeError> {
+        codec::decode_update(bytes)
+    }
+
+    /// Applies the update to the owner's stored row.
+    ///
+    /// # Errors
+    /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
+    pub fn apply(
+        &self,
+        stored: Option<&Record>,
+        owner: OwnerState,
+    ) -> Result<AppliedUpdate, UpdateError> {
+        if !self.change.is_valid_for(owner.merge) {
+            return Err(UpdateError::Corrupt);
+        }
+        let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
+        let row = row.unwrap_or_default();
+        // The owner may have reaped the writes at or below the floor, and would never cover them.
+        if !self.observed.clone().retain_entries_later_than(owner.floor).is_seen_by(&row) {
+            return Err(UpdateError::ContextNotReached);
+        }
+        let size_before = RowSize::of(&row);
+        let has_no_ttl = match row.expiry_entries().as_slice() {
+            [] => true,
+            [only] => matches!(only.payload, Payload::Expiry { at: NEVER, .. }),
+            _ => false,
+        };
+
+        let nothing = Context::default();
+        let is_siblings = owner.merge == MergeStrategy::Siblings;
+        let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
+        let mut editor = RowEditor::new(row, owner.dot, context);
+        editor.remove_expired(owner.now_ms);
+        let previous_expiry = editor.row().expiry();
+        let results = editor.apply_change(&self.change)?;
+        // A key without a TTL needs no new expiry entry. If each update wrote "never", it would
+        // override a concurrent request for a TTL.
+        match self.choose_expiry(&editor, previous_expiry) {
+            NEVER if has_no_ttl && self.expiry.is_none() => {}
+            at => editor.replace_expiry(at),
+        }
+        editor.prune_offsets(owner.floor);
+
+        let adds_content = editor.has_new_content();
+        let mut row = editor.into_row();
+        if is_siblings && let Some(context) = &self.context {
+            // This also replaces the siblings that the client has read from other replicas.
+            row.clock.add_all(&context.clock);
+        }
+        if adds_content {
+            self.check_limits(owner.merge, size_before, RowSize::of(&row))?;
+        }
+        let record = row.to_record().ok_or(UpdateError::Corrupt)?;
+        Ok(AppliedUpdate { record, existed: previous_expiry.is_some(), results, adds_content })
+    }
+
+    /// Returns the key's expiry after the change. `previous` is `None` if the key did not exist.
+    fn choose_expiry(&self, editor: &RowEditor<'_>, previous: Option<Expiry>) -> Expiry {
+        let default = self.default_expiry.unwrap_or(NEVER);
+        if editor.row().is_empty() {
+            // This expiry outlasts the TTL that a concurrent update still carries, which would
+            // otherwise apply to the next record with this key.
+            return default;
+        }
+        let fresh = self.expiry.unwrap_or(default);
+        match (&self.change, previous) {
+            (_, None) => fresh,
+            // A put must not shorten the TTL of content that its client has not read.
+            (CrdtChange::Put(_), Some(previous)) if editor.has_old_content() => fresh.max(previous),
+            (CrdtChange::Put(_), Some(_)) => fresh,
+            (_, Some(previous)) => self.expiry.unwrap_or(previous),
+        }
+    }
+
+    /// Rejects an update that grows the row beyond a limit. Merges can exceed the limits, so an
+    /// update that does not grow such a row is allowed.
+    fn check_limits(
+        &self,
+        merge: MergeStrategy,
+        before: RowSize,
+        after: RowSize,
+    ) -> Result<(), UpdateError> {
+        let grows_past = |after: usize, before: usize, max: usize| after > max && after > before;
+        if merge == MergeStrategy::Siblings {
+            let is_too_large = grows_past(after.values, before.values, MAX_SIBLINGS)
+                || (after.values > 1 && grows_past(after.bytes, before.bytes, MAX_SIBLINGS_BYTES));
+            return if is_too_large { Err(UpdateError::TooManySiblings) } else { Ok(()) };
+        }
+        // A put is limited by the maximum size of a value, unless it leaves other values.
+        let is_single_value = matches!(self.change, CrdtChange::Put(_)) && after.values == 1;
+        let is_too_large = grows_past(after.items, before.items, MAX_RECORD_ITEMS)
+            || (!is_single_value && grows_past(after.bytes, before.bytes, MAX_RECORD_BYTES));
+        if is_too_large { Err(UpdateError::RecordTooLarge) } else { Ok(()) }
+    }
+}
+
+/// The quantities of a row that are limited.
+#[derive(Clone, Copy, Default)]
+struct RowSize {
+    /// The number of values, including concurrent ones.
+    values: usize,
+    /// The number of distinct set elements, plus the number of fields that are not sets.
+    items: usize,
+    bytes: usize,
+}
+
+impl RowSize {
+    fn of(row: &CrdtRow) -> RowSize {
+        let mut size = RowSize::default();
+        let mut previous: Option<&Entry> = None;
+        for entry in &row.entries {
+            let in_field = previous.filter(|previous| previous.field == entry.field);
+            if in_field.is_none() {
+                size.bytes += entry.field.len();
+            }
+            let is_new_item = match &entry.payload {
+                Payload::Element(_) => in_field.is_none_or(|other| other.payload != entry.payload),
+                _ => in_field.is_none() && entry.is_content(),
+            };
+            size.items += usize::from(is_new_item);
+            size.values += usize::from(matches!(entry.payload, Payload::Value(_)));
+            size.bytes += match &entry.payload {
+                Payload::Value(bytes) | Payload::Element(bytes) => bytes.len(),
+                Payload::Subtotal { .. } => size_of::<(Timestamp, i64)>(),
+                Payload::Offset(_) => size_of::<Offset>(),
+                Payload::Expiry { .. } => 0,
+            };
+            previous = Some(entry);
+        }
+        size
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl CrdtRow {
+    /// Returns the row after a change without a TTL, at a time when nothing has expired.
+    ///
+    /// # Panics
+    /// Panics if the change is rejected.
+    #[must_use]
+    pub fn with_change(
+        &self,
+        merge: MergeStrategy,
+        dot: Version,
+        change: CrdtChange,
+        context: Option<&Context>,
+    ) -> CrdtRow {
+        let update = RowUpdate { context: context.cloned(), ..RowUpdate::new(change) };
+        let owner = OwnerState { merge, dot, now_ms: 0, floor: Timestamp(0) };
+        let applied = update.apply(self.to_record().as_ref(), owner);
+        let applied = applied.expect("invariant: a fixture applies only valid changes");
+        CrdtRow::from_record(&applied.record).expect("invariant: an updated row decodes")
+    }
+}

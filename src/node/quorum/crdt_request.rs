@@ -1,0 +1,216 @@
+//! Validates requests for siblings and record keyspaces, and converts them to row updates.
+//!
+//! An increment or a set update names no field, so it becomes an operation on the *bare* field,
+//! whose name is empty. Clients cannot use that name themselves.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
+use coterie_core::kv::{Operation, RequestError};
+use coterie_core::message::ReplicaRejection;
+use coterie_core::shard::ValueError;
+use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_core::version::dvv::NEVER;
+use coterie_core::version::fields::{FieldAction, FieldOperation};
+use coterie_core::version::update::{CrdtChange, RowUpdate};
+
+use crate::quorum::KeyRequest;
+
+/// An error quotes at most this many bytes of an invalid field name or element.
+const MAX_QUOTED_BYTES: usize = 64;
+
+/// Converts a write to the update that an owner applies. TTLs count from the Unix time
+/// `ttl_start_ms`, so that no replica depends on its own clock or on the keyspace's settings.
+pub(super) fn to_row_update(
+    key_request: &KeyRequest<'_>,
+    operation: &Operation,
+    default_ttl: Option<Duration>,
+    ttl_start_ms: u64,
+) -> Result<RowUpdate, RequestError> {
+    let KeyRequest { keyspace, key, options, .. } = *key_request;
+    let bare = |action| FieldOperation { field: Bytes::new(), action };
+    let (change, ttl) = match operation {
+        Operation::Put { value, ttl } => (CrdtChange::Put(value.clone()), *ttl),
+        Operation::Delete => (CrdtChange::Delete, None),
+        Operation::Expire(ttl) => (CrdtChange::Expire, Some(*ttl)),
+        // `Request::check_supported_by_keyspace` has rejected increments with bounds.
+        Operation::Increment { by, ttl, .. } => {
+            require_record_keyspace(key_request, KeyspaceFeature::Increment)?;
+            (CrdtChange::Fields(vec![bare(FieldAction::Increment(*by))]), *ttl)
+        }
+        Operation::UpdateSet { update, ttl } => {
+            require_record_keyspace(key_request, KeyspaceFeature::UpdateSet)?;
+            check_elements("add", &update.add)?;
+            check_elements("remove", &update.remove)?;
+            let remove = bare(FieldAction::RemoveElements(update.remove.clone()));
+            let add = bare(FieldAction::AddElements(update.add.clone()));
+            (CrdtChange::Fields(vec![remove, add]), *ttl)
+        }
+        Operation::Update { operations, ttl } => {
+            require_record_keyspace(key_request, KeyspaceFeature::UpdateFields)?;
+            check_operations(operations)?;
+            (CrdtChange::Fields(operations.clone()), *ttl)
+        }
+        // The coordinator serves reads itself, so only a transaction gets here.
+        Operation::Transact(_)
+        | Operation::Get { .. }
+        | Operation::GetFields(_)
+        | Operation::Exists => {
+            let feature = KeyspaceFeature::StrongOnly("a transaction");
+            let merge = keyspace.merge_strategy();
+            let name = options.keyspace_name();
+            return Err(RequestError::feature_not_available(feature, name, merge));
+        }
+    };
+    let expiry_after = |ttl: Duration| {
+        expiry_from_ttl(ttl_start_ms, ttl)
+            .map_err(|error| RequestError::invalid_field("ttl", error))
+    };
+    let expiry = match ttl {
+        None => None,
+        Some(Ttl::Never) => Some(NEVER),
+        Some(Ttl::After(ttl)) => Some(expiry_after(ttl)?),
+    };
+    Ok(RowUpdate {
+        context: options.causal_context(keyspace, key)?,
+        expiry,
+        default_expiry: default_ttl.map(expiry_after).transpose()?,
+        ..RowUpdate::new(change)
+    })
+}
+
+/// Validates a read of the fields `names`.
+pub(super) fn check_selected_fields(
+    key_request: &KeyRequest<'_>,
+    names: &BTreeSet<Bytes>,
+) -> Result<(), RequestError> {
+    require_record_keyspace(key_request, KeyspaceFeature::GetFields)?;
+    names.iter().try_for_each(|name| check_field_name("fields", name))
+}
+
+/// Returns the client's error if an owner's rejection concerns the update itself. For any other
+/// rejection, another owner may still apply the update.
+pub(super) fn error_for_rejection(rejection: ReplicaRejection) -> Option<RequestError> {
+    let wrong_value = |problem| RequestError::WrongValue { operation_index: None, problem };
+    Some(match rejection {
+        ReplicaRejection::TooManySiblings => RequestError::TooManySiblings,
+        ReplicaRejection::RecordTooLarge => RequestError::RecordTooLarge,
+        ReplicaRejection::OutOfRange => RequestError::OutOfRange,
+        ReplicaRejection::NotAnInteger => wrong_value(ValueError::NotAnInteger),
+        ReplicaRejection::IsCollection => wrong_value(ValueError::IsCollection),
+        ReplicaRejection::NotASet => wrong_value(ValueError::NotASet),
+        ReplicaRejection::NotARecord => wrong_value(ValueError::NotARecord),
+        ReplicaRejection::StaleContext => RequestError::invalid_context(
+            "a counter has changed since the read, and the context does not include its total; \
+             read fewer fields and retry, or omit the context",
+        ),
+        _ => return None,
+    })
+}
+
+fn require_record_keyspace(
+    key_request: &KeyRequest<'_>,
+    feature: KeyspaceFeature,
+) -> Result<(), RequestError> {
+    let name = key_request.options.keyspace_name();
+    match key_request.keyspace.merge_strategy() {
+        MergeStrategy::Record => Ok(()),
+        merge => Err(RequestError::wrong_merge_type(feature, name, merge)),
+    }
+}
+
+fn check_operations(operations: &[FieldOperation]) -> Result<(), RequestError> {
+    let count = operations.len();
+    if !(1..=MAX_UPDATE_OPERATIONS).contains(&count) {
+        let problem =
+            format!("must have between 1 and {MAX_UPDATE_OPERATIONS} operations, got {count}");
+        return Err(RequestError::invalid_field("operations", problem));
+    }
+    for FieldOperation { field, action } in operations {
+        check_field_name("operations", field)?;
+        if let FieldAction::AddElements(elements) | FieldAction::RemoveElements(elements) = action {
+            check_elements("operations", elements)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_field_name(argument: &'static str, name: &[u8]) -> Result<(), RequestError> {
+    if name.is_empty() {
+        return Err(RequestError::invalid_field(argument, "field names must not be empty"));
+    }
+    check_utf8(argument, "field names", name)
+}
+
+fn check_elements(argument: &'static str, elements: &BTreeSet<Bytes>) -> Result<(), RequestError> {
+    elements.iter().try_for_each(|element| check_utf8(argument, "set elements", element))
+}
+
+fn check_utf8(argument: &'static str, what: &str, bytes: &[u8]) -> Result<(), RequestError> {
+    if str::from_utf8(bytes).is_ok() {
+        return Ok(());
+    }
+    let start = Key::new(&bytes[..bytes.len().min(MAX_QUOTED_BYTES)]).quoted();
+    Err(RequestError::invalid_field(argument, format!("{what} must be valid UTF-8, got {start}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::kv::RequestOptions;
+    use coterie_core::types::{Expiry, KeyspaceId, Moment};
+
+    use super::*;
+
+    /// Converts `operation` at the time 1,000 ms, in a keyspace whose default TTL is 5 ms.
+    fn convert(merge: MergeStrategy, operation: &Operation) -> Result<RowUpdate, RequestError> {
+        let key_request = KeyRequest {
+            keyspace: KeyspaceId::from_parts(1, merge),
+            key: &Key::from("k"),
+            options: &RequestOptions::default(),
+            started: Moment(0),
+            deadline: Moment(0),
+        };
+        to_row_update(&key_request, operation, Some(Duration::from_millis(5)), 1_000)
+    }
+
+    fn removals(field: &'static [u8], count: usize) -> Operation {
+        let field = Bytes::from_static(field);
+        let operations = vec![FieldOperation { field, action: FieldAction::Remove }; count];
+        Operation::Update { operations, ttl: None }
+    }
+
+    #[test]
+    fn ttls_become_expiry_times() {
+        let after = Ttl::After(Duration::from_millis(20));
+        for (ttl, expiry) in
+            [(None, None), (Some(Ttl::Never), Some(NEVER)), (Some(after), Some(Expiry(1_020)))]
+        {
+            let put = Operation::Put { value: Bytes::new(), ttl };
+            let update = convert(MergeStrategy::Siblings, &put).expect("the put is valid");
+            assert_eq!((update.expiry, update.default_expiry), (expiry, Some(Expiry(1_005))));
+        }
+        let zero = convert(MergeStrategy::Record, &Operation::Expire(Ttl::After(Duration::ZERO)));
+        assert!(matches!(zero, Err(RequestError::Invalid { field: "ttl", .. })));
+    }
+
+    #[test]
+    fn invalid_updates_are_rejected() {
+        let largest = removals(b"f", MAX_UPDATE_OPERATIONS);
+        assert!(convert(MergeStrategy::Record, &largest).is_ok());
+        let siblings = convert(MergeStrategy::Siblings, &largest);
+        assert!(matches!(siblings, Err(RequestError::WrongMergeType { .. })));
+        for invalid in [
+            removals(b"f", 0),
+            removals(b"f", MAX_UPDATE_OPERATIONS + 1),
+            removals(b"", 1),
+            removals(b"\xff", 1),
+        ] {
+            let result = convert(MergeStrategy::Record, &invalid);
+            assert!(matches!(result, Err(RequestError::Invalid { field: "operations", .. })));
+        }
+    }
+}
