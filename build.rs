@@ -56,6 +56,7 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
             "Member.report",
             "NodeReport.history",
             "NodeReport.replication_lag",
+            "NodeReport.wide_tags",
             "Overview.replication_lag",
             "Receipt.consistency",
             "Receipt.leader",

@@ -117,6 +117,14 @@ pub enum PlantedBug {
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
     /// these keys instead of the lowest, and can skip rows.
     ListedBeyondComplete,
+    /// Bug: a listing omits a live key because it is inside another replica's run of dead rows.
+    RunHidesLiveRow,
+    /// Bug: a listing returns a live row without requesting the row that another replica's run omits.
+    RunNotResolved,
+    /// Bug: a write does not split the cached run that contains its key.
+    RunSurvivesWrite,
+    /// Bug: a scan caches a run although a key in it was written during the scan.
+    RunIgnoresConcurrentWrite,
     /// Bug: a range delete in one shard first lists its keys, and deletes only up to the last of
     /// them. It can then delete half of a transaction that commits in between.
     RangeDeleteEndsAtListedKey,

@@ -506,6 +506,11 @@ impl Record {
         self.expires_at.is_some_and(|expiry| wall_ms >= expiry.0)
     }
 
+    /// Returns whether the record is a tombstone, or has expired at the wall-clock time `wall_ms`.
+    pub fn is_dead(&self, wall_ms: u64) -> bool {
+        self.value.is_none() || self.is_expired(wall_ms)
+    }
+
     /// Returns the length of the value in bytes, or 0 for a tombstone.
     pub fn value_len(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)

@@ -12,15 +12,17 @@ pub(crate) mod ownership_check;
 pub(crate) mod rollback;
 pub(crate) mod sizes;
 pub(crate) mod value_budget;
+pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
+    List, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
     TreeQuery, TreeResult,
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
@@ -265,11 +267,19 @@ impl LocalNode {
     }
 
     /// Returns one page of some partitions for a client listing. May block on the disk.
-    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ListPage, ReplicaRejection> {
+    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ReplicaPage, ReplicaRejection> {
         self.check_keyspace_is_known(list.keyspace)?;
-        self.store
-            .list(list.keyspace, &list.partitions, &list.range)
-            .map_err(|error| self.rejection_for_store_error(&error))
+        let List { keyspace, partitions, range, mode, .. } = list;
+        let page = match mode {
+            ListMode::AllRows => self.store.list(*keyspace, partitions, range).map(Into::into),
+            ListMode::SkipRuns { now_ms } => {
+                // A coordinator whose clock is ahead must not cache runs that others cannot use.
+                let now_ms = self.clock.expiry_check_ms().min(*now_ms);
+                self.store.list_skipping_runs(*keyspace, partitions, range, now_ms)
+            }
+            ListMode::Keys(keys) => self.store.list_keys(*keyspace, keys, range).map(Into::into),
+        };
+        page.map_err(|error| self.rejection_for_store_error(&error))
     }
 
     /// Rejects requests for unknown and dropped keyspaces. Without a keyspace's definition, the

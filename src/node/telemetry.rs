@@ -113,6 +113,14 @@ metrics! {
     transfer_bytes: Counter, "Bytes received in partition transfers";
     partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
     list_stale_keys: Counter, "Stale keys that list requests detected and read again";
+    list_dead_rows: Family<Label<String>, Counter>,
+        "Tombstones and expired values that replicas read for the listings that this node coordinated";
+    list_runs: Family<Label<String>, Counter>,
+        "Runs that replicas returned to this node instead of tombstones and expired values";
+    list_resolved_keys: Family<Label<String>, Counter>,
+        "Keys that listings requested again because one replica had a value inside another's run";
+    keyspace_wide_tag_rows: Family<Label<String>, IntGauge>,
+        "Rows of the largest hash tag on this node, or 0 if no tag has more than a million";
     concurrent_writes_discarded: Counter,
         "Versions discarded because a write with a context conflicted with a concurrent write";
     sibling_warnings: Counter, "Writes that left their key with many siblings";

@@ -38,6 +38,7 @@
 
 mod flush;
 mod reap;
+mod run_cache;
 mod scan;
 mod trees;
 
@@ -56,6 +57,7 @@ use parking_lot::{Mutex, RwLock};
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub use self::reap::{ReapProgress, TombstoneSummary};
+use self::run_cache::RunCache;
 use self::trees::MerkleTreeCache;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};
 use crate::engine::{Engine, EngineError, EngineStats};
@@ -109,6 +111,7 @@ pub struct Store {
     flushed_bytes: AtomicUsize,
     corrupt_rows: AtomicU64,
     trees: MerkleTreeCache,
+    runs: RunCache,
     /// The reap floor of each partition, up to which its tombstones and expired values may be
     /// removed.
     floors: RwLock<BTreeMap<KeyspacePartition, ReapFloor>>,
@@ -132,6 +135,7 @@ impl Store {
             flushed_bytes: AtomicUsize::new(0),
             corrupt_rows: AtomicU64::new(0),
             trees: MerkleTreeCache::default(),
+            runs: RunCache::default(),
             floors: RwLock::default(),
         })
     }
@@ -168,6 +172,7 @@ impl Store {
         tables.active.record_dropped_keyspace(keyspace, now);
         drop(tables);
         self.trees.invalidate_keyspace(keyspace);
+        self.runs.remove_partitions(|(id, _)| id == keyspace);
     }
 
     /// Returns whether a dropped keyspace may still take up space, because the memtable with its
@@ -192,6 +197,7 @@ impl Store {
     pub fn drop_partition(&self, location: KeyspacePartition, now: Moment) {
         self.tables.write().active.clear_partition(location, now);
         self.trees.invalidate(location);
+        self.runs.remove_partitions(|cached| cached == location);
     }
 
     /// Returns the keyspaces that exist, including internal ones.
@@ -264,6 +270,9 @@ impl Store {
         rows: impl Iterator<Item = (PartitionId, impl Borrow<Row>)> + Clone,
         now: Moment,
     ) -> Vec<(usize, SupersededRow)> {
+        // A read can be acknowledged as soon as a row is visible, so no cached run may contain the
+        // row by then.
+        self.runs.begin_publish(rows.clone());
         // Hold the read lock for the whole insert, so that `freeze_memtable` cannot replace the
         // active memtable partway through. Otherwise some rows could go into the new memtable, even
         // though the frozen memtable records that it covers the WAL up to `last_lsn`.
@@ -275,6 +284,7 @@ impl Store {
         });
         let superseded = tables.active.insert_committed_rows(last_lsn, accepted, now);
         drop(tables);
+        self.runs.end_publish(rows.clone());
         // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a
         // concurrent tree refresh clears a mark, the refresh is then guaranteed to see the row that
         // caused the mark.

@@ -416,3 +416,36 @@ fn strong_keyspace_is_listed_through_leaders() {
     check_range_deletes(&cluster, "lists", &expected);
     check_atomic_range_deletes(&cluster);
 }
+
+#[test]
+fn listing_resolves_the_keys_that_a_stale_replica_has_inside_a_run() {
+    let no_repair = ["--anti-entropy-interval=0s", "--max-hint-size-per-node=0"];
+    let arguments = [&no_repair[..], &["--partitions=2", LONG_REQUEST_TIMEOUT]].concat();
+    let mut cluster = Cluster::start_with(3, &arguments);
+    let keys: Vec<String> = (0..101).map(|number| format!("{{q}}{number:03}")).collect();
+    put_keys_in_batches(&cluster.nodes[0].grpc_clients(), "default", &keys);
+    cluster.nodes[0].put("/v1/default/%7Bq%7D050?level=all", "v").expect_status(200);
+    cluster.nodes[2].kill();
+    cluster.wait_for_member_state(0, 2, "down");
+    let deleted = run_expecting_success(&cluster.nodes[0], "delete-range -p {q} --end {q}100");
+    assert_eq!(deleted.trim(), "deleted 100 keys");
+    // The coordinator remembers the hints that it has dropped, and would repair the stale node.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.nodes[2].start();
+    cluster.wait_until_formed();
+
+    let node = &cluster.nodes[0];
+    wait_until("all replicas serve listings", WAIT_TIMEOUT, || {
+        let reply = node.get("/v1/default?prefix=other&level=all");
+        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+    });
+    let rows = fetch_pages(&[node], "default", "prefix=%7Bq%7D&level=all").concat();
+    assert_eq!(assert_sorted_and_collect_keys(&rows), BTreeSet::from([keys[100].clone()]));
+    let metrics = node.get("/metrics").text();
+    for name in ["runs", "resolved_keys"] {
+        let series = format!("coterie_list_{name}_total{{keyspace=\"default\"}} ");
+        let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+        assert!(value.is_some_and(|value| value != "0"), "{series}{value:?}");
+    }
+}

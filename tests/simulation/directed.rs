@@ -29,6 +29,7 @@ mod regions;
 mod restores;
 mod rewrites;
 mod rollbacks;
+mod runs;
 mod scale;
 mod sessions;
 mod shards;

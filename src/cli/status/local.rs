@@ -52,6 +52,9 @@ pub(super) fn format_node_status(status: &v1::NodeReport) -> String {
     if !status.hot_keys.is_empty() {
         add("Hot keys", format_hot_keys_table(&status.hot_keys));
     }
+    if !status.wide_tags.is_empty() {
+        add("Wide tags", format_wide_tags_table(&status.wide_tags));
+    }
     if status.concurrent_writes_discarded > 0 {
         let conflicts = status.concurrent_writes_discarded;
         let description = "writes conflicted with a concurrent version";
@@ -146,6 +149,10 @@ fn format_hot_keys_table(keys: &[v1::HotKey]) -> String {
     let quoted = |hot: &v1::HotKey| Key::new(select_key(&hot.key, &hot.key_bytes)).quoted();
     columns!(keys, hot => "KEYSPACE" keyspace, "KEY" (quoted(hot)),
         ">REQ/S" requests_per_second, ">SHARE" (format!("{} %", hot.share_percent)))
+}
+
+fn format_wide_tags_table(tags: &[v1::WideTag]) -> String {
+    columns!(tags, wide => "KEYSPACE" keyspace, "TAG" tag, ">ROWS" rows)
 }
 
 fn format_activities_table(activities: &[v1::Activity]) -> String {

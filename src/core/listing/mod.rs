@@ -13,9 +13,13 @@ pub mod cursor;
 mod key_range;
 mod page;
 pub mod page_builder;
+mod replica_page;
+mod run_set;
 
 pub use self::key_range::{Direction, KeyRange};
 pub use self::page::{ListRange, Page};
+pub use self::replica_page::{ListMode, ReplicaPage, SkippedRun};
+pub use self::run_set::{Run, RunSet};
 
 /// The maximum number of rows that a client may request per page.
 pub const MAX_LIST_ROWS: u32 = 1000;

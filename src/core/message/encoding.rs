@@ -119,7 +119,7 @@ codec_structs! {
     ScanReply { request, outcome, complete }
     ScanPage { rows, done, same, corrupt_keys }
 
-    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified }
+    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified, mode }
     ListRange { keys, direction, max_rows, max_bytes, keys_only }
     ListReply { request, outcome }
     ListPage { rows, reached }

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use crate::cluster::reaping::UnverifiedSender;
-use crate::listing::{ListRange, Page};
+use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
 use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, RowVersion, Timestamp,
@@ -444,10 +444,12 @@ pub struct List {
     pub floor: Timestamp,
     /// Set if the sender's data directory may have been rolled back.
     pub unverified: Option<UnverifiedSender>,
+    /// The rows of the range to return.
+    pub mode: ListMode,
 }
 
 /// The reply to a [`List`]. A replica that may be missing rows rejects the request.
-pub type ListReply = PeerReply<ListPage>;
+pub type ListReply = PeerReply<ReplicaPage>;
 
 /// A page of listed records. For a quorum keyspace, it includes tombstones.
 pub type ListPage = Page<Record>;

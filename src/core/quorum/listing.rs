@@ -12,21 +12,28 @@
 //! the client. Unlike a read, a listing does not repair replicas. It only reports the keys for which
 //! a replica is stale.
 //!
+//! A page can contain runs instead of dead rows. If another page has a live row inside of a run, the
+//! request is sent again for that key, and is in flight until the node has responded a second time.
+//!
 //! Listings are not monotonic for unacknowledged writes. Such a write may be stored on only one
 //! replica, so one listing can return it and a later listing that contacts other replicas can
 //! return an older record.
 
+mod runs;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use self::runs::DeadRowCost;
+use self::runs::{Overlaps, ReceivedPage, find_overlaps};
 use crate::kv::{Outcome, RequestError};
-use crate::listing::{Direction, ListRange};
+use crate::listing::{Direction, ListMode, ListRange, ReplicaPage};
 use crate::message::{ListPage, ReplicaRejection};
 use crate::plant;
 use crate::quorum::{PrimaryReplica, timeout_error};
+use crate::ring::Partitioning;
 use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
 use crate::version::merging::merge_records;
 
@@ -58,6 +65,10 @@ pub struct ListParams {
     pub partitions: Vec<PartitionQuorum>,
     /// The keys, the direction and the size limits of the page.
     pub range: ListRange,
+    /// Whether replicas may skip runs of dead rows.
+    pub mode: ListMode,
+    /// Maps keys to partitions.
+    pub partitioning: Partitioning,
     /// The keyspace's merge policy.
     pub merge: MergeStrategy,
     /// How long to wait for a replica before contacting another one as well. `None` disables
@@ -70,7 +81,7 @@ pub struct ListParams {
 /// The next action that the coordinator must take to list a page.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ListEffect {
-    /// Request a page from a node. A node is asked for each partition at most once.
+    /// Request a page from a node. An ID is reused only to resolve keys in the node's runs.
     SendRequest(PageRequest),
     /// Respond to the client. Emitted exactly once, as the last effect.
     Respond(Result<MergedPage, RequestError>),
@@ -87,18 +98,23 @@ pub struct PageRequest {
     pub partitions: Vec<PartitionId>,
     /// The keys to list, with the node's share of the page's limits.
     pub range: ListRange,
+    /// The rows of the range to return.
+    pub mode: ListMode,
 }
 
 /// The rows of a key range, merged from a quorum of replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MergedPage {
-    /// The merged record of each key, in the order of the listing. Deleted keys are included.
+    /// The merged record of each key, in the order of the listing. Deleted keys are included,
+    /// unless they are inside of a run.
     pub rows: Vec<(Key, Record)>,
     /// The last key that the merged page covers: no row up to this key is omitted. `None` if the
     /// page extends to the end of the range.
     pub complete_up_to: Option<Key>,
     /// The keys in `rows` for which a responding replica has an older record, or none.
     pub stale: BTreeSet<Key>,
+    /// The work that dead rows have caused.
+    pub cost: DeadRowCost,
 }
 
 /// The state of a request to one node.
@@ -152,7 +168,9 @@ pub struct ListQuorum {
     partitions: Vec<PartitionProgress>,
     /// The node and the state of each request, indexed by its ID.
     requests: Vec<(NodeId, RequestState)>,
-    pages: Vec<ListPage>,
+    /// The page of each request that has returned one, by its ID.
+    pages: BTreeMap<usize, ReceivedPage>,
+    cost: DeadRowCost,
     rejections: Vec<(NodeId, ReplicaRejection)>,
     effects: Vec<ListEffect>,
     done: bool,
@@ -175,9 +193,17 @@ impl ListQuorum {
             }
             partitions.push(PartitionProgress { quorum, requests: ReplicaList::new() });
         }
-        let (requests, pages, rejections, effects) = Default::default();
-        let mut list =
-            ListQuorum { setup, partitions, requests, pages, rejections, effects, done: false };
+        let (requests, pages, cost, rejections, effects) = Default::default();
+        let mut list = ListQuorum {
+            setup,
+            partitions,
+            requests,
+            pages,
+            cost,
+            rejections,
+            effects,
+            done: false,
+        };
         if let Some(error) = unavailable {
             list.respond_once(Err(error));
         }
@@ -186,9 +212,14 @@ impl ListQuorum {
     }
 
     /// Handles the page that a node returned for the request `id`.
-    pub fn on_page(&mut self, id: usize, page: ListPage, now: Moment) {
+    pub fn on_page(&mut self, id: usize, reply: ReplicaPage, now: Moment) {
         if self.finish_request(id, RequestState::Succeeded).is_some() {
-            self.pages.push(page);
+            self.cost.dead_rows += u64::from(reply.dead_rows);
+            self.cost.runs += reply.runs.len() as u64;
+            match self.pages.get_mut(&id) {
+                Some(page) => page.add_resolved_rows(reply.page, self.setup.range.direction),
+                None => drop(self.pages.insert(id, ReceivedPage::new(reply))),
+            }
             self.respond_or_contact_replicas(now);
         }
     }
@@ -253,13 +284,7 @@ impl ListQuorum {
             return;
         }
         if self.find_shortfall(|counts| counts.succeeded).is_none() {
-            let succeeded =
-                |progress: &PartitionProgress| progress.count_requests(&self.requests).succeeded;
-            let copies = self.by_partition().map(|quorums| quorums.iter().map(succeeded).sum());
-            let copies: u32 = copies.min().unwrap_or_default();
-            let pages = std::mem::take(&mut self.pages);
-            let merged = merge_pages(self.setup.merge, self.setup.range.direction, pages, copies);
-            return self.respond_once(Ok(merged));
+            return self.resolve_or_respond(now);
         }
         // Stop counting on requests that are older than the hedge delay, so that other replicas are
         // contacted below. These requests stay in flight, and a page that arrives late is still
@@ -284,6 +309,49 @@ impl ListQuorum {
         }
     }
 
+    /// Responds with the merged page, unless some of its keys must be resolved first.
+    fn resolve_or_respond(&mut self, now: Moment) {
+        // A page is unusable while its keys are being resolved, and after that has failed.
+        let is_usable = |id: usize| self.requests[id].1 == RequestState::Succeeded;
+        let pages = self.pages.iter().map(|(id, page)| (*id, page));
+        let pages: Vec<_> = pages.filter(|(id, _)| is_usable(*id)).collect();
+        let Overlaps { unresolved, dead } = find_overlaps(&pages, &self.setup);
+        if !unresolved.is_empty() {
+            for (id, keys) in unresolved {
+                self.request_keys(id, keys, now);
+            }
+            return;
+        }
+        let succeeded =
+            |progress: &PartitionProgress| progress.count_requests(&self.requests).succeeded;
+        let copies = self.by_partition().map(|quorums| quorums.iter().map(succeeded).sum());
+        let copies: u32 = copies.min().unwrap_or_default();
+        let pages = std::mem::take(&mut self.pages).into_iter().filter(|(id, _)| is_usable(*id));
+        let pages = pages.map(|(_, received)| received.page).collect();
+        let mut merged = merge_pages(self.setup.merge, self.setup.range.direction, pages, copies);
+        merged.rows.retain(|(key, _)| !dead.contains(key));
+        merged.stale.retain(|key| !dead.contains(key));
+        merged.cost = self.cost;
+        self.respond_once(Ok(merged));
+    }
+
+    /// Sends the request `id` again, for the rows of `keys` that the node's runs omit.
+    fn request_keys(&mut self, id: usize, keys: Vec<Key>, now: Moment) {
+        let Some(page) = self.pages.get_mut(&id) else { return };
+        let keys = page.start_resolving(keys, &self.setup);
+        self.cost.resolved_keys += keys.len() as u64;
+        let partitions: BTreeSet<_> = keys.iter().map(|(partition, _)| *partition).collect();
+        let (node, state) = &mut self.requests[id];
+        *state = RequestState::Timely(now);
+        self.effects.push(ListEffect::SendRequest(PageRequest {
+            id,
+            node: *node,
+            partitions: partitions.into_iter().collect(),
+            range: self.setup.range.clone(),
+            mode: ListMode::Keys(keys),
+        }));
+    }
+
     /// Contacts enough additional replicas of each partition that the pages received, plus the
     /// requests that are still within the hedge delay, add up to R. Each node gets one request.
     fn contact_missing_replicas(&mut self, now: Moment) {
@@ -306,7 +374,14 @@ impl ListQuorum {
                 self.partitions[index].requests.push(id);
                 partitions.push(self.partitions[index].quorum.partition);
             }
-            self.effects.push(ListEffect::SendRequest(PageRequest { id, node, partitions, range }));
+            let mode = self.setup.mode.clone();
+            self.effects.push(ListEffect::SendRequest(PageRequest {
+                id,
+                node,
+                partitions,
+                range,
+                mode,
+            }));
         }
     }
 
@@ -380,7 +455,7 @@ fn merge_pages(
     let stale = newest.iter().filter(is_stale).map(|(key, _)| key.clone()).collect();
     let rows =
         direction.iterate(newest.into_iter()).map(|(key, (record, _))| (key, record)).collect();
-    MergedPage { rows, complete_up_to, stale }
+    MergedPage { rows, complete_up_to, stale, cost: DeadRowCost::default() }
 }
 
 /// Returns the key up to which all pages are complete.

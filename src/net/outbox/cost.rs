@@ -1,6 +1,6 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
-use coterie_core::listing::ListRange;
+use coterie_core::listing::{KeyRange, ListMode, ListRange, ReplicaPage};
 use coterie_core::message::{
     BroadcastOperation, GroupRequest, GroupResponse, ListPage, Message, RecordOrVersion, TreeQuery,
     TreeResult,
@@ -41,9 +41,11 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::TreeRequest(request) => estimated_tree_query_bytes(&request.query),
         Message::TreeReply(reply) => reply.outcome.as_ref().map_or(0, estimated_tree_result_bytes),
         Message::List(list) => {
-            size_of_val(&list.partitions[..]) + estimated_list_range_bytes(&list.range)
+            size_of_val(&list.partitions[..])
+                + estimated_list_range_bytes(&list.range)
+                + estimated_list_mode_bytes(&list.mode)
         }
-        Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_list_page_bytes),
+        Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_replica_page_bytes),
         Message::Group(group) => match &group.message.body {
             Body::Append(append) => append.entries.iter().map(Entry::size_bytes).sum(),
             _ => 0,
@@ -103,7 +105,23 @@ fn estimated_rows_bytes(rows: &[(Key, Record)]) -> usize {
 }
 
 fn estimated_list_range_bytes(range: &ListRange) -> usize {
-    range.keys.start.0.len() + range.keys.end.as_ref().map_or(0, |end| end.0.len())
+    estimated_bounds_bytes(&range.keys)
+}
+
+fn estimated_bounds_bytes(keys: &KeyRange) -> usize {
+    keys.start.0.len() + keys.end.as_ref().map_or(0, |end| end.0.len())
+}
+
+fn estimated_list_mode_bytes(mode: &ListMode) -> usize {
+    match mode {
+        ListMode::AllRows | ListMode::SkipRuns { .. } => 0,
+        ListMode::Keys(keys) => keys.iter().map(|key| size_of_val(key) + key.1.0.len()).sum(),
+    }
+}
+
+fn estimated_replica_page_bytes(reply: &ReplicaPage) -> usize {
+    let runs = reply.runs.iter().map(|run| size_of_val(run) + estimated_bounds_bytes(&run.keys));
+    estimated_list_page_bytes(&reply.page) + runs.sum::<usize>()
 }
 
 fn estimated_list_page_bytes(page: &ListPage) -> usize {

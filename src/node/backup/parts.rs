@@ -25,7 +25,7 @@ use coterie_backup::manifest::{BackupPart, legacy_row_kind};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
-use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::listing::{KeyRange, ListMode, ListRange};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::GroupRequest;
@@ -54,6 +54,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
 use crate::context::env::run_blocking;
+use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
 use crate::raft::client::GroupRoute;
 use crate::raft::copies::KeyspaceCopyHandle;
@@ -273,14 +274,12 @@ impl BackupWorker {
             let range = ListRange { keys, max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
             let page = self.with_retries(|| {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
-                self.coordinator.list(
-                    &self.lists,
-                    keyspace.id,
-                    std::slice::from_ref(&partition),
-                    range.clone(),
-                    &options,
-                    deadline,
-                )
+                let query = PageQuery {
+                    partitions: std::slice::from_ref(&partition),
+                    range: range.clone(),
+                    mode: ListMode::AllRows,
+                };
+                self.coordinator.list(&self.lists, keyspace.id, query, &options, deadline)
             });
             let MergedPage { mut rows, complete_up_to: last_key, .. } = page.await?;
             let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();

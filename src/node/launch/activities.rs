@@ -17,8 +17,8 @@ use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::launch::startup_wait::wait_until_caught_up;
-use crate::quorum::cleanup;
 use crate::quorum::rebalance::Rebalancer;
+use crate::quorum::{cleanup, run_scan};
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
@@ -108,6 +108,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(monitor_disk(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
+    tasks.spawn_until_stop(run_scan::run(Arc::clone(&attached.ownership)));
     if let Some(tracer) = node.local.tracer.clone() {
         tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
     }

@@ -195,6 +195,8 @@ fn sum_reports(overview: &mut Overview) {
             sum.partitions = sum.partitions.saturating_add(keyspace.partitions);
             sum.keys = sum.keys.saturating_add(keyspace.keys);
             sum.data_bytes = sum.data_bytes.saturating_add(keyspace.data_bytes);
+            sum.wide_tag_rows = sum.wide_tag_rows.max(keyspace.wide_tag_rows);
+            sum.dead_rows_per_page = sum.dead_rows_per_page.max(keyspace.dead_rows_per_page);
             load::add_load(sum.load.get_or_insert_default(), keyspace.load.as_ref());
         }
     }

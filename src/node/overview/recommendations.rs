@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coterie_proto::v1::{EngineReport, Finding, Member, Overview};
+use coterie_proto::v1::{EngineReport, Finding, KeyspaceReport, Member, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
@@ -24,7 +24,7 @@ const MIN_SIGNIFICANT_BYTES: u64 = 128 << 20;
 const MIGRATION_REMEDY: &str = "Stop the node and run `coterie engine migrate --to lsm`, one node \
                                 at a time.";
 
-/// Returns the recommendations for the cluster, and at most one for each member.
+/// Returns the recommendations for the cluster and its keyspaces, and at most one for each member.
 pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
     let for_node = |node: &Member| {
         let engine = node.report.as_ref()?.engine.as_ref()?;
@@ -32,7 +32,31 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
         Some(kind.finding(vec![node.name.clone()], text, MIGRATION_REMEDY))
     };
     let for_nodes = overview.nodes.iter().filter_map(for_node);
-    recommend_third_region(&overview.nodes).into_iter().chain(for_nodes).collect()
+    let for_tags = overview.keyspaces.iter().filter_map(recommend_smaller_tags);
+    let for_listings = overview.keyspaces.iter().filter_map(recommend_narrower_listings);
+    let for_cluster = recommend_third_region(&overview.nodes).into_iter();
+    for_cluster.chain(for_nodes).chain(for_tags).chain(for_listings).collect()
+}
+
+/// Reports a wide tag without its name, because the caller may not be allowed to read its keys.
+fn recommend_smaller_tags(keyspace: &KeyspaceReport) -> Option<Finding> {
+    let KeyspaceReport { name, wide_tag_rows: rows, .. } = keyspace;
+    let remedy = "Spread its keys over several tags. `status --verbose` on a replica names it.";
+    (*rows > 0).then(|| {
+        let text = format!("a hash tag in keyspace {name} has {rows} rows, all in one partition");
+        Condition::WideTag.finding(Vec::new(), text, remedy)
+    })
+}
+
+fn recommend_narrower_listings(keyspace: &KeyspaceReport) -> Option<Finding> {
+    let KeyspaceReport { name, dead_rows_per_page: rows, .. } = keyspace;
+    let remedy = "If this persists, start listings after the keys that are known to be deleted.";
+    (*rows > 0).then(|| {
+        let text = format!(
+            "a listing of keyspace {name} read {rows} tombstones and expired values for one page"
+        );
+        Condition::TombstoneScans.finding(Vec::new(), text, remedy)
+    })
 }
 
 /// Recommends a third region if there are exactly two, because one of them then has a majority of
@@ -74,6 +98,21 @@ fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condi
 mod tests {
     use super::*;
     use crate::overview::testing::{aggregate_overview, healthy_cluster_overview, report_mut};
+
+    #[test]
+    fn wide_tags_and_tombstone_scans_do_not_affect_health() {
+        let mut overview = healthy_cluster_overview(3);
+        report_mut(&mut overview.nodes[1]).keyspaces.push(KeyspaceReport {
+            name: "jobs".to_owned(),
+            wide_tag_rows: 2_000_000,
+            dead_rows_per_page: 20_000,
+            ..KeyspaceReport::default()
+        });
+        let overview = aggregate_overview(overview);
+        let kinds: Vec<&str> = overview.recommendations.iter().map(|it| &*it.kind).collect();
+        assert_eq!(kinds, ["wide_tag", "tombstone_scans"]);
+        assert_eq!(overview.health, "ok");
+    }
 
     #[test]
     fn migration_is_recommended_for_large_or_wasteful_sled_nodes() {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
-use coterie_core::listing::ListRange;
+use coterie_core::listing::{ListMode, ListRange, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
-use coterie_core::message::{List, ListPage, ListReply, Message, ReplicaRejection, RequestId};
+use coterie_core::message::{List, ListReply, Message, ReplicaRejection, RequestId};
 use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
@@ -28,6 +28,7 @@ use crate::context::env::run_blocking;
 use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
+use crate::quorum::list_stats::ListStats;
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::topology::{AccessKind, Topology};
 
@@ -49,6 +50,7 @@ pub(crate) struct ListService {
     read_permits: Semaphore,
     queue_permits: Arc<Semaphore>,
     listings: Slots,
+    pub(crate) stats: ListStats,
 }
 
 impl ListService {
@@ -62,6 +64,7 @@ impl ListService {
             read_permits: Semaphore::new(MAX_CONCURRENT_READS),
             queue_permits: Arc::new(Semaphore::new(MAX_PENDING_PAGES)),
             listings: Slots::default(),
+            stats: ListStats::default(),
         }
     }
 
@@ -113,8 +116,8 @@ impl ListService {
         keyspace: KeyspaceId,
         topology: &Topology,
         deadline: Moment,
-    ) -> (usize, Option<Result<ListPage, ReplicaRejection>>) {
-        let PageRequest { id, node, partitions, range } = page;
+    ) -> (usize, Option<Result<ReplicaPage, ReplicaRejection>>) {
+        let PageRequest { id, node, partitions, range, mode } = page;
         let (request, mut call) = self.calls.register_call(node);
         let time_left = deadline.since(self.ownership.env.now());
         let epoch = topology.epoch;
@@ -122,8 +125,17 @@ impl ListService {
             partitions.iter().map(|partition| topology.agreed_floor((keyspace, *partition)).at);
         let floor = floors.max().unwrap_or_default();
         let unverified = self.ownership.unverified_sender(epoch);
-        let list =
-            List { request, keyspace, partitions, range, epoch, time_left, floor, unverified };
+        let list = List {
+            request,
+            keyspace,
+            partitions,
+            range,
+            epoch,
+            time_left,
+            floor,
+            unverified,
+            mode,
+        };
         let sent = if node == self.ownership.local_id {
             self.serve_page_request(node, list);
             Ok(())
@@ -157,7 +169,7 @@ impl ListService {
     }
 
     /// Reads a page from the local replica.
-    async fn read_page(&self, list: List) -> Result<ListPage, ReplicaRejection> {
+    async fn read_page(&self, list: List) -> Result<ReplicaPage, ReplicaRejection> {
         let deadline = self.ownership.env.now() + list.time_left;
         let permit = self.read_permits.acquire().await.map_err(|_| ReplicaRejection::NotServing)?;
         // The request may have expired while it was queued.
@@ -180,7 +192,7 @@ impl ListService {
         &self,
         to: NodeId,
         request: RequestId,
-        outcome: Result<ListPage, ReplicaRejection>,
+        outcome: Result<ReplicaPage, ReplicaRejection>,
     ) {
         let reply = Message::ListReply(ListReply { request, outcome });
         match to == self.ownership.local_id {
@@ -202,17 +214,24 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 /// the key is read again to trigger read repair.
 const MAX_REPAIR_READS: usize = 32;
 
+/// The rows that [`Coordinator::list`] reads.
+pub(crate) struct PageQuery<'p> {
+    pub(crate) partitions: &'p [PartitionId],
+    pub(crate) range: ListRange,
+    pub(crate) mode: ListMode,
+}
+
 impl Coordinator {
-    /// Lists one page of the merged rows of `partitions` at a read quorum, including tombstones.
+    /// Lists one page of merged rows at a read quorum, including the tombstones outside of runs.
     pub(crate) async fn list(
         &self,
         lists: &Arc<ListService>,
         keyspace: KeyspaceId,
-        partitions: &[PartitionId],
-        range: ListRange,
+        query: PageQuery<'_>,
         options: &RequestOptions,
         deadline: Moment,
     ) -> Result<MergedPage, RequestError> {
+        let PageQuery { partitions, range, mode } = query;
         let started = self.ownership.env.now();
         loop {
             let topology = self.ownership.topology.load();
@@ -238,8 +257,15 @@ impl Coordinator {
             let unavailable = unavailable.map(|quorum| quorum.partition);
             let hedge_after = self.order_list_replicas(&mut quorums);
             let merge = keyspace.merge_strategy();
-            let range = range.clone();
-            let setup = ListParams { partitions: quorums, range, merge, hedge_after, deadline };
+            let setup = ListParams {
+                partitions: quorums,
+                range: range.clone(),
+                mode: mode.clone(),
+                partitioning: topology.ring.partitioning(),
+                merge,
+                hedge_after,
+                deadline,
+            };
             let epoch = topology.epoch;
             let error = match lists.read_quorum_page(setup, keyspace, &topology).await {
                 Ok(merged) => return Ok(merged),

@@ -4,7 +4,8 @@
 //! * Repair: [`hints`] and [`anti_entropy`] deliver the writes that a replica has missed.
 //! * Moving partitions: [`transfers`] and [`refill`] receive them by [`copying`] the rows that
 //!   [`scans`] serves. [`rebalance`] drives the moves, and [`cleanup`] drops the old copies.
-//! * [`tombstone_gc`] removes the tombstones that all owners have received.
+//! * [`tombstone_gc`] removes the tombstones that all owners have received. Until then, listings
+//!   skip the runs that [`run_scan`] finds.
 //!
 //! # The coordinator
 //!
@@ -26,12 +27,14 @@ mod crdt_write;
 pub(crate) mod deadlines;
 mod expire;
 pub(crate) mod hints;
+pub(crate) mod list_stats;
 pub(crate) mod lists;
 mod old_rows;
 mod read;
 pub(crate) mod rebalance;
 pub(crate) mod refill;
 pub(crate) mod rule;
+pub(crate) mod run_scan;
 pub(crate) mod scans;
 pub(crate) mod tombstone_gc;
 pub(crate) mod transfers;

@@ -7,6 +7,8 @@
 //! are evenly distributed, so each partition that the round has not reached yet is assumed to have
 //! grown as much as the average partition that it has counted.
 //!
+//! The same scan finds the hash tags that have very many rows.
+//!
 //! The task uses at most about 1% of a core, and is mostly idle when there are no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +26,7 @@ use tokio::sync::OnceCell;
 
 use crate::context::env::run_blocking;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::wide_tags::{TagSize, TagSketch};
 use crate::topology::Topology;
 
 /// The number of bytes that the size estimator reads in one burst of scanning (a slice) before it
@@ -80,6 +83,10 @@ struct PartitionCounts {
     /// The position at which counting resumes: the partition being counted, the last key that was
     /// counted, and the partition's size up to that key.
     cursor: Option<(KeyspacePartition, Key, DataSize)>,
+    /// The tags of the rows before `cursor` in its partition.
+    cursor_tags: TagSketch,
+    /// The widest tag of each partition that had a wide tag when it was last counted.
+    wide_tags: BTreeMap<KeyspacePartition, TagSize>,
 }
 
 /// The size of one partition in the previous and the current counting pass.
@@ -189,6 +196,13 @@ impl SizeEstimator {
         sizes
     }
 
+    /// Returns the hash tag with the most rows in `keyspace` on this node, if it has very many.
+    pub(crate) fn wide_tag(&self, keyspace: KeyspaceId) -> Option<TagSize> {
+        let counts = self.counts.lock();
+        let tags = counts.wide_tags.iter().filter(|(location, _)| location.0 == keyspace);
+        tags.map(|(_, tag)| tag).max_by_key(|tag| tag.rows).cloned()
+    }
+
     /// Reports the progress of the background task that measures partition sizes.
     pub(crate) fn activity_status(&self) -> Activity {
         let counts = self.counts.lock();
@@ -209,6 +223,7 @@ impl SizeEstimator {
             pending.map(|(partition_key, _)| *partition_key).collect();
         pending.sort_by_key(|(keyspace, partition)| (*partition, *keyspace));
         let mut cursor = counts.cursor.clone();
+        let mut tags = counts.cursor_tags.clone();
         drop(counts);
         let mut bytes_left = SLICE_BYTES;
         let mut counted = Vec::new();
@@ -218,13 +233,19 @@ impl SizeEstimator {
                 Some((cursor_partition, after, size)) if cursor_partition == partition_key => {
                     (Some(after), size)
                 }
-                _ => (None, DataSize::default()),
+                _ => {
+                    tags = TagSketch::default();
+                    (None, DataSize::default())
+                }
             };
             // Unreadable rows are not counted. Other tasks report the corruption.
             let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES).unwrap_or_default();
             bytes_left = bytes_left.saturating_sub(SCAN_OVERHEAD_BYTES);
             for (key, record) in &page.rows {
                 bytes_left = bytes_left.saturating_sub(cost_bytes(key, record));
+                if !holds_elements(partition_key) {
+                    tags.add_row(key);
+                }
                 if has_live_value(record, partition_key.0.merge_strategy(), now_ms) {
                     size.keys += 1;
                     size.bytes += (key.0.len() + record.value_len()) as u64;
@@ -234,12 +255,20 @@ impl SizeEstimator {
             }
             match page.rows.last().filter(|_| !page.done) {
                 Some((last, _)) => cursor = Some((partition_key, last.clone(), size)),
-                None => counted.extend(pending.next().map(|partition_key| (partition_key, size))),
+                None => {
+                    pending.next();
+                    counted.push((partition_key, size, std::mem::take(&mut tags).into_wide_tag()));
+                }
             }
         }
         let mut counts = self.counts.lock();
         counts.cursor = cursor;
-        for (partition_key, size) in counted {
+        counts.cursor_tags = tags;
+        for (partition_key, size, wide_tag) in counted {
+            match wide_tag {
+                Some(tag) => counts.wide_tags.insert(partition_key, tag),
+                None => counts.wide_tags.remove(&partition_key),
+            };
             counts.by_partition.entry(partition_key).or_default().current = Some(size);
         }
     }
@@ -257,6 +286,7 @@ impl PartitionCounts {
         local_partitions: &BTreeSet<KeyspacePartition>,
     ) -> bool {
         self.by_partition.retain(|partition_key, _| local_partitions.contains(partition_key));
+        self.wide_tags.retain(|partition_key, _| local_partitions.contains(partition_key));
         let is_complete = self.is_pass_complete();
         for partition_key in local_partitions {
             let count = self.by_partition.entry(*partition_key).or_default();

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, Direction, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
+    DEFAULT_LIST_ROWS, Direction, ListMode, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
 use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::stored::ValueKind;
@@ -29,6 +30,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::context::slots::Slot;
 use crate::context::tasks::NodeTasks;
+use crate::quorum::lists::PageQuery;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::audit::DataAccess;
@@ -269,6 +271,7 @@ impl ListingService {
         let mut builder = PageBuilder::new(range, sources.len(), ListedRow::size_bytes);
         let mut pending: VecDeque<usize> = (0..sources.len()).collect();
         let mut page_memory = None;
+        let dead_rows = &AtomicU64::new(0);
         loop {
             let mut reads = FuturesUnordered::new();
             while reads.len() < MAX_CONCURRENT_SHARDS
@@ -278,7 +281,7 @@ impl ListingService {
                 let partitions = sources[source];
                 reads.push(async move {
                     let page = match self.reserve_read_memory(context, &read).await {
-                        Ok(_permit) => self.read_source(context, partitions, read).await,
+                        Ok(_permit) => self.read_source(context, partitions, read, dead_rows).await,
                         Err(error) => Err(error),
                     };
                     (source, page)
@@ -345,12 +348,13 @@ impl ListingService {
     }
 
     /// Reads one page from a set of partitions of a quorum keyspace, or from one shard. The page
-    /// has only the keys that have a value.
+    /// has only the keys that have a value. Adds the dead rows that replicas read to `dead_rows`.
     async fn read_source(
         &self,
         context: &RangeContext<'_>,
         partitions: &[PartitionId],
         mut range: ListRange,
+        dead_rows: &AtomicU64,
     ) -> Result<Page<ListedRow>, RequestError> {
         let Admitted { attached, deadline, .. } = context.admitted;
         let options = context.admitted.options();
@@ -362,10 +366,13 @@ impl ListingService {
         let (rows, reached, kinds, wall_ms) = match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
                 let lists = &attached.lists;
-                let merged = attached
-                    .coordinator
-                    .list(lists, *keyspace, partitions, range, options, deadline)
-                    .await?;
+                let mode = ListMode::SkipRuns { now_ms: self.local.clock.expiry_check_ms() };
+                let query = PageQuery { partitions, range, mode };
+                let merged =
+                    attached.coordinator.list(lists, *keyspace, query, options, deadline).await?;
+                let cost = merged.cost;
+                let earlier = dead_rows.fetch_add(cost.dead_rows, Ordering::Relaxed);
+                lists.stats.record(*keyspace, cost, earlier + cost.dead_rows, self.local.env.now());
                 self.repair_stale_keys(context, *keyspace, merged.stale);
                 let wall_ms = self.local.clock.expiry_check_ms();
                 (merged.rows, merged.complete_up_to, BTreeMap::new(), wall_ms)

@@ -23,12 +23,12 @@ use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
-use coterie_core::types::{KeyspaceId, NodeId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId};
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;
 use coterie_proto::v1::{
     CheckStopRequest, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview,
-    OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck,
+    OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck, WideTag,
 };
 use coterie_proto::{KeyFields, select_key};
 use futures_util::FutureExt;
@@ -162,6 +162,7 @@ impl ReportService {
         report.quorums = attached.map(|attached| quorums::status_availability(self, attached));
         report.activities = activities::activity_statuses(self, attached);
         report.hot_keys = self.hot_keys();
+        report.wide_tags = self.wide_tags(|_, _| true);
         let mut warnings = warnings::fault_warnings(self, attached, report.quorums.as_ref());
         warnings.append(&mut report.warnings);
         report.warnings = warnings;
@@ -169,7 +170,8 @@ impl ReportService {
         report
     }
 
-    /// Like [`ReportService::status`], but includes only the hot keys that the caller may read.
+    /// Like [`ReportService::status`], but includes only the hot keys and wide tags that the caller
+    /// may read.
     pub fn status_for_caller(&self, caller: Option<&Caller>) -> NodeReport {
         let mut status = self.status();
         status.hot_keys.retain(|hot| {
@@ -182,6 +184,11 @@ impl ReportService {
                     RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
                 self.sources.access.authorize(caller, required).is_ok()
             })
+        });
+        status.wide_tags = self.wide_tags(|keyspace, key| {
+            let prefix = key.as_bytes();
+            let required = RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
+            self.sources.access.authorize(caller, required).is_ok()
         });
         status
     }
@@ -363,6 +370,11 @@ impl ReportService {
     fn keyspace_reports(&self) -> Vec<KeyspaceReport> {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let sizes = self.sizes.sizes_by_keyspace();
+        let now = self.local.env.now();
+        let list_stats = self.cluster.attached().map(|attached| &attached.lists.stats);
+        if let Some(stats) = list_stats {
+            stats.retain(|keyspace| state.keyspace(keyspace).is_some());
+        }
         let samples = self.samples.lock();
         let history = &samples.history;
         let reports = state.keyspaces().map(|keyspace| {
@@ -380,10 +392,27 @@ impl ReportService {
                 partitions,
                 keys: size.keys,
                 data_bytes: size.bytes,
+                wide_tag_rows: self.sizes.wide_tag(keyspace.id).map_or(0, |tag| tag.rows),
+                dead_rows_per_page: list_stats
+                    .map_or(0, |stats| stats.heavy_page_dead_rows(keyspace.id, now)),
                 load: Some(history.by_keyspace.get(&keyspace.name).cloned().unwrap_or_default()),
             }
         });
         reports.collect()
+    }
+
+    /// Returns the wide tags on this node whose first key `is_visible` accepts.
+    fn wide_tags(&self, is_visible: impl Fn(KeyspaceId, &Key) -> bool) -> Vec<WideTag> {
+        let Some(state) = self.cluster.system_state() else { return Vec::new() };
+        let tags = state.keyspaces().filter_map(|keyspace| {
+            let size = self.sizes.wide_tag(keyspace.id)?;
+            is_visible(keyspace.id, &size.key).then(|| WideTag {
+                keyspace: keyspace.name.clone(),
+                tag: size.tag().escape_ascii().to_string(),
+                rows: size.rows,
+            })
+        });
+        tags.collect()
     }
 
     /// Returns the most frequently requested keys on this node, with their request rates.

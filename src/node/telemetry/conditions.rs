@@ -124,6 +124,10 @@ conditions! {
     SledExceedsCache = "sled_exceeds_cache",
     /// Recommendation: a node's sled files are mostly unused space.
     SledGarbage = "sled_garbage",
+    /// Recommendation: a hash tag has very many rows.
+    WideTag = "wide_tag",
+    /// Recommendation: listings read very many tombstones and expired values.
+    TombstoneScans = "tombstone_scans",
 }
 
 impl Condition {

@@ -270,6 +270,7 @@ impl Store {
             let is_superseded = unflushed.is_some_and(|newer| newer.row_version() > record.row_version());
             if !should_remove && !is_superseded {
                 schedule.track_row(location, &record);
+                self.runs.track_stored_row(location, key, &record);
             }
             should_remove
         };

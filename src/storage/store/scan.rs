@@ -7,6 +7,8 @@
 //! If a row is corrupt in the engine, its key is reported even if a memtable has a record for it,
 //! because that record may be older than the corrupt one.
 
+mod runs;
+
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -129,8 +131,16 @@ impl Store {
     ) -> MergeIter<'_> {
         let batch_rows = INITIAL_BATCH_ROWS;
         let batch = IntoIter::default();
-        let is_last = false;
-        MergeIter { store: self, location, batch_rows, batch, keys, direction, is_last }
+        MergeIter {
+            store: self,
+            location,
+            batch_rows,
+            batch,
+            keys,
+            direction,
+            is_last: false,
+            hides_reaped: true,
+        }
     }
 }
 
@@ -145,6 +155,8 @@ struct MergeIter<'s> {
     direction: Direction,
     /// Whether the current batch is the last one.
     is_last: bool,
+    /// Whether to omit the rows that are old enough to be purged.
+    hides_reaped: bool,
 }
 
 /// The result of merging the records for one key from the memtables and the engine.
@@ -232,7 +244,7 @@ impl MergeIter<'_> {
         let floor = store.reap_floor(location);
         let reached = direction.first_of(batch_ends);
         merged.retain_mut(|(key, entry)| {
-            entry.record.take_if(|record| floor.can_purge_record(record));
+            entry.record.take_if(|record| self.hides_reaped && floor.can_purge_record(record));
             let is_complete = direction.is_within(key, reached.as_ref());
             is_complete && (entry.record.is_some() || entry.corruption.is_some())
         });

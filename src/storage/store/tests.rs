@@ -4,6 +4,7 @@ mod corruption;
 mod dropping;
 mod list;
 mod probe;
+mod runs;
 mod trees;
 
 use std::collections::BTreeMap;

@@ -2,12 +2,14 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
+use crate::listing::{KeyRange, SkippedRun};
 use crate::planted::PlantedBug;
 use crate::quorum::has_rejection;
 use crate::types::{Incarnation, Timestamp, Version};
 use crate::version::lww::supersedes;
 
 const DEADLINE: Moment = Moment(1_000_000);
+const SKIP_RUNS: ListMode = ListMode::SkipRuns { now_ms: 0 };
 
 /// Returns a record with this timestamp. It is a tombstone if the timestamp is a multiple of 3.
 fn record_at_timestamp(timestamp: u64) -> Record {
@@ -62,7 +64,11 @@ fn merged_page_ends_at_last_key_covered_by_all_pages() {
         let actual = merge_forward(pages.iter().map(|text| parse_page(text)).collect());
         let ListPage { rows, reached: complete_up_to } = parse_page(merged);
         let stale = stale.split_whitespace().map(Key::from).collect();
-        assert_eq!(actual, MergedPage { rows, complete_up_to, stale }, "{pages:?}");
+        assert_eq!(
+            actual,
+            MergedPage { rows, complete_up_to, stale, ..MergedPage::default() },
+            "{pages:?}"
+        );
     }
 }
 
@@ -83,6 +89,8 @@ fn list_params(reachable: &[bool], required: u32) -> ListParams {
     ListParams {
         partitions: vec![PartitionQuorum { partition: PartitionId(0), primaries, required }],
         range: page_range(),
+        mode: SKIP_RUNS,
+        partitioning: Partitioning::new(1).expect("a power of two"),
         merge: MergeStrategy::Lww,
         hedge_after: Some(Duration::from_millis(10)),
         deadline: DEADLINE,
@@ -101,7 +109,13 @@ fn page_range() -> ListRange {
 fn send_request_effect(node: u64) -> ListEffect {
     let id = node as usize - 1;
     let partitions = vec![PartitionId(0)];
-    ListEffect::SendRequest(PageRequest { id, node: NodeId(node), partitions, range: page_range() })
+    ListEffect::SendRequest(PageRequest {
+        id,
+        node: NodeId(node),
+        partitions,
+        range: page_range(),
+        mode: SKIP_RUNS,
+    })
 }
 
 #[test]
@@ -131,12 +145,12 @@ fn each_node_gets_one_request_for_all_of_its_partitions() {
     list.on_request_lost(1, Moment(1));
     assert_eq!(requests(&mut list), [(3, vec![0], 39), (4, vec![1], 39)]);
     for (id, page) in [(0, "a1 b1 c1"), (2, "c1 d1"), (3, "d1"), (4, "a1")] {
-        list.on_page(id, parse_page(page), Moment(2));
+        list.on_page(id, parse_page(page).into(), Moment(2));
         assert_eq!(requests(&mut list), []);
     }
-    list.on_page(5, parse_page(""), Moment(2));
+    list.on_page(5, parse_page("").into(), Moment(2));
     let rows = parse_page("a1 b1 c1 d1").rows;
-    let merged = MergedPage { rows, complete_up_to: None, stale: [Key::from("b")].into() };
+    let merged = MergedPage { rows, stale: [Key::from("b")].into(), ..MergedPage::default() };
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
 }
 
@@ -144,11 +158,11 @@ fn each_node_gets_one_request_for_all_of_its_partitions() {
 fn listing_contacts_only_required_replicas() {
     let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
     assert_eq!(drain_effects(&mut list), [send_request_effect(1), send_request_effect(2)]);
-    list.on_page(0, parse_page("a1"), Moment(1));
-    list.on_page(0, parse_page("a2"), Moment(1));
-    list.on_page(2, parse_page("a2"), Moment(1));
+    list.on_page(0, parse_page("a1").into(), Moment(1));
+    list.on_page(0, parse_page("a2").into(), Moment(1));
+    list.on_page(2, parse_page("a2").into(), Moment(1));
     assert_eq!(drain_effects(&mut list), [], "duplicate and unsolicited pages must be ignored");
-    list.on_page(1, parse_page("a1"), Moment(2));
+    list.on_page(1, parse_page("a1").into(), Moment(2));
     let merged = MergedPage { rows: parse_page("a1").rows, ..MergedPage::default() };
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
     list.on_tick(DEADLINE);
@@ -164,13 +178,13 @@ fn failed_or_slow_replica_is_replaced() {
     ];
     for event in events {
         let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
-        list.on_page(0, parse_page("a1"), Moment(1));
+        list.on_page(0, parse_page("a1").into(), Moment(1));
         drain_effects(&mut list);
         assert_eq!(list.next_deadline(), Moment(10_000));
         event(&mut list);
         assert_eq!(drain_effects(&mut list), [send_request_effect(3)]);
         assert_eq!(list.next_deadline(), DEADLINE, "no replica is left to hedge to");
-        list.on_page(2, parse_page("b1"), Moment(6));
+        list.on_page(2, parse_page("b1").into(), Moment(6));
         let [ListEffect::Respond(Ok(merged))] = &drain_effects(&mut list)[..] else {
             panic!("expected a successful response")
         };
@@ -181,7 +195,7 @@ fn failed_or_slow_replica_is_replaced() {
 #[test]
 fn slow_replica_triggers_only_one_hedged_request() {
     let mut list = ListQuorum::new(list_params(&[true; 4], 2), Moment(0));
-    list.on_page(0, parse_page("a1"), Moment(1));
+    list.on_page(0, parse_page("a1").into(), Moment(1));
     list.on_tick(Moment(10_000));
     assert_eq!(list.next_deadline(), Moment(20_000), "the third replica gets its own hedge delay");
 }
@@ -208,7 +222,7 @@ fn unreachable_quorum_is_an_error() {
     // The second page does not arrive before the deadline.
     let mut list = ListQuorum::new(list_params(&[true; 2], 2), Moment(0));
     drain_effects(&mut list);
-    list.on_page(1, parse_page(""), Moment(1));
+    list.on_page(1, parse_page("").into(), Moment(1));
     list.on_tick(DEADLINE);
     let timeout = timeout_error(required, 1, outcome);
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Err(timeout))]);
@@ -286,10 +300,85 @@ fn partition_with_quorum_per_region_is_listed_in_full_from_each() {
     let params = ListParams { partitions: vec![quorum(1), quorum(2)], ..list_params(&[], 1) };
     let mut list = ListQuorum::new(params, Moment(0));
     assert_eq!(drain_effects(&mut list), [send_request_effect(1), send_request_effect(2)]);
-    list.on_page(0, parse_page("a1 b2"), Moment(1));
+    list.on_page(0, parse_page("a1 b2").into(), Moment(1));
     assert_eq!(drain_effects(&mut list), []);
-    list.on_page(1, parse_page("a1"), Moment(1));
+    list.on_page(1, parse_page("a1").into(), Moment(1));
     let stale = BTreeSet::from([Key::from("b")]);
-    let merged = MergedPage { rows: parse_page("a1 b2").rows, complete_up_to: None, stale };
+    let merged = MergedPage { rows: parse_page("a1 b2").rows, stale, ..MergedPage::default() };
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
+}
+
+/// Returns a page that also has a run of `partition` from `b` up to `y`.
+fn page_with_run(text: &str, partition: u16) -> ReplicaPage {
+    let keys = KeyRange { start: Key::from("b"), end: Some(Key::from("y")) };
+    let runs = vec![SkippedRun::new(PartitionId(partition), keys)];
+    ReplicaPage { page: parse_page(text), runs, dead_rows: 40 }
+}
+
+/// Returns a listing that is waiting for node 2 to return its rows for `c` and `d`.
+fn listing_that_resolves_keys() -> ListQuorum {
+    let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
+    drain_effects(&mut list);
+    list.on_page(0, parse_page("a1 c1 d1 e3 z1").into(), Moment(1));
+    list.on_page(1, page_with_run("a1 z1", 0), Moment(1));
+    let request = PageRequest {
+        id: 1,
+        node: NodeId(2),
+        partitions: vec![PartitionId(0)],
+        range: page_range(),
+        mode: ListMode::Keys(["c", "d"].map(|key| (PartitionId(0), Key::from(key))).into()),
+    };
+    assert_eq!(drain_effects(&mut list), [ListEffect::SendRequest(request)]);
+    list
+}
+
+fn expect_response(list: &mut ListQuorum) -> MergedPage {
+    match &drain_effects(list)[..] {
+        [ListEffect::Respond(Ok(merged))] => merged.clone(),
+        effects => panic!("expected a successful response: {effects:?}"),
+    }
+}
+
+#[test]
+fn live_rows_inside_a_run_are_merged_with_the_omitted_rows() {
+    let mut list = listing_that_resolves_keys();
+    list.on_page(1, parse_page("c3").into(), Moment(2));
+    let expected = MergedPage {
+        rows: parse_page("a1 c3 d1 z1").rows,
+        complete_up_to: None,
+        stale: ["c", "d"].map(Key::from).into(),
+        cost: DeadRowCost { dead_rows: 40, runs: 1, resolved_keys: 2 },
+    };
+    assert_eq!(expect_response(&mut list), expected);
+}
+
+#[test]
+fn merged_page_ends_where_the_resolved_rows_end() {
+    let mut list = listing_that_resolves_keys();
+    list.on_page(1, parse_page("c3 | c").into(), Moment(2));
+    let merged = expect_response(&mut list);
+    assert_eq!(merged.rows, parse_page("a1 c3").rows);
+    assert_eq!(merged.complete_up_to, Some(Key::from("c")));
+}
+
+#[test]
+fn replica_that_does_not_resolve_its_keys_is_replaced() {
+    let events: [fn(&mut ListQuorum); 2] =
+        [|list| list.on_request_lost(1, Moment(2)), |list| list.on_tick(Moment(10_001))];
+    for event in events {
+        let mut list = listing_that_resolves_keys();
+        event(&mut list);
+        assert_eq!(drain_effects(&mut list), [send_request_effect(3)]);
+        list.on_page(2, parse_page("a1 c3 d3 e3 z1").into(), Moment(10_002));
+        assert_eq!(expect_response(&mut list).rows, parse_page("a1 c3 d3 e3 z1").rows);
+    }
+}
+
+#[test]
+fn run_of_another_partition_needs_no_resolution() {
+    let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
+    drain_effects(&mut list);
+    list.on_page(0, parse_page("c1").into(), Moment(1));
+    list.on_page(1, page_with_run("", 1), Moment(1));
+    assert_eq!(expect_response(&mut list).rows, parse_page("c1").rows);
 }

@@ -4,9 +4,7 @@
 //! tombstones of all earlier elements until they are removed. The cost of a pop would then grow with
 //! the number of pops. The runs are only a cache at the leader, and are not replicated.
 
-use std::collections::BTreeMap;
-
-use crate::listing::{Direction, KeyRange, Page};
+use crate::listing::{Direction, KeyRange, Page, Run, RunSet};
 use crate::shard::procedure::rows::MAX_SCAN_BYTES;
 use crate::types::Key;
 
@@ -22,8 +20,7 @@ const MAX_PAGE_ROWS: usize = 256;
 /// Disjoint ranges of one table that are known to contain no values.
 #[derive(Clone, Debug, Default)]
 pub struct TombstoneRuns {
-    /// The exclusive end of each run, by its first key.
-    runs: BTreeMap<Key, Key>,
+    runs: RunSet,
     /// The start of the run that was evicted last. Evictions proceed round-robin.
     last_evicted: Key,
 }
@@ -87,66 +84,46 @@ impl TombstoneRuns {
 
     /// Records that `key` now has a value. This must be called for every value that is written.
     pub fn on_value_written(&mut self, key: &Key) {
-        let Some((start, end)) = self.runs.range(..=key).next_back() else { return };
-        if key >= end {
-            return;
-        }
-        let before = KeyRange { start: start.clone(), end: Some(key.clone()) };
-        let after = KeyRange { end: Some(end.clone()), ..KeyRange::above(Some(key)) };
-        self.runs.remove(&before.start);
-        self.insert(before, key);
-        self.insert(after, key);
+        self.runs.split(key);
+        self.evict_excess();
     }
 
     /// Removes a run from the end of `unread` that is read first. Returns whether there was one.
     fn skip_run(&self, unread: &mut KeyRange, direction: Direction) -> bool {
-        match (direction, &unread.end) {
-            (Direction::Forward, _) => {
-                let run = self.runs.range(..=&unread.start).next_back();
-                let Some((_, end)) = run.filter(|(_, end)| **end > unread.start) else {
-                    return false;
-                };
-                unread.start = end.clone();
+        match direction {
+            Direction::Forward => {
+                let Some(run) = self.runs.containing(&unread.start) else { return false };
+                unread.start = run.end.clone();
             }
-            (Direction::Reverse, Some(unread_end)) => {
-                let run = self.runs.range(..unread_end).next_back();
-                let Some((start, _)) = run.filter(|(_, end)| *end >= unread_end) else {
-                    return false;
-                };
-                unread.end = Some(start.clone());
+            Direction::Reverse => {
+                let run = unread.end.as_ref().and_then(|end| self.runs.reaching(end));
+                let Some(run) = run else { return false };
+                unread.end = Some(run.start.clone());
             }
-            (Direction::Reverse, None) => return false,
         }
         true
     }
 
-    /// Adds a run, and merges it with those that it touches. A run without an upper bound is cut
-    /// off after `last`.
+    /// Adds a run. A run without an upper bound is cut off after `last`.
     fn insert(&mut self, run: KeyRange, last: &Key) {
-        let KeyRange { mut start, end } = run;
-        let mut end = end.unwrap_or_else(|| KeyRange::above(Some(last)).start);
-        if start >= end {
-            return;
-        }
-        while let Some((other_start, other_end)) = self.runs.range(..=&end).next_back()
-            && *other_end >= start
+        let KeyRange { start, end } = run;
+        let end = end.unwrap_or_else(|| KeyRange::above(Some(last)).start);
+        self.runs.insert(Run { start, end, dead_since_ms: 0 });
+        self.evict_excess();
+    }
+
+    fn evict_excess(&mut self) {
+        while self.runs.len() > MAX_RUNS
+            && let Some(evicted) = self.runs.remove_next(&self.last_evicted)
         {
-            let other_start = other_start.clone();
-            end = end.max(other_end.clone());
-            self.runs.remove(&other_start);
-            start = start.min(other_start);
+            self.last_evicted = evicted.start;
         }
-        if self.runs.len() >= MAX_RUNS {
-            let next = self.runs.range(&self.last_evicted..).chain(&self.runs).next();
-            self.last_evicted = next.map(|(start, _)| start.clone()).unwrap_or_default();
-            self.runs.remove(&self.last_evicted);
-        }
-        self.runs.insert(start, end);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::convert::Infallible;
 
     use proptest::collection::vec;

@@ -1,4 +1,4 @@
-use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::listing::{Direction, KeyRange, ListMode, ListRange, ReplicaPage, SkippedRun};
 use coterie_core::message::{List, ListPage, ListReply};
 
 use super::*;
@@ -26,6 +26,11 @@ pub(super) fn list_page_strategy() -> impl Strategy<Value = ListPage> {
 pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
     (any::<(u64, u32, u16, u32)>(), list_range_strategy()).prop_map(
         |((request, keyspace, partition, time_left_us), range)| {
+            let mode = match request % 3 {
+                0 => ListMode::AllRows,
+                1 => ListMode::SkipRuns { now_ms: request ^ 3 },
+                _ => ListMode::Keys(vec![(PartitionId(partition), range.keys.start.clone())]),
+            };
             Message::List(List {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
@@ -35,13 +40,18 @@ pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
                 time_left: Duration::from_micros(u64::from(time_left_us)),
                 floor: Timestamp(request ^ 2),
                 unverified: unverified_sender(request),
+                mode,
             })
         },
     )
 }
 
 pub(super) fn list_reply_strategy() -> impl Strategy<Value = Message> {
-    let outcome = prop_oneof![3 => list_page_strategy().prop_map(Ok), 1 => rejection_strategy().prop_map(Err)];
+    let run = (any::<u16>(), list_range_strategy())
+        .prop_map(|(partition, range)| SkippedRun::new(PartitionId(partition), range.keys));
+    let page = (list_page_strategy(), prop::collection::vec(run, 0..3), any::<u32>())
+        .prop_map(|(page, runs, dead_rows)| ReplicaPage { page, runs, dead_rows });
+    let outcome = prop_oneof![3 => page.prop_map(Ok), 1 => rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
         Message::ListReply(ListReply { request: RequestId(request), outcome })
     })

@@ -97,12 +97,15 @@ fn refresh_condition_gauge(service: &ReportService) {
 fn refresh_keyspace_size_gauges(service: &ReportService) {
     let keys = &service.local.metrics.keyspace_keys;
     let bytes = &service.local.metrics.keyspace_bytes;
+    let wide_tag_rows = &service.local.metrics.keyspace_wide_tag_rows;
+    wide_tag_rows.clear();
     keys.clear();
     bytes.clear();
     for keyspace in service.keyspace_reports() {
         let labels = [("keyspace", keyspace.name)];
         keys.get_or_create(&labels).set(keyspace.keys);
         bytes.get_or_create(&labels).set(keyspace.data_bytes);
+        wide_tag_rows.get_or_create(&labels).set(keyspace.wide_tag_rows);
     }
     let tombstones = &service.local.metrics.keyspace_tombstones;
     tombstones.clear();
@@ -168,9 +171,25 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
         let seconds = lag.lag_ms as f64 / 1000.0;
         metrics.replication_lag_seconds.get_or_create(&[("region", lag.region)]).set(seconds);
     }
+    refresh_listing_counters(service, attached);
     refresh_backup_gauges(service);
     refresh_hint_gauges(service, attached);
     refresh_peer_gauges(service, attached);
+}
+
+fn refresh_listing_counters(service: &ReportService, attached: &ClusterComponents) {
+    let metrics = &service.local.metrics;
+    metrics.list_dead_rows.clear();
+    metrics.list_runs.clear();
+    metrics.list_resolved_keys.clear();
+    let topology = attached.topology.load();
+    for keyspace in topology.state.keyspaces() {
+        let labels = [("keyspace", keyspace.name.clone())];
+        let total = attached.lists.stats.total(keyspace.id);
+        metrics.list_dead_rows.get_or_create(&labels).inc_by(total.dead_rows);
+        metrics.list_runs.get_or_create(&labels).inc_by(total.runs);
+        metrics.list_resolved_keys.get_or_create(&labels).inc_by(total.resolved_keys);
+    }
 }
 
 fn refresh_backup_gauges(service: &ReportService) {
