@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn record_is_returned_as_fields_and_not_as_data() {
-        let value = Some(encode_fields(&Fields::from([(Bytes::from("n"), FieldValue::Counter(2))])));
+        let value =
+            Some(encode_fields(&Fields::from([(Bytes::from("n"), FieldValue::Counter(2))])));
         let reply = Reply { value, kind: ValueKind::Fields, ..Reply::default() };
         let get = Operation::Get { one: false };
         let result = BatchGetEncoder::encode_reply(&Key::from("k"), &get, reply);

@@ -465,7 +465,8 @@ pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpda
 impl ToProto<v1::OperationResult> for TxnOpResult {
     fn to_proto(self) -> v1::OperationResult {
         let result = self;
-        let ReportedValue { bytes, collection, .. } = ReportedValue::new(result.kind, result.previous);
+        let ReportedValue { bytes, collection, .. } =
+            ReportedValue::new(result.kind, result.previous);
         same_fields!(v1::OperationResult, result => existed count elements,
             value_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
             previous: bytes,

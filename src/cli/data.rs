@@ -569,7 +569,8 @@ async fn update_set(
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&key);
-    let update = update.insert(args.add).remove(args.remove).ttl(args.expiry.ttl.unwrap_or_default());
+    let update =
+        update.insert(args.add).remove(args.remove).ttl(args.expiry.ttl.unwrap_or_default());
     let mut result = update
         .level(level)
         .w(w)

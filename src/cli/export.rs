@@ -67,7 +67,8 @@ impl<'a> Exporter<'a> {
     async fn export_key(&mut self, mut row: Row, mut page: Option<ElementPage>) -> Result<()> {
         for _ in 0..=MAX_RESTARTS {
             if row.collection.is_none() {
-                let value_bytes = row.value.as_deref().map_or(fields_bytes(&row.fields), <[u8]>::len);
+                let value_bytes =
+                    row.value.as_deref().map_or(fields_bytes(&row.fields), <[u8]>::len);
                 return self.print(&row_to_json(&row), row.key_bytes.len() + value_bytes);
             }
             if let Some(first_page) = page {

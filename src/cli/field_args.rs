@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn changes_keep_command_line_order() {
-        let line = "update --remove a --set a=b=c --remove-element t=x --incr n=-2 --add=t=x --set e=";
+        let line =
+            "update --remove a --set a=b=c --remove-element t=x --incr n=-2 --add=t=x --set e=";
         let expected = [
             FieldChange::Remove("a".into()),
             FieldChange::Set("a".into(), "b=c".into()),

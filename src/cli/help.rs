@@ -11,14 +11,8 @@ use clap::builder::StyledStr;
 /// The headings of `coterie --help`, with their commands in display order.
 const HEADINGS: &[(&str, &[&str])] = &[
     ("Run nodes", &["serve", "dev"]),
-    (
-        "Read and write keys",
-        &["put", "get", "exists", "delete", "expire", "scan", "delete-range"],
-    ),
-    (
-        "Records, counters and sets",
-        &["update", "increment", "update-set"],
-    ),
+    ("Read and write keys", &["put", "get", "exists", "delete", "expire", "scan", "delete-range"]),
+    ("Records, counters and sets", &["update", "increment", "update-set"]),
     (
         "Strong keyspaces",
         &["cas", "append", "get-and-set", "transact", "lock", "watch", "elements"],

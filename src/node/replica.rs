@@ -313,7 +313,9 @@ impl LocalNode {
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
         let stored = match (record, want) {
             (None, _) => None,
-            (Some(record), ReadMode::Version) => Some(RecordOrVersion::Version(record.row_version())),
+            (Some(record), ReadMode::Version) => {
+                Some(RecordOrVersion::Version(record.row_version()))
+            }
             (Some(record), ReadMode::Value) => {
                 let tracked = self.admission.values.track_record(record);
                 Some(RecordOrVersion::Record(tracked.map_err(|_| ReplicaRejection::Overloaded)?))

@@ -53,9 +53,13 @@ impl TestDatabase {
     /// # Panics
     /// Panics if the call is aborted.
     pub fn execute(&mut self, units: Vec<Unit>) -> BatchReply {
-        let input =
-            Batch { units, script_limits: Some(self.script_limits), is_audited: self.is_audited, default_ttl_ms: self.default_ttl_ms }
-                .encode();
+        let input = Batch {
+            units,
+            script_limits: Some(self.script_limits),
+            is_audited: self.is_audited,
+            default_ttl_ms: self.default_ttl_ms,
+        }
+        .encode();
         let output = self.shard.transact(|transaction| RedisProcedure.execute(&input, transaction));
         let output = output.expect("the call should not be aborted");
         BatchReply::decode(output.reply).expect("the reply should decode")

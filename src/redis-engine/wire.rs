@@ -149,7 +149,12 @@ mod tests {
         let watched = vec![WatchedKey { key: "k".into(), existed: true, revision: Revision(7) }];
         let transaction = Unit::Transaction { watched, commands: vec![command.clone()] };
         let units = vec![Unit::Command(command), transaction];
-        Batch { units, script_limits: Some(ScriptLimits::default()), is_audited: true, default_ttl_ms: Some(5) }
+        Batch {
+            units,
+            script_limits: Some(ScriptLimits::default()),
+            is_audited: true,
+            default_ttl_ms: Some(5),
+        }
     }
 
     fn example_reply() -> BatchReply {
@@ -186,7 +191,10 @@ mod tests {
     #[test]
     fn borrowed_units_are_encoded_like_a_batch() {
         let batch = example_batch();
-        assert_eq!(Batch::encode_units(&batch.units, batch.script_limits, true, Some(5)), batch.encode());
+        assert_eq!(
+            Batch::encode_units(&batch.units, batch.script_limits, true, Some(5)),
+            batch.encode()
+        );
     }
 
     #[test]

@@ -120,7 +120,10 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
             in_scripts: command.is_allowed_in_scripts(),
             across_shards,
             on_quorum_keyspaces,
-            required_merge: command.quorum.and_then(QuorumOperation::record_feature).map(|_| MergeStrategy::Record),
+            required_merge: command
+                .quorum
+                .and_then(QuorumOperation::record_feature)
+                .map(|_| MergeStrategy::Record),
         }
     })
 }

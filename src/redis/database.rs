@@ -199,7 +199,8 @@ async fn propose_keyspace(node: &Node, name: &str) -> Result<(), RequestError> {
         replication: None,
         limits: Default::default(),
         regions: Default::default(),
-        feed: Default::default(), default_ttl_ms: None,
+        feed: Default::default(),
+        default_ttl_ms: None,
     };
     let timeout = Some(CREATION_TIMEOUT);
     let cluster = node.cluster();

@@ -22,7 +22,9 @@ use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::value::decode_set_elements;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Expiry, MergeStrategy};
-use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
+use coterie_core::version::fields::{
+    FieldAction, FieldOperation, FieldValue, Fields, decode_fields,
+};
 use coterie_node::config::PipelineOrder;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::requests::ResolvedKeyspace;
@@ -122,7 +124,10 @@ fn is_record_keyspace(database: &Database<'_>) -> bool {
 }
 
 /// Rejects a command that needs a record keyspace in any other keyspace.
-fn check_merge_strategy(database: &Database<'_>, command: &KeyCommand<'_>) -> Result<(), RespValue> {
+fn check_merge_strategy(
+    database: &Database<'_>,
+    command: &KeyCommand<'_>,
+) -> Result<(), RespValue> {
     let missing = command.operation.record_feature().filter(|_| !is_record_keyspace(database));
     let Some(feature) = missing else { return Ok(()) };
     let error = not_available(database, feature);
@@ -290,8 +295,11 @@ async fn execute_write(
 fn write_error_reply(write: KeyWrite, error: RequestError) -> RespValue {
     match error {
         RequestError::WrongValue {
-            problem: ValueError::NotAnInteger | ValueError::IsCollection, ..
-        } if write == KeyWrite::IncrementField => RespValue::error("ERR hash value is not an integer"),
+            problem: ValueError::NotAnInteger | ValueError::IsCollection,
+            ..
+        } if write == KeyWrite::IncrementField => {
+            RespValue::error("ERR hash value is not an integer")
+        }
         error => error_reply(error),
     }
 }
@@ -323,7 +331,9 @@ fn build_write(
             let now_ms = now_ms(database);
             build_put(database, StringWrite::parse_setex(arguments, unit, now_ms)?, now_ms)?
         }
-        KeyWrite::Set | KeyWrite::SetPair => Operation::Put { value: to_value(&rest[0]), ttl: None },
+        KeyWrite::Set | KeyWrite::SetPair => {
+            Operation::Put { value: to_value(&rest[0]), ttl: None }
+        }
         KeyWrite::Delete => Operation::Delete,
         KeyWrite::Increment => increment(parse_increment(arguments)?),
         KeyWrite::Decrement => increment(parse_decrement(arguments)?),
@@ -440,17 +450,21 @@ async fn hash_reply(
             // Convert each field once, so that repeating a name does not multiply the memory.
             let mut values = BTreeMap::new();
             let replies = rest.iter().map(|name| {
-                RespValue::bulk_or_null(values.entry(name).or_insert_with(|| value_of(name)).clone())
+                RespValue::bulk_or_null(
+                    values.entry(name).or_insert_with(|| value_of(name)).clone(),
+                )
             });
             RespValue::Array(replies.collect())
         }
         HashRead::Exists => RespValue::count(fields.contains_key(&*rest[0])),
-        HashRead::ValueLength => RespValue::count(value_of(&rest[0]).map_or(0, |value| value.len())),
+        HashRead::ValueLength => {
+            RespValue::count(value_of(&rest[0]).map_or(0, |value| value.len()))
+        }
         HashRead::Count => RespValue::count(fields.len()),
         HashRead::Names => RespValue::Array(fields.keys().cloned().map(RespValue::Bulk).collect()),
-        HashRead::Values => {
-            RespValue::Array(fields.values().map(|value| RespValue::Bulk(value.to_bytes())).collect())
-        }
+        HashRead::Values => RespValue::Array(
+            fields.values().map(|value| RespValue::Bulk(value.to_bytes())).collect(),
+        ),
         HashRead::Entries => {
             let parts = fields.iter().flat_map(|(name, value)| [name.clone(), value.to_bytes()]);
             RespValue::Map(parts.map(RespValue::Bulk).collect())
@@ -473,11 +487,15 @@ fn value_of_kind(current: &Reply, kind: ValueKind) -> Result<Option<&Bytes>, Com
 }
 
 fn set_members(current: &Reply) -> Result<BTreeSet<Bytes>, CommandError> {
-    let Some(array) = value_of_kind(current, ValueKind::InlineSet)? else { return Ok(BTreeSet::new()) };
+    let Some(array) = value_of_kind(current, ValueKind::InlineSet)? else {
+        return Ok(BTreeSet::new());
+    };
     Ok(decode_set_elements(array).map(|member| member.into_owned().into()).collect())
 }
 
 fn hash_fields(current: &Reply) -> Result<Fields, CommandError> {
-    let Some(encoded) = value_of_kind(current, ValueKind::Fields)? else { return Ok(Fields::new()) };
+    let Some(encoded) = value_of_kind(current, ValueKind::Fields)? else {
+        return Ok(Fields::new());
+    };
     decode_fields(encoded.clone()).ok_or_else(|| CommandError::invalid("the record is malformed"))
 }

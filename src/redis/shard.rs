@@ -230,7 +230,12 @@ fn build_call(
     let mut call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard,
-        input: Batch::encode_units(units, script_limits, is_audited, database.layout.default_ttl_ms),
+        input: Batch::encode_units(
+            units,
+            script_limits,
+            is_audited,
+            database.layout.default_ttl_ms,
+        ),
         mode: CallMode::ReadOnly,
         keys: Vec::with_capacity(units.len()),
         operations: 0,

@@ -165,7 +165,8 @@ fn check_records(node: &NodeProcess) {
     run_ok(node, "update ada -k users --set old=1 --add roles=old --incr logins=9 --ttl 1h", "");
     run_ok(node, "put many bare -k users", "");
     let many: Value = (0..600).map(|number| (format!("f{number}"), number)).collect();
-    let ada = json!({ "id": "7", "logins": -2, "photo": { "value_hex": "ff" }, "roles": ["a", "b"] });
+    let ada =
+        json!({ "id": "7", "logins": -2, "photo": { "value_hex": "ff" }, "roles": ["a", "b"] });
     // Counter keyspaces and set keyspaces exported lines like the second and the last.
     let expected = [
         json!({ "key": "ada", "fields": ada }),

@@ -149,7 +149,8 @@ fn check_record_interfaces(node: &NodeProcess) {
 
     grpc.block_on(async {
         let nodes = [node.spec.client_address.to_string()];
-        let client = Client::builder().nodes(nodes).without_discovery().connect().expect("a client");
+        let client =
+            Client::builder().nodes(nodes).without_discovery().connect().expect("a client");
         let hits = client.keyspace("hits");
         let update = hits.update("ada").add_elements("roles", ["b", "c"]);
         let update = update.remove_elements("roles", ["a", "c"]).remove("city");
@@ -209,7 +210,8 @@ fn invalid_updates_are_rejected() {
 
 /// Checks the type rules and the limits of records. A rejected update must change nothing.
 fn check_rejected_field_updates(node: &NodeProcess) {
-    let create = json!([{ "field": "text", "set": "a" }, { "field": "set", "add_elements": ["a"] }]);
+    let create =
+        json!([{ "field": "text", "set": "a" }, { "field": "set", "add_elements": ["a"] }]);
     update_fields(node, "record", &create).expect_status(200);
     let change = json!({ "field": "text", "set": "b" });
     let elements: Vec<String> = (0..10_000).map(|number| number.to_string()).collect();
@@ -257,7 +259,10 @@ fn ttls_work_in_every_kind_of_keyspace() {
         ),
     ];
     for (keyspace, flags, writes) in kinds {
-        run_expecting_success(node, &format!("keyspace create {keyspace} {flags} --default-ttl 5h"));
+        run_expecting_success(
+            node,
+            &format!("keyspace create {keyspace} {flags} --default-ttl 5h"),
+        );
         for (index, write) in writes.iter().enumerate() {
             let check = |command: &str, key: &str, hours: Option<u64>| {
                 let key = format!("{key}{index}");

@@ -28,10 +28,7 @@ fn check_cli_error(
 #[test]
 fn error_messages_state_cause_and_remedy() {
     let mut cluster = Cluster::start_with(3, &["--partitions", "8"]);
-    let keyspaces = [
-        ["orders", "--mode", "strong"],
-        ["carts", "--merge", "siblings"],
-    ];
+    let keyspaces = [["orders", "--mode", "strong"], ["carts", "--merge", "siblings"]];
     for [name, flag, value] in keyspaces {
         let (code, _, error) =
             run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", name, flag, value]);
@@ -70,7 +67,11 @@ fn check_unsupported_operation_errors(node: &NodeProcess) {
     let keyspace = "\"default\" is last-write-wins";
     let cases = [
         ("increment k", "increment requires a record or strong keyspace", "--merge record"),
-        ("update-set k --add a", "set update requires a record or strong keyspace", "--merge record"),
+        (
+            "update-set k --add a",
+            "set update requires a record or strong keyspace",
+            "--merge record",
+        ),
         ("lock k -- true", "a lock requires a strong keyspace", "--mode strong"),
         ("cas k --expect-value a b", "requires a strong keyspace", "--mode strong"),
         ("append k v", "append requires a strong keyspace", "--mode strong"),

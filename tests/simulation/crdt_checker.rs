@@ -51,12 +51,8 @@ pub(crate) fn check_reads<'e, E: CrdtOp>(
         let completed_at = call.completed;
         let span =
             ReadWindow { run, started: started_at, ended: completed_at, receipt: Some(receipt) };
-        let problems = check_read(&ReadCheck {
-            read,
-            span,
-            calls: calls_for_key(key),
-            call: Some(call),
-        });
+        let problems =
+            check_read(&ReadCheck { read, span, calls: calls_for_key(key), call: Some(call) });
         violations.extend(
             problems
                 .into_iter()

@@ -352,7 +352,8 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             replication: None,
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         };
         assert!(
             node.cluster().propose(command).await.is_err(),

@@ -149,7 +149,8 @@ pub(crate) async fn create_quorum_keyspace(
         replication: replication.map(to_replication_options),
         limits: LimitOptions::default(),
         regions,
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
     let created = node.cluster().propose(command.forced_if(true)).await;
@@ -185,7 +186,8 @@ pub(crate) fn alter_command(
         replication,
         limits: LimitOptions::default(),
         regions,
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -334,7 +336,8 @@ mod tests {
                 replication,
                 limits: LimitOptions::default(),
                 regions: RegionOptions::default(),
-                feed: FeedOptions::default(), default_ttl_ms: None,
+                feed: FeedOptions::default(),
+                default_ttl_ms: None,
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
@@ -365,7 +368,8 @@ mod tests {
                     replication,
                     limits,
                     regions: RegionOptions::default(),
-                    feed: FeedOptions::default(), default_ttl_ms: None,
+                    feed: FeedOptions::default(),
+                    default_ttl_ms: None,
                 },
             )
             .await;

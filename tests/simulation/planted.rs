@@ -386,8 +386,10 @@ mod tests {
     #[test]
     fn tampered_read_reply_has_no_record() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-        let found =
-            ReplicaReadResult { record: Some(RecordOrVersion::Version(version.into())), complete: true };
+        let found = ReplicaReadResult {
+            record: Some(RecordOrVersion::Version(version.into())),
+            complete: true,
+        };
         let reply = Message::ReadReply(ReadReply { request: RequestId(1), outcome: Ok(found) });
         let mut rng = SimRng::new(1);
         let emptied = (0..50).any(|_| {

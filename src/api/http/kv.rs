@@ -274,13 +274,15 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
     let ttl = request.query.ttl;
     let operation = match post {
         PostOperation::Increment => {
-            let usage = "must be empty for an increment; pass the amount in the query, such as by=5";
+            let usage =
+                "must be empty for an increment; pass the amount in the query, such as by=5";
             require_empty_body(node, parts, body, usage).await?;
             let by = request.query.increment_by;
             Operation::Increment { by, bounds: request.query.bounds, ttl }
         }
         PostOperation::Expire => {
-            let usage = "must be empty for a TTL change; pass the TTL in the query, such as ttl=30m";
+            let usage =
+                "must be empty for a TTL change; pass the TTL in the query, such as ttl=30m";
             require_empty_body(node, parts, body, usage).await?;
             let missing = || invalid("ttl", "required with op=expire; use ttl=30m or ttl=none");
             Operation::Expire(ttl.ok_or_else(missing)?)

@@ -41,7 +41,16 @@ pub(crate) struct AllowedParams {
 /// The query parameters accepted by a GET or HEAD request for a key.
 pub(crate) const READ_QUERY: AllowedParams = AllowedParams {
     name: "a read",
-    allowed: &["r", "level", "timeout", "context", "one", "consistency", "max_staleness", FIELD_PARAM],
+    allowed: &[
+        "r",
+        "level",
+        "timeout",
+        "context",
+        "one",
+        "consistency",
+        "max_staleness",
+        FIELD_PARAM,
+    ],
 };
 pub(crate) const PUT_QUERY: AllowedParams = AllowedParams {
     name: "a PUT",

@@ -9,8 +9,8 @@ use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow, VersionRank, Write,
-    WriteAck, WriteReply,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow,
+    VersionRank, Write, WriteAck, WriteReply,
 };
 use coterie_core::raft::message::Body;
 use coterie_core::shard::verification::RowCondition;
@@ -18,8 +18,8 @@ use coterie_core::time::clock_skew::ClockReading;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
-    Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaPair,
-    Row, RowVersion, Timestamp, Version,
+    Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
+    Record, ReplicaPair, Row, RowVersion, Timestamp, Version,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult};
@@ -151,7 +151,8 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
         for (index, (low_bits, incarnation)) in dots.into_iter().enumerate() {
             let timestamp = Timestamp((index as u64 + 1) << 32 | u64::from(low_bits));
             let dot = Version { timestamp, incarnation: Incarnation(u64::from(incarnation)) };
-            row = row.with_change(MergeStrategy::Siblings, dot, CrdtChange::Put(Bytes::new()), None);
+            row =
+                row.with_change(MergeStrategy::Siblings, dot, CrdtChange::Put(Bytes::new()), None);
         }
         row.context()
     });
@@ -174,8 +175,11 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
 }
 
 fn crdt_update_reply_strategy() -> impl Strategy<Value = Message> {
-    let result = any::<(bool, u32, i64)>()
-        .prop_map(|(existed, changed, count)| FieldResult { existed, changed, count });
+    let result = any::<(bool, u32, i64)>().prop_map(|(existed, changed, count)| FieldResult {
+        existed,
+        changed,
+        count,
+    });
     let row = (record_strategy(), any::<bool>(), prop::collection::vec(result, 0..3))
         .prop_map(|(record, existed, results)| UpdatedRow { record, existed, results });
     let outcome = prop_oneof![row.prop_map(Ok), rejection_strategy().prop_map(Err)];

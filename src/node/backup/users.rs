@@ -111,7 +111,8 @@ mod tests {
             limits: Default::default(),
             shards: None,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     }
 

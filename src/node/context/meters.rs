@@ -89,7 +89,8 @@ mod tests {
                 replication: None,
                 limits: LimitOptions { operations_per_second, bytes_per_second },
                 regions: RegionOptions::default(),
-                feed: FeedOptions::default(), default_ttl_ms: None,
+                feed: FeedOptions::default(),
+                default_ttl_ms: None,
             }
         }))
     }

@@ -75,13 +75,12 @@ impl Coordinator {
             // the writes named in the context.
             let latest = update.context.as_ref().and_then(Context::latest_timestamp);
             self.verify_context(key_request, latest, update.context.clone()).await?;
-            let (updated, epoch) =
-                match self.apply_on_any_owner(key_request, &update).await? {
-                    Applied::Row(updated, epoch) => (updated, epoch),
-                    Applied::KeyNotFound(receipt) => {
-                        return Ok(Reply { receipt, ..Reply::default() });
-                    }
-                };
+            let (updated, epoch) = match self.apply_on_any_owner(key_request, &update).await? {
+                Applied::Row(updated, epoch) => (updated, epoch),
+                Applied::KeyNotFound(receipt) => {
+                    return Ok(Reply { receipt, ..Reply::default() });
+                }
+            };
             let receipt = self.replicate_update(key_request, &updated, epoch).await?;
             Ok(self.build_write_reply(key_request, operation, updated, receipt))
         })

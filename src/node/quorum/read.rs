@@ -629,13 +629,7 @@ fn build_reply(
         if siblings.len() == 1 {
             siblings.clear();
         }
-        return Reply {
-            value,
-            siblings,
-            kind: kind.into(),
-            receipt,
-            ..Reply::default()
-        };
+        return Reply { value, siblings, kind: kind.into(), receipt, ..Reply::default() };
     }
     let expires_at = record.as_ref().and_then(|record| record.expires_at);
     let unexpired = record.filter(|record| expires_at.is_none() || !record.is_expired(wall_ms()));

@@ -59,7 +59,10 @@ impl ElementService {
         };
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
         let operation = ElementOperation::List { cursor: cursor.transpose()?, limit };
-        match self.call(ElementRequest { key, operation, default_ttl_ms: None }, false, options).await? {
+        match self
+            .call(ElementRequest { key, operation, default_ttl_ms: None }, false, options)
+            .await?
+        {
             ElementReply::Page(page) => Ok(Some(page)),
             _ => Ok(None),
         }
@@ -86,7 +89,8 @@ impl ElementService {
             return Err(RequestError::invalid_field("elements", problem));
         }
         let ElementBatch { collection_type, offset, .. } = batch;
-        let request = ElementRequest { key, operation: ElementOperation::Put(batch), default_ttl_ms: None };
+        let request =
+            ElementRequest { key, operation: ElementOperation::Put(batch), default_ttl_ms: None };
         if self.call(request, applies_default_ttl, options).await? == ElementReply::Written {
             return Ok(());
         }
@@ -119,7 +123,9 @@ impl ElementService {
             options: &options,
             scope: Scope::Key { key, access, input_bytes: input.len(), largest_value_bytes },
         };
-        self.requests.serve(&described, |admitted| execute(admitted, &request, input, applies_default_ttl)).await
+        self.requests
+            .serve(&described, |admitted| execute(admitted, &request, input, applies_default_ttl))
+            .await
     }
 }
 
@@ -142,7 +148,9 @@ async fn execute(
         default_ttl_ms => ElementRequest { default_ttl_ms, ..request.clone() }.encode(),
     };
     let call = ShardCall {
-        group: keyspace.group_for_key(&request.key).expect("invariant: a strong keyspace has shards"),
+        group: keyspace
+            .group_for_key(&request.key)
+            .expect("invariant: a strong keyspace has shards"),
         procedure: ProcedureId::ELEMENTS,
         input,
         permissions: admitted.key_permissions()?,

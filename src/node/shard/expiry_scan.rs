@@ -83,8 +83,15 @@ async fn scan_shard(
         return true;
     };
     let user = UserId::ANONYMOUS;
-    let strong =
-        StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace, user, applies_default_ttl: false };
+    let strong = StrongKeyspaceCoordinator {
+        client,
+        clock,
+        limits: &limits,
+        timeout,
+        keyspace,
+        user,
+        applies_default_ttl: false,
+    };
     let location = group.data_location();
     let mut after = None::<Key>;
     loop {

@@ -43,7 +43,8 @@ pub(crate) fn create_keyspace_command(
         limits,
         shards: None,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -85,7 +86,8 @@ fn old_ring_keeps_its_quorums_if_replicas_per_region_change_with_the_same_total(
         replication: fixtures::replication_options(None, None, Some(5)),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     cluster.apply(alter).unwrap();
     let topology = topology_of(&cluster);
@@ -162,7 +164,8 @@ fn altered_replication_applies_to_the_next_topology() {
             replication,
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     };
     let keyspaces = state_after_commands(vec![
@@ -188,7 +191,8 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
         replication: new_replication_options(5, 2, 4),
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     cluster.apply(alter).unwrap();
     let command =

@@ -168,7 +168,8 @@ mod tests {
             ("ZINCRBY k 1 m", "-1"),
         ];
         for (command, ttl_if_present) in cases {
-            let mut database = TestDatabase { default_ttl_ms: Some(100_000), ..TestDatabase::default() };
+            let mut database =
+                TestDatabase { default_ttl_ms: Some(100_000), ..TestDatabase::default() };
             database.check("SADD set 1", "1");
             database.run(command);
             assert_eq!(render(&database.run("TTL k")), "100", "{command}");

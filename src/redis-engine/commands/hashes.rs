@@ -16,21 +16,30 @@ use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("hdel", -3, Write, KeySpec::FIRST, hdel).quorum_write(KeyWrite::RemoveFields),
-    Command::new("hexists", 3, Read, KeySpec::FIRST, hexists).quorum_read(KeyRead::Hash(HashRead::Exists)),
+    Command::new("hexists", 3, Read, KeySpec::FIRST, hexists)
+        .quorum_read(KeyRead::Hash(HashRead::Exists)),
     Command::new("hget", 3, Read, KeySpec::FIRST, hget).quorum_read(KeyRead::Hash(HashRead::Value)),
-    Command::new("hgetall", 2, Read, KeySpec::FIRST, hgetall).quorum_read(KeyRead::Hash(HashRead::Entries)),
-    Command::new("hincrby", 4, Write, KeySpec::FIRST, hincrby).quorum_write(KeyWrite::IncrementField),
+    Command::new("hgetall", 2, Read, KeySpec::FIRST, hgetall)
+        .quorum_read(KeyRead::Hash(HashRead::Entries)),
+    Command::new("hincrby", 4, Write, KeySpec::FIRST, hincrby)
+        .quorum_write(KeyWrite::IncrementField),
     Command::new("hincrbyfloat", 4, Write, KeySpec::FIRST, hincrbyfloat),
-    Command::new("hkeys", 2, Read, KeySpec::FIRST, hkeys).quorum_read(KeyRead::Hash(HashRead::Names)),
+    Command::new("hkeys", 2, Read, KeySpec::FIRST, hkeys)
+        .quorum_read(KeyRead::Hash(HashRead::Names)),
     Command::new("hlen", 2, Read, KeySpec::FIRST, hlen).quorum_read(KeyRead::Hash(HashRead::Count)),
-    Command::new("hmget", -3, Read, KeySpec::FIRST, hmget).quorum_read(KeyRead::Hash(HashRead::SelectedValues)),
-    Command::new("hmset", -4, Write, KeySpec::FIRST, hmset).quorum_write(KeyWrite::SetFieldsUncounted),
+    Command::new("hmget", -3, Read, KeySpec::FIRST, hmget)
+        .quorum_read(KeyRead::Hash(HashRead::SelectedValues)),
+    Command::new("hmset", -4, Write, KeySpec::FIRST, hmset)
+        .quorum_write(KeyWrite::SetFieldsUncounted),
     Command::new("hrandfield", -2, Read, KeySpec::FIRST, hrandfield),
-    Command::new("hscan", -3, Read, KeySpec::FIRST, hscan).quorum_read(KeyRead::Hash(HashRead::Scan)),
+    Command::new("hscan", -3, Read, KeySpec::FIRST, hscan)
+        .quorum_read(KeyRead::Hash(HashRead::Scan)),
     Command::new("hset", -4, Write, KeySpec::FIRST, hset).quorum_write(KeyWrite::SetFields),
     Command::new("hsetnx", 4, Write, KeySpec::FIRST, hsetnx),
-    Command::new("hstrlen", 3, Read, KeySpec::FIRST, hstrlen).quorum_read(KeyRead::Hash(HashRead::ValueLength)),
-    Command::new("hvals", 2, Read, KeySpec::FIRST, hvals).quorum_read(KeyRead::Hash(HashRead::Values)),
+    Command::new("hstrlen", 3, Read, KeySpec::FIRST, hstrlen)
+        .quorum_read(KeyRead::Hash(HashRead::ValueLength)),
+    Command::new("hvals", 2, Read, KeySpec::FIRST, hvals)
+        .quorum_read(KeyRead::Hash(HashRead::Values)),
 ];
 
 fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Option<Map>, CommandError> {

@@ -267,7 +267,8 @@ impl Store {
             let (unflushed, _) = tables.lookup(location, key);
             let should_remove = can_purge(&record) && unflushed.is_none();
             // A newer row replaces this one at the next flush, and is tracked then.
-            let is_superseded = unflushed.is_some_and(|newer| newer.row_version() > record.row_version());
+            let is_superseded =
+                unflushed.is_some_and(|newer| newer.row_version() > record.row_version());
             if !should_remove && !is_superseded {
                 schedule.track_row(location, &record);
                 self.runs.track_stored_row(location, key, &record);

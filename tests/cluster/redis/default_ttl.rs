@@ -18,9 +18,13 @@ fn strong_keyspace_applies_its_default_ttl_to_every_kind_of_write() {
     let mut client = connect(node, "cache");
     // Returns the TTL of each key in hours, rounded, or 0 if it has none.
     let hours = |keys: &str| -> Vec<i64> {
-        let replies = keys.split(' ').map(|key| connect(node, "cache").pipeline(&format!("TTL {key}")));
+        let replies =
+            keys.split(' ').map(|key| connect(node, "cache").pipeline(&format!("TTL {key}")));
         let seconds = replies.map(|reply| reply.parse::<i64>().expect("a TTL"));
-        seconds.inspect(|ttl| assert_ne!(*ttl, -2, "{keys}")).map(|ttl| (ttl + 1800) / 3600).collect()
+        seconds
+            .inspect(|ttl| assert_ne!(*ttl, -2, "{keys}"))
+            .map(|ttl| (ttl + 1800) / 3600)
+            .collect()
     };
 
     assert_eq!(client.pipeline("MSET a 1 b 2 c 3 d 4; HSET h f v"), "OK; 1");

@@ -39,7 +39,11 @@ fn quorum_keyspaces_serve_records_and_ttls_through_every_node() {
     }
     let check = |keyspace: &str, cases: &[(&str, &str)]| {
         for (node, (commands, replies)) in cluster.nodes.iter().cycle().zip(cases) {
-            assert_eq!(connect(node, keyspace).pipeline(commands), *replies, "{keyspace}: {commands}");
+            assert_eq!(
+                connect(node, keyspace).pipeline(commands),
+                *replies,
+                "{keyspace}: {commands}"
+            );
         }
     };
     check("record", RECORD_CASES);

@@ -81,7 +81,8 @@ async fn alter_regions(cluster: &Cluster, regions: RegionOptions) {
         replication: Default::default(),
         regions,
         limits: Default::default(),
-        feed: Default::default(), default_ttl_ms: None,
+        feed: Default::default(),
+        default_ttl_ms: None,
     };
     node_on(cluster, 0).cluster().propose(command).await.expect("the change is valid");
 }

@@ -236,7 +236,8 @@ fn set_replicas(replicas: &str) -> SystemCommand {
         replication: ReplicationOptions::default(),
         regions: RegionOptions { replicas, ..RegionOptions::default() },
         limits: LimitOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 

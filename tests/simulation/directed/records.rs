@@ -285,7 +285,8 @@ fn siblings_share_the_longest_ttl_until_it_is_changed() {
 /// Starts a cluster whose keyspace has a default TTL of five seconds.
 async fn start_with_default_ttl(merge: MergeStrategy) -> Fixture {
     let fixture = Fixture::start(SPEC, merge).await;
-    let mut alter = alter_command(KEYSPACE, ReplicationOptions::default(), RegionOptions::default());
+    let mut alter =
+        alter_command(KEYSPACE, ReplicationOptions::default(), RegionOptions::default());
     if let SystemCommand::AlterKeyspace { default_ttl_ms, .. } = &mut alter {
         *default_ttl_ms = Some(5_000);
     }

@@ -139,7 +139,8 @@ async fn append_once(cluster: &Cluster, machine: usize, key: &Key, uses_redis: b
     let call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard: group_of(cluster, key).shard,
-        input: Batch { units, script_limits: None, is_audited: false, default_ttl_ms: None }.encode(),
+        input: Batch { units, script_limits: None, is_audited: false, default_ttl_ms: None }
+            .encode(),
         mode: CallMode::Write,
         keys: Vec::new(),
         operations: 1,

@@ -54,7 +54,8 @@ async fn create_keyspace_without_one_node(cluster: &Cluster) -> usize {
         replication: None,
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     retry(cluster, || nodes[leader].cluster().propose(create.clone()))
         .await

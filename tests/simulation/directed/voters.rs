@@ -73,7 +73,8 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
         replication: None,
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()
 }

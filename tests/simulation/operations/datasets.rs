@@ -243,7 +243,8 @@ impl Datasets {
             let record = read_local_record(&session.node, Some(keyspace), key)?;
             let value = match record {
                 Some(record) if merge.is_crdt() => {
-                    let row = CrdtRow::from_record(&record).map_err(|error| format!("{error:?}"))?;
+                    let row =
+                        CrdtRow::from_record(&record).map_err(|error| format!("{error:?}"))?;
                     CrdtContent::from_row(&row, merge, self.cluster.true_wall_ms()).value
                 }
                 record => record.and_then(|record| record.value),

@@ -60,7 +60,8 @@ impl KeyspaceSpec {
             replication: self.factor.map(replication_options),
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     }
 }
@@ -162,7 +163,8 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     for attempt in 0..MAX_ATTEMPTS {
         if propose(&cluster, attempt % cluster.spec.machines, alter.clone()).await {
@@ -181,7 +183,8 @@ pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
         replication: ReplicationOptions::default(),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed, default_ttl_ms: None,
+        feed,
+        default_ttl_ms: None,
     };
     assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");
     let is_known = || {

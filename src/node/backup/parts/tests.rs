@@ -83,7 +83,8 @@ impl BackupFixture {
             limits,
             shards,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         };
         let created =
             self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {

@@ -132,7 +132,8 @@ impl Fixture {
                 limits: Default::default(),
                 shards: Some(shards),
                 regions: Default::default(),
-                feed: Default::default(), default_ttl_ms: None,
+                feed: Default::default(),
+                default_ttl_ms: None,
             };
             node.cluster().propose(command).await.unwrap();
         }

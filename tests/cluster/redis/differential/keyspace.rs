@@ -62,7 +62,8 @@ impl KeyspaceKind {
         let has_distant_time = command.arguments.iter().any(is_distant);
         let needs_strong_keyspace = match name.as_str() {
             "set" => {
-                has_distant_time || STRONG_SET_OPTIONS.iter().any(|option| command.has_argument(option))
+                has_distant_time
+                    || STRONG_SET_OPTIONS.iter().any(|option| command.has_argument(option))
             }
             "expire" | "pexpire" | "expireat" | "pexpireat" => {
                 has_distant_time || command.arguments.len() > 3

@@ -285,9 +285,7 @@ fn merge_over_row_size_limit_is_rejected() {
     let mut replica = CrdtTestReplica::new();
     replica.commit_one(large()).expect("taken");
     let mut others: Vec<CrdtTestReplica> = (0..5).map(|_| CrdtTestReplica::new()).collect();
-    let remote_results = others
-        .iter_mut()
-        .map(|item| item.commit_one(large()));
+    let remote_results = others.iter_mut().map(|item| item.commit_one(large()));
     let remote_records: Vec<Record> = remote_results.map(|item| item.expect("taken")).collect();
     let accepted =
         remote_records.into_iter().map(|item| replica.commit_one(CommitInput::Row(item)));
