@@ -11,7 +11,7 @@ use crate::store::{Store, StoreError};
 /// The weight of consecutive dead rows from which they form a run. See [`weight`].
 const MIN_RUN_WEIGHT: usize = 32;
 
-/// The weight of dead rows after which a page ends. Each of the remaining partitions can add
+/// The weight of dead rows after which a page ends. Each partition can add another
 /// [`MIN_RUN_WEIGHT`], because all of them must be read.
 const MAX_PAGE_WEIGHT: usize = 4096;
 

@@ -68,6 +68,31 @@ fn first_key_after_100_000_deletes_takes_a_few_rows() {
 }
 
 #[test]
+fn pages_of_several_partitions_are_bounded_and_omit_no_live_row() {
+    let partitions = [PartitionId(0), PartitionId(1)];
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let (_engine, store) = store_with_instrumented_engine();
+        let live = [9001, 9002];
+        let row = |number: u32| {
+            let record = record(1, 1, live.contains(&number).then_some("v"));
+            (partitions[number as usize % 2], Row { keyspace: KEYSPACE, key: key(number), record })
+        };
+        publish_rows(&store, 1, &(0..18_000).map(row).collect::<Vec<_>>());
+        let mut unread = Some(KeyRange::default());
+        let mut listed = Vec::new();
+        while let Some(keys) = unread {
+            let range = range(keys, direction, 10);
+            let reply = store.list_skipping_runs(KEYSPACE, &partitions, &range, 0).unwrap();
+            assert!(reply.dead_rows <= 4096 + 2 * 32);
+            let values = reply.page.rows.into_iter().filter(|(_, record)| record.value.is_some());
+            listed.extend(values.map(|(key, _)| key));
+            unread = reply.page.reached.map(|reached| range.keys.after(&reached, direction));
+        }
+        assert_eq!(listed, direction.iterate(live.into_iter()).map(key).collect::<Vec<_>>());
+    }
+}
+
+#[test]
 fn only_32_or_more_dead_rows_form_a_run() {
     for (tombstones, rows, runs) in [(31, 31, 0), (32, 0, 1)] {
         let (_engine, store) = store_with_instrumented_engine();
