@@ -6,6 +6,7 @@
 //! its elements would use too much. The repeated fields are found in the descriptors of the API, so
 //! new methods and fields are covered automatically.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::mem;
@@ -13,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, HttpBody};
+use axum::body::HttpBody;
 use bytes::{Buf, Bytes};
 use coterie_core::kv::RequestError;
 use coterie_net::bodies::LimitedBody;
@@ -21,7 +22,6 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_proto::v1;
-use futures_util::stream::try_unfold;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
@@ -271,34 +271,80 @@ impl CheckedMessage {
 pub(crate) struct MessageReader {
     body: LimitedBody,
     limits: Arc<MessageLimits>,
-    /// Input that has not been added to `message` yet.
-    chunk: Bytes,
-    /// The part of the current message that has been received, including its prefix.
-    message: Vec<u8>,
+    buffer: MessageBuffer,
 }
 
 impl MessageReader {
     pub(crate) fn new(body: LimitedBody, limits: &Arc<MessageLimits>) -> MessageReader {
-        MessageReader { body, limits: Arc::clone(limits), chunk: Bytes::new(), message: Vec::new() }
+        MessageReader { body, limits: Arc::clone(limits), buffer: MessageBuffer::default() }
     }
 
     /// Returns the next message, or `None` at the end of the body. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<CheckedMessage>, Status> {
+        poll_fn(|context| self.poll_message(context)).await
+    }
+
+    fn poll_message(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<CheckedMessage>, Status>> {
         loop {
-            if self.fill_to(PREFIX_BYTES) {
-                let length = check_prefix(&self.message, self.limits.max_encoded_bytes)?;
-                if self.fill_to(PREFIX_BYTES + length) {
-                    let framed = Bytes::from(mem::take(&mut self.message));
-                    let decoded_bytes = self.limits.check_decoded_size(&framed[PREFIX_BYTES..])?;
-                    return Ok(Some(CheckedMessage { framed, decoded_bytes }));
+            if let Some(message) = self.buffer.take_message(&self.limits)? {
+                return Poll::Ready(Ok(Some(message)));
+            }
+            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                Some(frame) => self.buffer.chunk = frame?.into_data().unwrap_or_default(),
+                None if self.buffer.message.is_empty() => return Poll::Ready(Ok(None)),
+                None => {
+                    return Poll::Ready(Err(Status::invalid_argument(
+                        "request body is incomplete",
+                    )));
                 }
             }
-            match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
-                Some(frame) => self.chunk = frame?.into_data().unwrap_or_default(),
-                None if self.message.is_empty() => return Ok(None),
-                None => return Err(Status::invalid_argument("request body is incomplete")),
+        }
+    }
+
+    /// Returns a body that yields each message after checking it and reserving `memory` for its
+    /// decoded elements.
+    pub(crate) fn into_body<M: Borrow<ElementMemory>>(mut self, memory: M) -> CheckedBody<M> {
+        // The decoder copies each message, so none of them keeps the connection's buffer alive.
+        self.buffer.may_share_chunk = true;
+        CheckedBody { reader: self, memory }
+    }
+}
+
+/// The input of a [`MessageReader`] that has not been returned yet.
+#[derive(Default)]
+struct MessageBuffer {
+    /// Input that has not been added to `message` yet.
+    chunk: Bytes,
+    /// The part of the current message that has been received, including its prefix.
+    message: Vec<u8>,
+    /// Whether a message that arrives in one chunk is returned without being copied.
+    may_share_chunk: bool,
+}
+
+impl MessageBuffer {
+    /// Checks and returns the next message, or returns `None` once it has consumed `chunk`.
+    fn take_message(&mut self, limits: &MessageLimits) -> Result<Option<CheckedMessage>, Status> {
+        let Some(framed) = self.take_framed(limits.max_encoded_bytes)? else { return Ok(None) };
+        let decoded_bytes = limits.check_decoded_size(&framed[PREFIX_BYTES..])?;
+        Ok(Some(CheckedMessage { framed, decoded_bytes }))
+    }
+
+    fn take_framed(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Status> {
+        if self.may_share_chunk && self.message.is_empty() && self.chunk.len() >= PREFIX_BYTES {
+            let bytes = PREFIX_BYTES + check_prefix(&self.chunk, max_bytes)?;
+            if bytes <= self.chunk.len() {
+                return Ok(Some(self.chunk.split_to(bytes)));
             }
         }
+        // Allocate nothing until a message starts.
+        if self.chunk.is_empty() || !self.fill_to(PREFIX_BYTES) {
+            return Ok(None);
+        }
+        let bytes = PREFIX_BYTES + check_prefix(&self.message, max_bytes)?;
+        Ok(self.fill_to(bytes).then(|| Bytes::from(mem::take(&mut self.message))))
     }
 
     /// Moves input to the current message until it has `bytes` bytes. Returns whether it does.
@@ -309,34 +355,45 @@ impl MessageReader {
         self.message.extend_from_slice(&available);
         available.len() == missing
     }
+}
 
-    /// Returns a body that yields each message after checking it and reserving `memory` for its
-    /// decoded elements.
-    pub(crate) fn into_body(self, memory: Arc<ElementMemory>) -> Body {
-        Body::from_stream(try_unfold(self, move |mut reader| {
-            let memory = Arc::clone(&memory);
-            async move {
-                let Some(message) = reader.next().await? else { return Ok::<_, Status>(None) };
-                memory.reserve_for(&message)?;
-                Ok(Some((message.framed, reader)))
-            }
+/// A request body that consists of checked messages.
+pub(crate) struct CheckedBody<M> {
+    reader: MessageReader,
+    memory: M,
+}
+
+impl<M: Borrow<ElementMemory> + Unpin> HttpBody for CheckedBody<M> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let message = ready!(self.reader.poll_message(context)).transpose();
+        let memory: &ElementMemory = self.memory.borrow();
+        Poll::Ready(message.map(|message| {
+            let message = message?;
+            memory.reserve_for(&message)?;
+            Ok(Frame::data(message.framed))
         }))
     }
 }
 
 /// The memory reservation for the decoded elements of a request.
 ///
-/// The caller must keep it until the handler has finished. The body cannot be its only owner,
-/// because the body is dropped as soon as the message is decoded.
+/// The body is dropped as soon as the message is decoded. The caller must therefore keep the
+/// reservation until the handler has finished, unless the handler reserves that memory itself.
 pub(crate) struct ElementMemory {
     reservation: Mutex<ByteReservation>,
     max_budget_bytes: usize,
 }
 
 impl ElementMemory {
-    pub(crate) fn new(budget: &Arc<ByteBudget>) -> Arc<ElementMemory> {
+    pub(crate) fn new(budget: &Arc<ByteBudget>) -> ElementMemory {
         let reservation = Mutex::new(budget.new_reservation());
-        Arc::new(ElementMemory { reservation, max_budget_bytes: budget.max_bytes })
+        ElementMemory { reservation, max_budget_bytes: budget.max_bytes }
     }
 
     /// Releases the previous reservation, and reserves memory for the elements of `message`.
@@ -384,6 +441,25 @@ mod tests {
             assert!(limits.check_decoded_size(&b"\x0a\0".repeat(2000)).is_ok(), "{method}");
             let error = limits.check_decoded_size(&b"\x0a\0".repeat(200_000)).unwrap_err();
             assert!(error.message().contains("too many items"), "{method}: {error}");
+        }
+    }
+
+    #[test]
+    fn only_a_message_that_spans_chunks_is_copied() {
+        let limits = limits_of("Kv/Get");
+        let framed = Bytes::from_static(b"\0\0\0\0\x03\x0a\x01k");
+        for split in 0..=framed.len() {
+            let mut buffer = MessageBuffer { may_share_chunk: true, ..MessageBuffer::default() };
+            let chunks = [framed.slice(..split), framed.slice(split..)];
+            let messages = chunks.into_iter().filter_map(|chunk| {
+                buffer.chunk = chunk;
+                buffer.take_message(&limits).unwrap().map(|message| message.framed)
+            });
+            let messages: Vec<Bytes> = messages.collect();
+            assert_eq!(messages, std::slice::from_ref(&framed));
+            let is_whole = split == 0 || split == framed.len();
+            assert_eq!(messages[0].as_ptr() == framed.as_ptr(), is_whole, "{split}");
+            assert_eq!(buffer.message.capacity(), 0);
         }
     }
 

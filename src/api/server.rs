@@ -75,6 +75,9 @@ use crate::messages::{
 use crate::rejections::RequestHead;
 use crate::{audit, auth, batch, http, pipeline, relay};
 
+/// The request path of the unary gRPC method `Get`.
+const GET_PATH: &str = "/coterie.v1.Kv/Get";
+
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
 /// shorter than the ten seconds after which container runtimes kill the process.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(5);
@@ -230,6 +233,7 @@ impl RequestRouter {
         let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
         let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());
         let message_limits = self.message_limits.get(head.uri.path());
+        let is_get = head.uri.path() == GET_PATH;
         let call = |body: Body| match is_kv {
             true => self.kv.clone().call(Request::from_parts(head, body)),
             false => self.route_to_http_router(Request::from_parts(head, body), &limits.budget),
@@ -242,6 +246,12 @@ impl RequestRouter {
         };
         let memory = ElementMemory::new(&limits.budget);
         let reader = MessageReader::new(body, message_limits);
+        if is_get {
+            // The node reserves memory for a read's field names when it admits the request. The
+            // body can therefore own this reservation, which saves two allocations for each get.
+            return call(Body::new(reader.into_body(memory)));
+        }
+        let memory = Arc::new(memory);
         let reply = call(Body::new(reader.into_body(Arc::clone(&memory))));
         Box::pin(async move {
             let _memory = memory;

@@ -33,7 +33,8 @@ pub use replica::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
     ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
     ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery,
-    TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck,
+    WriteReply,
 };
 
 /// A message between two nodes.

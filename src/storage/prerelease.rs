@@ -11,7 +11,7 @@ use crate::hint_log::entry::HINTS_DIR;
 use crate::wal::WAL_DIR;
 
 /// The name and the first bytes of each pre-release file that has a fixed name.
-const FILE_SIGNATURES: [(&str, &[u8]); 8] = [
+const FILE_SIGNATURES: [(&str, &[u8]); 9] = [
     ("identity.json", b"{\"format\":"),
     // In format 1, all strong keyspaces shared one Raft group per partition.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":1,"),
@@ -23,6 +23,8 @@ const FILE_SIGNATURES: [(&str, &[u8]); 8] = [
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":4,"),
     // In format 5, Raft commands and prepared transactions had older encodings.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":5,"),
+    // In format 6, counters and sets had keyspaces of their own, and siblings had no expiry.
+    ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":6,"),
     ("data-keys", b"CoterKEY"),
     // A format byte, and the high bytes of a big-endian LSN. Both engines wrote this file.
     ("engine/checkpoint-mark", b"\x01\0\0"),
@@ -99,7 +101,8 @@ mod tests {
 
     #[test]
     fn any_single_prerelease_file_is_detected() {
-        let cases: [(&str, &[u8]); 10] = [
+        let cases: [(&str, &[u8]); 11] = [
+            ("identity.json", br#"{"magic":"COTR-IDN","format":6,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":5,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":4,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":3,"crc32c":"#),

@@ -165,14 +165,15 @@ fn check_records(node: &NodeProcess) {
     run_ok(node, "update ada -k users --set old=1 --add roles=old --incr logins=9 --ttl 1h", "");
     run_ok(node, "put many bare -k users", "");
     let many: Value = (0..600).map(|number| (format!("f{number}"), number)).collect();
-    let ada =
-        json!({ "id": "7", "logins": -2, "photo": { "value_hex": "ff" }, "roles": ["a", "b"] });
+    // These sets have more elements than `--max-batch-keys`.
+    let roles: Value = (0..1001).map(|number| format!("{number:04}")).collect();
+    let ada = json!({ "id": "7", "logins": -2, "photo": { "value_hex": "ff" }, "roles": roles });
     // Counter keyspaces and set keyspaces exported lines like the second and the last.
     let expected = [
         json!({ "key": "ada", "fields": ada }),
         json!({ "key": "counter", "value": "5" }),
         json!({ "key": "many", "fields": many }),
-        json!({ "key": "set", "value": r#"["x"]"#, "is_set": true }),
+        json!({ "key": "set", "value": roles.to_string(), "is_set": true }),
     ];
     let input = expected.iter().map(Value::to_string).collect::<Vec<_>>().join("\n");
     for _ in 0..2 {

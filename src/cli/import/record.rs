@@ -14,6 +14,9 @@ use coterie_core::types::Key;
 /// the default size limit of a value, which also applies to an update.
 const MAX_UPDATE_BYTES: usize = 256 << 10;
 
+/// Maximum number of elements that one operation adds. It is the default of `--max-batch-keys`.
+const MAX_ELEMENTS: usize = 1000;
+
 /// Replaces a key with a record that has the given fields.
 pub(super) async fn replace_record(
     keyspace: &Keyspace,
@@ -36,7 +39,8 @@ pub(super) async fn replace_record(
             Field::Counter(total) => changes.push(Change::SetCounter(name, *total)),
             Field::Set(elements) => {
                 changes.push(Change::Remove(name));
-                let batches = split_into_batches(elements.iter().cloned(), usize::MAX, String::len);
+                let batches =
+                    split_into_batches(elements.iter().cloned(), MAX_ELEMENTS, String::len);
                 changes.extend(batches.into_iter().map(|batch| Change::AddElements(name, batch)));
             }
         }
@@ -59,7 +63,7 @@ pub(super) async fn add_to_set(
     level: Option<Level>,
     ttl: Ttl,
 ) -> Result<(), ClientError> {
-    let batches = split_into_batches(elements, usize::MAX, String::len);
+    let batches = split_into_batches(elements, MAX_ELEMENTS, String::len);
     for batch in batches {
         keyspace.update_set(key).insert(batch).ttl(ttl).level(level).await?;
     }

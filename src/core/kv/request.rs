@@ -189,9 +189,9 @@ impl Request {
             Operation::Put { .. } | Operation::Delete | Operation::Expire(_) => {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
-            Operation::Increment { .. } | Operation::UpdateSet { .. } | Operation::Update { .. } => {
-                (true, true)
-            }
+            Operation::Increment { .. }
+            | Operation::UpdateSet { .. }
+            | Operation::Update { .. } => (true, true),
             Operation::Transact(_) => (true, !self.operation.is_read_only()),
         }
     }

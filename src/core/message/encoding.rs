@@ -17,8 +17,8 @@ use crate::message::{
     GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
     RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage,
-    VersionRank, Write, WriteAck, WriteReply,
+    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow,
+    VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;

@@ -395,7 +395,9 @@ impl Action {
     pub(crate) fn replaces_key(&self) -> bool {
         matches!(
             self,
-            Action::Put(_) | Action::GetAndSet(_) | Action::CompareAndSet { new_value: Some(_), .. }
+            Action::Put(_)
+                | Action::GetAndSet(_)
+                | Action::CompareAndSet { new_value: Some(_), .. }
         )
     }
 
@@ -471,7 +473,14 @@ impl Command {
     /// Creates a command without a session or a time.
     pub fn new(operation: Operation) -> Command {
         let timestamp = Timestamp(0);
-        Command { timestamp, ttl_start_ms: 0, max_value_bytes: 0, session: None, default_ttl_ms: None, operation }
+        Command {
+            timestamp,
+            ttl_start_ms: 0,
+            max_value_bytes: 0,
+            session: None,
+            default_ttl_ms: None,
+            operation,
+        }
     }
 
     /// Sets the time in an encoded command without decoding it. Returns bytes that are too short to
@@ -572,11 +581,19 @@ fn short_hash(bytes: &[u8]) -> u64 {
 /// optional fields share one byte of flags.
 impl Codec for Command {
     fn write(&self, writer: &mut Writer<'_>) {
-        let Command { timestamp, ttl_start_ms, max_value_bytes, session, default_ttl_ms, operation } = self;
+        let Command {
+            timestamp,
+            ttl_start_ms,
+            max_value_bytes,
+            session,
+            default_ttl_ms,
+            operation,
+        } = self;
         writer.write_fixed(timestamp.0);
         writer.write_fixed(*ttl_start_ms);
         max_value_bytes.write(writer);
-        let flags = session.map_or(0, |_| HAS_SESSION) | default_ttl_ms.map_or(0, |_| HAS_DEFAULT_TTL);
+        let flags =
+            session.map_or(0, |_| HAS_SESSION) | default_ttl_ms.map_or(0, |_| HAS_DEFAULT_TTL);
         writer.write_byte(flags);
         if let Some(session) = session {
             session.write(writer);
@@ -593,9 +610,13 @@ impl Codec for Command {
         let max_value_bytes = Codec::read(reader, "Command.max_value_bytes")?;
         let flags = reader.read_byte("Command.flags")?;
         if flags & !(HAS_SESSION | HAS_DEFAULT_TTL) != 0 {
-            return Err(DecodeError::Invalid { field: "Command.flags", problem: "has unknown bits" });
+            return Err(DecodeError::Invalid {
+                field: "Command.flags",
+                problem: "has unknown bits",
+            });
         }
-        let session = (flags & HAS_SESSION != 0).then(|| SessionTag::read(reader, "Command.session"));
+        let session =
+            (flags & HAS_SESSION != 0).then(|| SessionTag::read(reader, "Command.session"));
         let session = session.transpose()?;
         let default_ttl_ms =
             (flags & HAS_DEFAULT_TTL != 0).then(|| u64::read(reader, "Command.default_ttl_ms"));

@@ -21,7 +21,8 @@ impl Digest {
         bytes.extend_from_slice(key.as_bytes());
         let mut hash = murmur3_64(&bytes);
         if let Some((expiry_version, expiry)) = row.expiry_change() {
-            hash = murmur3_64([hash, expiry_version.0, expiry.0].map(u64::to_be_bytes).as_flattened());
+            hash =
+                murmur3_64([hash, expiry_version.0, expiry.0].map(u64::to_be_bytes).as_flattened());
         }
         self.0 ^= hash;
     }

@@ -1,9 +1,9 @@
 //! Deltas, which describe one update of a record without the rest of its row.
 //!
-//! A row whose clock covers a dot reflects everything that the dot's writer had seen. A replica that
-//! covers the clock from before an update therefore has the owner's previous row, and applying the
-//! delta equals merging the owner's new row. This is the causal delta-merging condition (Almeida,
-//! Shoker and Baquero, "Delta State Replicated Data Types", 2018).
+//! A row whose clock covers a dot reflects everything that the dot's writer had seen. A replica
+//! that covers the clock from before an update therefore has the owner's previous row, and applying
+//! the delta equals merging the owner's new row. This is the causal delta-merging condition
+//! (Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018).
 
 use std::collections::BTreeSet;
 
@@ -74,8 +74,8 @@ impl Delta {
         let kept = row.entries.iter().filter(|entry| !self.removed.contains(&identity(entry)));
         let entries = kept.chain(&self.added).cloned().collect();
         let applied = CrdtRow { clock: with_dot(&row.clock, self.dot), entries, height: 0 };
-        // The owner's row has height 0. A row with more updates must supersede it, even if it has no
-        // later timestamp.
+        // The owner's row has height 0. A row with more updates must supersede it, even if it has
+        // no later timestamp.
         let is_latest = applied.clock.latest_timestamp() == Some(self.dot.timestamp);
         let above_owner = u16::from(is_latest && row.clock != self.base);
         let height = applied.min_height_to_supersede(row).max(above_owner);

@@ -13,8 +13,8 @@
 //!
 //! Invariant: a row whose clock covers a dot contains or has removed all earlier entries of that
 //! writer. This holds because a replica applies updates to its own merged row one at a time, and
-//! becomes a new writer whenever its row may have lost updates of the old one. The clock grows by 24
-//! bytes for each writer, until the row is reaped.
+//! becomes a new writer whenever its row may have lost updates of the old one. The clock grows by
+//! 24 bytes for each writer, until the row is reaped.
 //!
 //! # Counters
 //!
@@ -79,8 +79,8 @@ pub const MAX_RECORD_BYTES: usize = 4 << 20;
 pub const NEVER: Expiry = Expiry(u64::MAX);
 
 /// The number of bits of the content hash in a row's `Version`. Such a row has no single writer, so
-/// the version's 64-bit `incarnation` field is reused: the low bits hold the hash, and the remaining
-/// high bits hold the row's `height` tie-breaker.
+/// the version's 64-bit `incarnation` field is reused: the low bits hold the hash, and the
+/// remaining high bits hold the row's `height` tie-breaker.
 const DIGEST_BITS: u32 = 48;
 
 /// The identity under which a replica updates one row.
@@ -118,10 +118,16 @@ pub(super) enum Payload {
     Value(Bytes),
     Element(Bytes),
     /// The sum of the writer's increments since the timestamp `run`.
-    Subtotal { run: Timestamp, sum: i64 },
+    Subtotal {
+        run: Timestamp,
+        sum: i64,
+    },
     Offset(Offset),
     /// Always belongs to the bare field, but applies to all fields.
-    Expiry { since: Timestamp, at: Expiry },
+    Expiry {
+        since: Timestamp,
+        at: Expiry,
+    },
 }
 
 /// The removed part of a run of subtotals.
@@ -170,6 +176,11 @@ impl VersionVector {
 
     pub(super) fn latest_timestamp(&self) -> Option<Timestamp> {
         self.0.values().copied().max()
+    }
+
+    /// Returns the latest dot of an incarnation. Its next update continues that dot's writer.
+    pub(super) fn latest_dot_of(&self, incarnation: Incarnation) -> Option<Dot> {
+        self.dots().filter(|dot| dot.writer.incarnation == incarnation).max()
     }
 
     /// Adds a dot, which implies all earlier dots of its writer.
@@ -242,13 +253,13 @@ impl CrdtRow {
     pub fn merged_with(&self, other: &CrdtRow) -> CrdtRow {
         let mut clock = self.clock.clone();
         clock.add_all(&other.clock);
-        let survives = |entry: &&Entry| {
-            !other.clock.covers(entry.dot) || other.entries.contains(*entry)
-        };
+        let survives =
+            |entry: &&Entry| !other.clock.covers(entry.dot) || other.entries.contains(*entry);
         let unseen = other.entries.iter().filter(|entry| !self.clock.covers(entry.dot));
         let entries = self.entries.iter().filter(survives).chain(unseen).cloned().collect();
         let merged = CrdtRow { clock, entries, height: 0 };
-        let height = merged.min_height_to_supersede(self).max(merged.min_height_to_supersede(other));
+        let height =
+            merged.min_height_to_supersede(self).max(merged.min_height_to_supersede(other));
         CrdtRow { height, ..merged }
     }
 
@@ -294,13 +305,14 @@ impl CrdtRow {
 
     /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
     ///
-    /// The record expires with the row's last entry. If the row is empty, the record's expiry is the
-    /// time of the latest update, so it is reaped like any other expired record.
+    /// The record expires with the row's last entry. If the row is empty, the record's expiry is
+    /// the time of the latest update, so it is reaped like any other expired record.
     pub fn to_record(&self) -> Option<Record> {
         self.record_with_encoding(codec::encode_row(self))
     }
 
-    /// Decodes the row from a storage [`Record`]. Names and values are slices of the record's value.
+    /// Decodes the row from a storage [`Record`]. Names and values are slices of the record's
+    /// value.
     ///
     /// # Errors
     ///

@@ -127,7 +127,8 @@ mod tests {
         let expiry = proptest::option::of((0u64..3).prop_map(Expiry));
         let some = (0u64..3, 0u64..3, value, expiry, 0u64..3).prop_map(
             |(timestamp, incarnation, value, expiry, changed)| {
-                record_at(timestamp, incarnation, value).with_changed_expiry(expiry, Timestamp(changed))
+                record_at(timestamp, incarnation, value)
+                    .with_changed_expiry(expiry, Timestamp(changed))
             },
         );
         proptest::option::weighted(0.9, some)

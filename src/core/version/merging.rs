@@ -17,7 +17,7 @@ pub struct MergedRecord {
     pub record: Record,
     /// Whether the merged row has a value, an element or a subtotal that the stored row lacked.
     pub adds_content: bool,
-    /// Whether the incoming row has updates of the local incarnation that the stored row lacked.
+    /// Whether the incoming row has a later update of the local incarnation than the stored row.
     /// The replica must then start a new incarnation, or its next dots could cover other updates
     /// that it has lost.
     pub has_lost_writes: bool,
@@ -65,8 +65,8 @@ pub fn merge_incoming(
     }
     let stored = stored.and_then(|record| CrdtRow::from_record(record).ok()).unwrap_or_default();
     let adds_content = row.content().any(|entry| !stored.clock.covers(entry.dot));
-    let has_lost_writes =
-        row.clock.dots().any(|dot| dot.writer.incarnation == local && !stored.clock.covers(dot));
+    // A writer from before the row was reaped is harmless if a later writer has replaced it.
+    let has_lost_writes = row.clock.latest_dot_of(local) > stored.clock.latest_dot_of(local);
     let merged = stored.merged_with(&row);
     let record = if merged == row { incoming.clone() } else { merged.to_record()? };
     Some(MergedRecord { record, adds_content, has_lost_writes })

@@ -97,10 +97,8 @@ pub enum UpdateError {
     #[error("increment would overflow a signed 64-bit integer")]
     Overflow,
     /// An operation does not apply to the type of its field or record.
-    #[error("operation {operation} does not apply to the type of the stored value")]
+    #[error("operation does not apply to the type of the stored value")]
     WrongType {
-        /// The index of the operation.
-        operation: u16,
         /// How the types differ.
         mismatch: TypeMismatch,
     },

@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn prerelease_peer_is_rejected_even_with_matching_version_number() {
-        for magic in [0, u64::from_be_bytes(*b"COTR-NT4")] {
+        for magic in [0, u64::from_be_bytes(*b"COTR-NT5")] {
             let error = error_for_modified_hello(|hello| hello.magic = magic);
             assert!(error.contains("pre-release") && error.contains("restore from"), "{error}");
         }

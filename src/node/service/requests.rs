@@ -358,6 +358,7 @@ impl RequestService {
         let operations = match scope {
             Scope::KeyValue(request) => match &request.operation {
                 Operation::Update { operations, .. } => operations.len() as u64,
+                Operation::GetFields(names) => names.len() as u64,
                 _ => cost.operations,
             },
             _ => 0,

@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use coterie_core::time::ttl::Ttl;
+use coterie_core::types::level::Level;
 
 use crate::cluster::REAP_AFTER;
 use crate::crdt_checker::{self, ReadCheck};
@@ -130,7 +131,11 @@ impl<'a> RecordRead<'a> {
             return false;
         };
         let run = self.check.span.run;
-        let read_quorum = run.records.read_quorum.min(first.replicas);
+        // At these levels, the read includes only a majority, even if the keyspace's R is greater.
+        let reads_majority =
+            matches!(second.level, Some(Level::LocalOne | Level::LocalQuorum | Level::EachQuorum));
+        let max_replicas = if reads_majority { second.replicas / 2 + 1 } else { first.replicas };
+        let read_quorum = run.records.read_quorum.min(max_replicas);
         // An update at a local level reads only in its region.
         earlier.completed < later.invoked
             && first.region == second.region
@@ -287,6 +292,23 @@ mod tests {
         assert_allowed(&calls, &[("set:b set:c", true), ("set:c", false)]);
         calls[2] = Call { result: CrdtResult::NoResponse, ..call(5, RecordOp::Delete) };
         assert_allowed(&calls, &[("set:a set:b set:c", true), ("", true)]);
+    }
+
+    #[test]
+    fn removal_at_a_local_level_reads_only_a_majority() {
+        let local = |call: Call| {
+            let mut receipt = two_of_three_write_receipt();
+            receipt.level = Some(Level::LocalOne);
+            receipt.required = 1;
+            Call { result: CrdtResult::Changed(receipt), ..call }
+        };
+        let records = RecordHistory {
+            calls: vec![local(change(1, Change::Increment(0))), local(call(3, RecordOp::Delete))],
+            final_reads: vec![(0, Ok(parse_values("counter:0")))],
+            read_quorum: 3,
+            ..RecordHistory::default()
+        };
+        assert!(check(&RecordedRun { records, ..RecordedRun::default() }).is_empty());
     }
 
     #[test]

@@ -151,7 +151,18 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace.
     pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
-        let Keyspace { id, name, mode, shards, replication, regions, limits, feed, default_ttl_ms, .. } = keyspace;
+        let Keyspace {
+            id,
+            name,
+            mode,
+            shards,
+            replication,
+            regions,
+            limits,
+            feed,
+            default_ttl_ms,
+            ..
+        } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
         let replication = ReplicationOptions {
             factor: Some(factor),

@@ -244,7 +244,8 @@ pub fn create_keyspace_command(
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -258,7 +259,8 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         replication: Some(replication_options(Some(factor), None, None)),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -271,7 +273,8 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -282,7 +285,8 @@ pub fn alter_regions_command(name: &str, regions: RegionOptions) -> SystemComman
         replication: ReplicationOptions::default(),
         regions,
         limits: LimitOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 

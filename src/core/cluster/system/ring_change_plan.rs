@@ -259,7 +259,8 @@ mod tests {
             replication: replication_options(factor, None, Some(quorum)),
             regions: RegionOptions::default(),
             limits: Default::default(),
-            feed: Default::default(), default_ttl_ms: None,
+            feed: Default::default(),
+            default_ttl_ms: None,
         }
     }
 

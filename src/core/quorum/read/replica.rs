@@ -190,7 +190,11 @@ impl ReadReplicaState {
 
     /// Returns true if `found` is a duplicate of an earlier version-only response, and so does not
     /// answer the in-flight request for the value.
-    fn is_duplicate_response(&self, found: &ReplicaReadResult, version: Option<RowVersion>) -> bool {
+    fn is_duplicate_response(
+        &self,
+        found: &ReplicaReadResult,
+        version: Option<RowVersion>,
+    ) -> bool {
         self.response != ResponseState::None
             && version == self.version
             && matches!(self.request, RequestState::InFlight { want: ReadMode::Value, .. })

@@ -113,9 +113,8 @@ impl ReadQuorum {
         // The merge of two CRDT records can have a higher version than either input, so update the
         // newest version again.
         self.newest = self.newest.max(Some(merged.row_version()));
-        let reached = |seen: &Context| {
-            CrdtRow::from_record(&merged).is_ok_and(|row| seen.is_seen_by(&row))
-        };
+        let reached =
+            |seen: &Context| CrdtRow::from_record(&merged).is_ok_and(|row| seen.is_seen_by(&row));
         self.setup.seen.take_if(|seen| reached(seen));
         self.record = Some(merged);
     }

@@ -175,7 +175,8 @@ pub struct CollectionHeader {
 impl CollectionHeader {
     /// Creates the header of an empty collection with a new ID and the default expiry.
     pub fn new(collection_type: CollectionType, transaction: &mut ShardTransaction<'_>) -> Self {
-        let header = CollectionHeader::with_id(collection_type, CollectionId::generate(transaction));
+        let header =
+            CollectionHeader::with_id(collection_type, CollectionId::generate(transaction));
         CollectionHeader { expires_at: transaction.default_expiry(), ..header }
     }
 

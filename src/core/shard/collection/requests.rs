@@ -269,7 +269,8 @@ mod tests {
     use crate::shard::procedure::rows::{Table, Value};
 
     fn run(shard: &mut MemoryShard, operation: ElementOperation) -> ElementReply {
-        let input = ElementRequest { key: Key::from("k"), operation, default_ttl_ms: None }.encode();
+        let input =
+            ElementRequest { key: Key::from("k"), operation, default_ttl_ms: None }.encode();
         let reply = shard.transact(|transaction| execute_request(&input, transaction));
         ElementReply::decode(&reply.unwrap()).unwrap()
     }

@@ -102,16 +102,25 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => any::<(u64, u64)>()
             .prop_map(|(holder, at)| Operation::HoldTombstones { holder, above: Revision(at) }),
     ];
-    (any::<[u64; 2]>(), any::<u32>(), proptest::option::of(session), any::<Option<u64>>(), operation).prop_map(
-        |([timestamp, ttl_start_ms], max_value_bytes, session, default_ttl_ms, operation)| Command {
-            timestamp: Timestamp(timestamp),
-            ttl_start_ms,
-            max_value_bytes,
-            session,
-            default_ttl_ms,
-            operation,
-        },
+    (
+        any::<[u64; 2]>(),
+        any::<u32>(),
+        proptest::option::of(session),
+        any::<Option<u64>>(),
+        operation,
     )
+        .prop_map(
+            |([timestamp, ttl_start_ms], max_value_bytes, session, default_ttl_ms, operation)| {
+                Command {
+                    timestamp: Timestamp(timestamp),
+                    ttl_start_ms,
+                    max_value_bytes,
+                    session,
+                    default_ttl_ms,
+                    operation,
+                }
+            },
+        )
 }
 
 proptest! {

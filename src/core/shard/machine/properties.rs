@@ -173,7 +173,7 @@ fn any_commands_from_valid_sessions() -> impl Strategy<Value = Vec<Command>> {
                 timestamp: Timestamp(number * 1000),
                 ttl_start_ms: 0,
                 max_value_bytes: 8,
-            default_ttl_ms: None,
+                default_ttl_ms: None,
                 session: Some(session),
                 operation: Operation::Write(ops.into()),
             }

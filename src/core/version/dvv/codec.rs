@@ -9,8 +9,8 @@
 //!   from that of the previous entry, the dot and the payload
 //!
 //! A dot is the index of its writer in the clock (4 bytes) and a timestamp (8 bytes). Names, values
-//! and elements are prefixed with their length (4 bytes). Writers and entries are sorted and unique.
-//! The decoder accepts no other encoding of a row, so equal rows have equal hashes.
+//! and elements are prefixed with their length (4 bytes). Writers and entries are sorted and
+//! unique. The decoder accepts no other encoding of a row, so equal rows have equal hashes.
 
 use std::collections::BTreeSet;
 
@@ -175,7 +175,9 @@ fn take_payload(bytes: &mut Bytes, tag: u8) -> Result<Payload, CrdtDecodeError> 
     Ok(match tag {
         VALUE_TAG => Payload::Value(take_bytes(bytes)?),
         ELEMENT_TAG => Payload::Element(take_bytes(bytes)?),
-        SUBTOTAL_TAG => Payload::Subtotal { run: take_timestamp(bytes)?, sum: bytes.try_get_i64()? },
+        SUBTOTAL_TAG => {
+            Payload::Subtotal { run: take_timestamp(bytes)?, sum: bytes.try_get_i64()? }
+        }
         OFFSET_TAG | SETTLED_OFFSET_TAG => Payload::Offset(Offset {
             writer: take_writer(bytes)?,
             through: take_timestamp(bytes)?,

@@ -58,9 +58,7 @@ pub(super) fn decode_update(mut bytes: Bytes) -> Result<RowUpdate, CrdtDecodeErr
         PUT_TAG => CrdtChange::Put(take_bytes(&mut bytes)?),
         DELETE_TAG => CrdtChange::Delete,
         FIELDS_TAG => {
-            // An error reports the index of an operation in 16 bits.
             let count = bytes.try_get_u32()?;
-            require(count <= u32::from(u16::MAX))?;
             let operations = (0..count).map(|_| take_operation(&mut bytes));
             CrdtChange::Fields(operations.collect::<Result<_, _>>()?)
         }

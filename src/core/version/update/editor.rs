@@ -17,8 +17,6 @@ pub(super) struct RowEditor<'a> {
     dot: Dot,
     /// What the client has read, if its removals are restricted to that.
     context: Option<&'a Context>,
-    /// The index of the current field operation.
-    operation: u16,
     /// The sizes of the sets that this update has changed, so that each is counted only once.
     set_sizes: BTreeMap<Bytes, usize>,
 }
@@ -34,13 +32,13 @@ impl<'a> RowEditor<'a> {
             row.clock.latest_timestamp() < Some(timestamp),
             "a new dot must be later than every dot in the row"
         );
-        let latest = row.clock.dots().filter(|dot| dot.writer.incarnation == incarnation).max();
+        let latest = row.clock.latest_dot_of(incarnation);
         let writer = latest.map_or(Writer { incarnation, first: timestamp }, |dot| dot.writer);
         plant!(WriterReusedAfterReap, let writer = Writer { first: Timestamp(0), ..writer });
         let dot = Dot { timestamp, writer };
         row.clock.add(dot);
         row.height = 0;
-        RowEditor { row, dot, context, operation: 0, set_sizes: BTreeMap::new() }
+        RowEditor { row, dot, context, set_sizes: BTreeMap::new() }
     }
 
     pub(super) fn row(&self) -> &CrdtRow {
@@ -84,7 +82,6 @@ impl<'a> RowEditor<'a> {
             CrdtChange::Fields(operations) => {
                 for operation in operations {
                     results.push(self.apply_operation(operation)?);
-                    self.operation = self.operation.saturating_add(1);
                 }
             }
             CrdtChange::Expire => {}
@@ -108,8 +105,8 @@ impl<'a> RowEditor<'a> {
     ///
     /// Once the floor has passed an offset, the run's writer has the removal. It may have continued
     /// the run until then, so the offset is only written again, as *settled*. Once the floor has
-    /// passed that entry too, this row has those increments. If it still has no subtotal of the run,
-    /// none can arrive.
+    /// passed that entry too, this row has those increments. If it still has no subtotal of the
+    /// run, none can arrive.
     pub(super) fn prune_offsets(&mut self, floor: Timestamp) {
         let prunable = self.row.entries.iter().filter_map(|entry| {
             let Payload::Offset(offset) = entry.payload else { return None };
@@ -119,7 +116,8 @@ impl<'a> RowEditor<'a> {
             };
             let is_everywhere = entry.dot.timestamp <= floor;
             plant!(OffsetPrunedEarly, let is_everywhere = true);
-            let is_prunable = is_everywhere && !self.row.counter_entries(&entry.field).any(is_in_run);
+            let is_prunable =
+                is_everywhere && !self.row.counter_entries(&entry.field).any(is_in_run);
             is_prunable.then(|| (entry.clone(), offset))
         });
         let prunable: Vec<(Entry, Offset)> = prunable.collect();
@@ -161,12 +159,12 @@ impl<'a> RowEditor<'a> {
     ) -> Result<(), UpdateError> {
         let is_bare = self.visible_payload(&Bytes::new()).is_some();
         if !operation.field.is_empty() {
-            return if is_bare { Err(self.wrong_type(TypeMismatch::NotARecord)) } else { Ok(()) };
+            return if is_bare { Err(wrong_type(TypeMismatch::NotARecord)) } else { Ok(()) };
         }
         let named = self.row.content().filter(|entry| !entry.field.is_empty());
         let named: Vec<Entry> = named.cloned().collect();
         if !is_bare && !named.is_empty() {
-            return Err(self.wrong_type(match operation.action {
+            return Err(wrong_type(match operation.action {
                 FieldAction::AddElements(_) | FieldAction::RemoveElements(_) => {
                     TypeMismatch::NotASet
                 }
@@ -186,12 +184,12 @@ impl<'a> RowEditor<'a> {
 
     fn increment(&mut self, field: &Bytes, by: i64) -> Result<FieldResult, UpdateError> {
         if matches!(self.visible_payload(field), Some(Payload::Element(_))) {
-            return Err(self.wrong_type(TypeMismatch::IsCollection));
+            return Err(wrong_type(TypeMismatch::IsCollection));
         }
         let entries: Vec<&Entry> = self.row.field_entries(field).collect();
         let value = latest_value(&entries);
         let base = value.and_then(value_of).map_or(Some(0), |value| parse_integer(value));
-        let base = base.ok_or(self.wrong_type(TypeMismatch::NotAnInteger))?;
+        let base = base.ok_or(wrong_type(TypeMismatch::NotAnInteger))?;
         let before = counter_total(base, &entries);
         let total = before + i128::from(by);
         // Concurrent increments may already have pushed the total outside the range. Allow an
@@ -259,7 +257,7 @@ impl<'a> RowEditor<'a> {
         match self.visible_payload(field) {
             None => return Ok(0),
             Some(Payload::Element(_)) => {}
-            Some(_) => return Err(self.wrong_type(TypeMismatch::NotASet)),
+            Some(_) => return Err(wrong_type(TypeMismatch::NotASet)),
         }
         let hidden = self.row.counter_entries(field).filter(|entry| entry.is_content());
         let hidden = hidden.cloned().collect();
@@ -291,10 +289,6 @@ impl<'a> RowEditor<'a> {
         first.filter(|entry| entry.is_content()).map(|entry| entry.payload.clone())
     }
 
-    fn wrong_type(&self, mismatch: TypeMismatch) -> UpdateError {
-        UpdateError::WrongType { operation: self.operation, mismatch }
-    }
-
     fn add(&mut self, field: &Bytes, payload: Payload) {
         self.row.entries.insert(Entry { field: field.clone(), payload, dot: self.dot });
     }
@@ -312,6 +306,7 @@ impl<'a> RowEditor<'a> {
                 && let Some(context) = self.context
                 && let Some(&through) = context.clock.0.get(&entry.dot.writer)
                 && run <= through
+                && !self.has_offset(&entry.field, entry.dot.writer, through)
             {
                 // The client saw an earlier subtotal of this run.
                 let sum = context.seen_sum(&entry).ok_or(UpdateError::StaleContext)?;
@@ -339,21 +334,29 @@ impl<'a> RowEditor<'a> {
         }
     }
 
+    /// Returns whether an offset already removes the increments of `writer` up to `through`.
+    fn has_offset(&self, field: &Bytes, writer: Writer, through: Timestamp) -> bool {
+        self.row.counter_entries(field).any(|entry| match entry.payload {
+            Payload::Offset(offset) => offset.writer == writer && offset.through >= through,
+            _ => false,
+        })
+    }
+
     /// Replaces the offsets of a field and a writer with `offset`, unless one of them is as recent.
     fn record_offset(&mut self, field: &Bytes, offset: Offset) {
         plant!(OffsetNotRecorded, return);
-        let mut superseded = Vec::new();
-        for entry in self.row.counter_entries(field) {
-            if let Payload::Offset(other) = entry.payload
-                && other.writer == offset.writer
-            {
-                if other.through >= offset.through {
-                    return;
-                }
-                superseded.push(entry.clone());
-            }
+        if self.has_offset(field, offset.writer, offset.through) {
+            return;
         }
+        let superseded = self.row.counter_entries(field).filter(|entry| {
+            matches!(entry.payload, Payload::Offset(other) if other.writer == offset.writer)
+        });
+        let superseded = superseded.cloned().collect();
         self.remove_all(superseded);
         self.add(field, Payload::Offset(offset));
     }
+}
+
+fn wrong_type(mismatch: TypeMismatch) -> UpdateError {
+    UpdateError::WrongType { mismatch }
 }

@@ -105,7 +105,6 @@ impl<'s> PageReader<'s> {
         range: &ListRange,
     ) -> Result<Page<Record>, StoreError> {
         let store = self.store;
-        let direction = range.direction;
         let floor = store.reap_floor(location);
         let max_weight = MAX_PAGE_WEIGHT.max(self.weight + MIN_RUN_WEIGHT);
         let mut scan = store.runs.register_scan(location, range.keys.clone());

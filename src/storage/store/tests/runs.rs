@@ -124,7 +124,7 @@ fn run_is_not_used_before_its_rows_expire() {
 }
 
 #[test]
-fn page_of_requested_keys_ends_at_its_size_limit() {
+fn page_of_requested_keys_stops_at_its_size_limit() {
     let (_engine, store) = store_with_instrumented_engine();
     write(&store, 1..4, &record(1, 1, None));
     let keys = [0, 1, 2, 3].map(|number| (PARTITION, key(number)));

@@ -7,8 +7,8 @@ use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::keyspace::{
     Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
-    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_default_ttl, check_replication,
-    check_replication_factor, check_shard_count,
+    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_default_ttl,
+    check_replication, check_replication_factor, check_shard_count,
 };
 use crate::cluster::system::planner::PlanScope;
 use crate::cluster::system::regions::{RegionOptions, RegionSettings};
@@ -56,8 +56,16 @@ impl SystemState {
         name: &str,
         options: KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions { mode, merge, shards, replication: requested, regions, limits, feed, default_ttl_ms } =
-            options;
+        let KeyspaceOptions {
+            mode,
+            merge,
+            shards,
+            replication: requested,
+            regions,
+            limits,
+            feed,
+            default_ttl_ms,
+        } = options;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
         {

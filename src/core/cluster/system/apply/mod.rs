@@ -102,7 +102,14 @@ impl SystemState {
                 };
                 self.create_keyspace(index, id, name, options)
             }
-            SystemCommand::AlterKeyspace { name, replication, regions, limits, feed, default_ttl_ms } => {
+            SystemCommand::AlterKeyspace {
+                name,
+                replication,
+                regions,
+                limits,
+                feed,
+                default_ttl_ms,
+            } => {
                 let changes = KeyspaceChanges {
                     replication: *replication,
                     regions,

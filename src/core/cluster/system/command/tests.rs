@@ -56,7 +56,8 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             replication: replication_options(None, Some(1), None),
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         },
         drop_keyspace_command("orders"),
         drop_keyspace_command("orders").forced_if(true),
@@ -102,7 +103,8 @@ fn system_command_encoding_is_stable() {
             replication: replication_options(Some(3), None, None),
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         },
     };
     let text = concat!(

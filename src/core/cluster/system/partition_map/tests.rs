@@ -122,7 +122,8 @@ fn alter_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
         replication,
         limits,
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 

@@ -443,7 +443,11 @@ fn default_ttl_applies_to_created_and_replaced_keys() {
     let cases = [
         (put(), default, default),
         (Action::GetAndSet(bytes("1")), default, default),
-        (compare_and_set_action(Precondition::Compare(Comparison::AtLeast, 0), Some("1")), default, default),
+        (
+            compare_and_set_action(Precondition::Compare(Comparison::AtLeast, 0), Some("1")),
+            default,
+            default,
+        ),
         (Action::Replace(bytes("1")), default, None),
         (Action::Append(bytes("1")), default, None),
         (Action::Add(1), default, None),
@@ -456,7 +460,8 @@ fn default_ttl_applies_to_created_and_replaced_keys() {
             apply_action(&mut replica, 1, existing).unwrap();
         }
         let ops = actions.into_iter().map(|action| txn_op("k", action)).collect();
-        let command = Command { ttl_start_ms: 100, default_ttl_ms: Some(50), ..write_command(2, ops) };
+        let command =
+            Command { ttl_start_ms: 100, default_ttl_ms: Some(50), ..write_command(2, ops) };
         assert!(matches!(replica.apply_command(&command), CommandReply::Written { .. }));
         read_from_replica(&replica, "k").and_then(|stored| stored.expires_at)
     };

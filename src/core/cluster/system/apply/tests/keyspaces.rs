@@ -24,7 +24,8 @@ fn alter_keyspace_command(name: &str, replication: ReplicationOptions) -> System
         replication,
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -344,7 +345,8 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
             replication,
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         };
         cluster.apply(created).unwrap();
         let mut alter_limits = |limits| {
@@ -354,7 +356,8 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
                 replication,
                 limits,
                 regions: RegionOptions::default(),
-                feed: FeedOptions::default(), default_ttl_ms: None,
+                feed: FeedOptions::default(),
+                default_ttl_ms: None,
             };
             cluster.apply(altered).unwrap();
             let KeyspaceLimits { operations_per_second, bytes_per_second } =
@@ -378,7 +381,8 @@ fn keyspace_id_encodes_merge_strategy() {
         replication: Some(UNSPECIFIED_REPLICATION),
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
-        feed: FeedOptions::default(), default_ttl_ms: None,
+        feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     let error = cluster.expect_rejected(create("s", Mode::Strong, MergeStrategy::Siblings));
     assert!(error.contains("merge") && error.contains("no conflicts to merge"), "{error}");

@@ -201,7 +201,8 @@ fn raising_replication_factor_invalidates_sync_reports() {
             replication,
             limits,
             regions: RegionOptions::default(),
-            feed: FeedOptions::default(), default_ttl_ms: None,
+            feed: FeedOptions::default(),
+            default_ttl_ms: None,
         })
         .unwrap();
     for node in 1..=4 {

@@ -1,0 +1,533 @@
+//! Directed tests of the rules for siblings and records, and of the bugs that are planted in them.
+
+use std::collections::BTreeSet;
+
+use bytes::{BufMut, Bytes};
+
+use crate::planted::PlantedBug;
+use crate::types::{
+    Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Record, Timestamp, Version,
+};
+use crate::version::content::{ContentKind, CrdtContent};
+use crate::version::delta::{Delta, DeltaOutcome};
+use crate::version::dvv::{
+    Context, CrdtDecodeError, CrdtRow, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
+    MAX_SIBLINGS_BYTES, NEVER,
+};
+use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
+use crate::version::legacy::{LegacyKind, convert_legacy_record};
+use crate::version::merging::{is_valid_record, merge_incoming, merge_records};
+use crate::version::update::{
+    AppliedUpdate, CrdtChange, OwnerState, RowUpdate, TypeMismatch, UpdateError,
+};
+
+const RECORD: MergeStrategy = MergeStrategy::Record;
+const SIBLINGS: MergeStrategy = MergeStrategy::Siblings;
+
+/// The incarnations of three owners.
+const A: u64 = 1;
+const B: u64 = 2;
+const C: u64 = 3;
+
+/// Returns the state of an owner of a record at the Unix millisecond `ms`.
+pub(super) fn owner_at(incarnation: u64, ms: u64) -> OwnerState {
+    let timestamp = Timestamp::from_wall_ms(ms);
+    let dot = Version { timestamp, incarnation: Incarnation(incarnation) };
+    OwnerState { merge: RECORD, dot, now_ms: ms, floor: Timestamp(0) }
+}
+
+fn siblings_owner_at(incarnation: u64, ms: u64) -> OwnerState {
+    OwnerState { merge: SIBLINGS, ..owner_at(incarnation, ms) }
+}
+
+fn try_apply(
+    row: &CrdtRow,
+    owner: OwnerState,
+    update: RowUpdate,
+) -> Result<AppliedUpdate, UpdateError> {
+    update.apply(row.to_record().as_ref(), owner)
+}
+
+fn apply(row: &CrdtRow, owner: OwnerState, update: RowUpdate) -> CrdtRow {
+    let record = try_apply(row, owner, update).expect("the update is valid").record;
+    assert!(is_valid_record(owner.merge, &record));
+    CrdtRow::from_record(&record).expect("the row decodes")
+}
+
+fn create(owner: OwnerState, update: RowUpdate) -> CrdtRow {
+    apply(&CrdtRow::default(), owner, update)
+}
+
+fn record_of(row: &CrdtRow) -> Record {
+    row.to_record().expect("the row was written")
+}
+
+pub(super) fn operations(list: impl IntoIterator<Item = (&'static str, FieldAction)>) -> RowUpdate {
+    let operation = |(field, action): (&'static str, FieldAction)| FieldOperation {
+        field: Bytes::from(field),
+        action,
+    };
+    RowUpdate::new(CrdtChange::Fields(list.into_iter().map(operation).collect()))
+}
+
+fn texts(list: &[&'static str]) -> BTreeSet<Bytes> {
+    list.iter().copied().map(Bytes::from).collect()
+}
+
+fn set(field: &'static str, value: &'static str) -> RowUpdate {
+    operations([(field, FieldAction::Set(value.into()))])
+}
+
+fn increment(field: &'static str, by: i64) -> RowUpdate {
+    operations([(field, FieldAction::Increment(by))])
+}
+
+fn add(field: &'static str, elements: &[&'static str]) -> RowUpdate {
+    operations([(field, FieldAction::AddElements(texts(elements)))])
+}
+
+fn put(value: &'static str) -> RowUpdate {
+    RowUpdate::new(CrdtChange::Put(value.into()))
+}
+
+fn delete() -> RowUpdate {
+    RowUpdate::new(CrdtChange::Delete)
+}
+
+fn expire(at: u64) -> RowUpdate {
+    until(at, RowUpdate::new(CrdtChange::Expire))
+}
+
+fn until(at: u64, update: RowUpdate) -> RowUpdate {
+    RowUpdate { expiry: Some(Expiry(at)), ..update }
+}
+
+fn having_read(row: &CrdtRow, update: RowUpdate) -> RowUpdate {
+    RowUpdate { context: Some(row.context()), ..update }
+}
+
+/// Returns the named fields of a record at `now_ms`.
+pub(super) fn fields_at(row: &CrdtRow, now_ms: u64) -> Fields {
+    let value = CrdtContent::from_row(row, RECORD, now_ms).value;
+    decode_fields(value.unwrap_or_default()).expect("the record has named fields")
+}
+
+/// Renders a record at `now_ms`, such as `a=1 b=["x"]`. A missing record is the empty string.
+fn show(row: &CrdtRow, now_ms: u64) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let content = CrdtContent::from_row(row, RECORD, now_ms);
+    if content.kind != ContentKind::Fields {
+        return text(&content.value.unwrap_or_default());
+    }
+    let fields = fields_at(row, now_ms);
+    let fields = fields.iter().map(|(name, value)| [text(name), text(&value.to_bytes())].join("="));
+    fields.collect::<Vec<String>>().join(" ")
+}
+
+fn siblings_at(row: &CrdtRow, now_ms: u64) -> Vec<Bytes> {
+    CrdtContent::from_row(row, SIBLINGS, now_ms).siblings
+}
+
+/// Checks the result of a scenario, and that the planted bug changes it to `wrong`.
+fn assert_detects(bug: PlantedBug, correct: &str, wrong: &str, scenario: impl Fn() -> String) {
+    assert_eq!(scenario(), correct);
+    PlantedBug::set(Some(bug));
+    let planted = scenario();
+    PlantedBug::set(None);
+    assert_eq!(planted, if cfg!(debug_assertions) { wrong } else { correct }, "{bug:?}");
+}
+
+#[test]
+fn put_replaces_only_the_siblings_in_its_context() {
+    let one = create(siblings_owner_at(A, 1), put("b"));
+    let two = apply(&one, siblings_owner_at(A, 2), put("a"));
+    assert_eq!(siblings_at(&two, 2), ["b", "a"]);
+    let late = apply(&two, siblings_owner_at(B, 3), having_read(&one, put("c")));
+    assert_eq!(siblings_at(&late, 3), ["a", "c"]);
+    let unaware = create(siblings_owner_at(C, 4), having_read(&late, put("d")));
+    assert_eq!(siblings_at(&unaware.merged_with(&late), 4), ["d"]);
+    let deleted = apply(&one, siblings_owner_at(C, 5), having_read(&one, delete()));
+    assert_eq!(record_of(&deleted).expires_at, Some(Expiry(5)));
+    assert_eq!(siblings_at(&deleted.merged_with(&two), 5), ["a"]);
+}
+
+#[test]
+fn put_that_leaves_siblings_never_shortens_their_ttl() {
+    let one = create(siblings_owner_at(A, 1), until(50, put("a")));
+    let cases = [
+        (until(20, put("b")), Some(50)),
+        (until(80, put("b")), Some(80)),
+        (put("b"), None),
+        (having_read(&one, until(20, put("b"))), Some(20)),
+        (expire(20), Some(20)),
+    ];
+    for (update, expected) in cases {
+        let row = apply(&one, siblings_owner_at(B, 2), update.clone());
+        assert_eq!(record_of(&row).expires_at, expected.map(Expiry), "{update:?}");
+    }
+    assert!(siblings_at(&one, 50).is_empty());
+    assert_eq!(siblings_at(&apply(&one, siblings_owner_at(B, 50), put("b")), 99), ["b"]);
+}
+
+#[test]
+fn sibling_limits_reject_only_growth() {
+    let fill = |incarnation| {
+        (1..=MAX_SIBLINGS as u64).fold(CrdtRow::default(), |row, ms| {
+            apply(&row, siblings_owner_at(incarnation, ms), put("v"))
+        })
+    };
+    let owner = siblings_owner_at(A, 99);
+    assert_eq!(try_apply(&fill(A), owner, put("v")), Err(UpdateError::TooManySiblings));
+    let overfull = fill(A).merged_with(&fill(B));
+    let fewer = apply(&overfull, owner, having_read(&fill(A), put("v")));
+    assert_eq!(fewer.values().len(), MAX_SIBLINGS + 1);
+    let huge = RowUpdate::new(CrdtChange::Put(vec![0; MAX_SIBLINGS_BYTES + 1].into()));
+    let one = create(siblings_owner_at(A, 1), huge);
+    assert_eq!(try_apply(&one, owner, put("v")), Err(UpdateError::TooManySiblings));
+}
+
+#[test]
+fn record_limits_reject_only_growth() {
+    let elements = (0..MAX_RECORD_ITEMS).map(|number| Bytes::from(format!("{number:05}")));
+    let fill = operations([("s", FieldAction::AddElements(elements.collect()))]);
+    let full = create(owner_at(A, 1), fill.clone());
+    assert!(record_of(&full).value_len() < 23 * MAX_RECORD_ITEMS, "17 bytes of overhead each");
+    let full = full.merged_with(&create(owner_at(B, 2), fill));
+    let owner = owner_at(A, 3);
+    assert!(try_apply(&full, owner, add("s", &["00007"])).is_ok());
+    assert_eq!(try_apply(&full, owner, add("s", &["new"])), Err(UpdateError::RecordTooLarge));
+    assert_eq!(try_apply(&full, owner, set("f", "v")), Err(UpdateError::RecordTooLarge));
+    let huge = Bytes::from(vec![0; MAX_RECORD_BYTES + 1]);
+    let in_field = operations([("f", FieldAction::Set(huge.clone()))]);
+    assert_eq!(try_apply(&CrdtRow::default(), owner, in_field), Err(UpdateError::RecordTooLarge));
+    assert!(try_apply(&full, owner, RowUpdate::new(CrdtChange::Put(huge))).is_ok());
+}
+
+#[test]
+fn operations_apply_in_order_and_report_their_results() {
+    let update = operations([
+        ("n", FieldAction::Increment(5)),
+        ("n", FieldAction::Remove),
+        ("n", FieldAction::Increment(2)),
+        ("m", FieldAction::Set("5".into())),
+        ("m", FieldAction::Increment(1)),
+        ("s", FieldAction::AddElements(texts(&["x", "y"]))),
+        ("s", FieldAction::AddElements(texts(&["y", "z"]))),
+        ("s", FieldAction::RemoveElements(texts(&["w", "x"]))),
+    ]);
+    let applied = try_apply(&CrdtRow::default(), owner_at(A, 1), update).expect("valid");
+    let results: Vec<(bool, u32, i64)> =
+        applied.results.iter().map(|item| (item.existed, item.changed, item.count)).collect();
+    let expected = [
+        (false, 0, 5),
+        (true, 0, 0),
+        (false, 0, 2),
+        (false, 0, 0),
+        (true, 0, 6),
+        (false, 2, 2),
+        (true, 1, 3),
+        (true, 1, 2),
+    ];
+    assert_eq!(results, expected);
+    assert!(applied.adds_content && !applied.existed);
+    let row = CrdtRow::from_record(&applied.record).expect("the row decodes");
+    assert_eq!(show(&row, 1), r#"m=6 n=2 s=["y","z"]"#);
+    let selected = CrdtContent::from_selected_fields(&row, &texts(&["m", "missing"]), 1);
+    let expected = Fields::from([(Bytes::from("m"), FieldValue::Counter(6))]);
+    assert_eq!(selected.value.and_then(decode_fields), Some(expected));
+}
+
+#[test]
+fn invalid_operations_are_rejected() {
+    let cases = [
+        (set("f", "01"), increment("f", 1), TypeMismatch::NotAnInteger),
+        (add("f", &["x"]), increment("f", 1), TypeMismatch::IsCollection),
+        (set("f", "v"), increment("", 1), TypeMismatch::IsCollection),
+        (set("f", "v"), add("f", &["x"]), TypeMismatch::NotASet),
+        (increment("f", 1), add("f", &["x"]), TypeMismatch::NotASet),
+        (put("v"), set("f", "v"), TypeMismatch::NotARecord),
+    ];
+    for (first, second, mismatch) in cases {
+        let result = try_apply(&create(owner_at(A, 1), first), owner_at(B, 2), second.clone());
+        assert_eq!(result, Err(UpdateError::WrongType { mismatch }), "{second:?}");
+    }
+    let max = create(owner_at(A, 1), increment("f", i64::MAX));
+    assert_eq!(try_apply(&max, owner_at(B, 2), increment("f", 1)), Err(UpdateError::Overflow));
+}
+
+#[test]
+fn concurrent_updates_resolve_by_type() {
+    let cases = [
+        (set("a", "1"), set("b", "2"), "a=1 b=2"),
+        (set("f", "z"), set("f", "later"), "f=later"),
+        (set("f", "10"), increment("f", 1), "f=11"),
+        (set("f", "v"), increment("f", 1), "f=v"),
+        (set("f", "v"), add("f", &["x"]), "f=v"),
+        (add("f", &["x"]), increment("f", 1), r#"f=["x"]"#),
+        (put("v"), set("f", "w"), "v"),
+        (increment("", i64::MAX), increment("", 1), "9223372036854775807"),
+    ];
+    for (one, other, expected) in cases {
+        let merged = create(owner_at(A, 1), one).merged_with(&create(owner_at(B, 2), other));
+        assert_eq!(show(&merged, 2), expected);
+    }
+}
+
+#[test]
+fn hidden_entries_do_not_reappear() {
+    for (field, hidden) in [("f", increment("f", 1)), ("", set("g", "v"))] {
+        let row = create(owner_at(A, 1), add(field, &["x"]));
+        let row = row.merged_with(&create(owner_at(B, 2), hidden));
+        let removal = operations([(field, FieldAction::RemoveElements(texts(&["x"])))]);
+        assert!(apply(&row, owner_at(A, 3), removal).is_empty());
+    }
+}
+
+#[test]
+fn owner_must_have_the_prior_read_unless_it_is_below_the_floor() {
+    let read = create(owner_at(A, 1), set("f", "v"));
+    let mut update = delete();
+    assert!(update.requires_prior_read(RECORD) && !increment("n", 1).requires_prior_read(RECORD));
+    update.set_prior_read(RECORD, read.to_record().as_ref());
+    let empty = CrdtRow::default();
+    let rejected = try_apply(&empty, owner_at(B, 2), update.clone());
+    assert_eq!(rejected, Err(UpdateError::ContextNotReached));
+    let reaped = OwnerState { floor: Timestamp::from_wall_ms(1), ..owner_at(B, 2) };
+    assert!(try_apply(&empty, reaped, update).is_ok());
+}
+
+#[test]
+fn removal_with_context_keeps_later_increments() {
+    let seen = create(owner_at(A, 1), increment("n", 5));
+    let row = apply(&seen, owner_at(A, 2), increment("n", 2));
+    for incarnation in [A, B] {
+        let deleted = apply(&row, owner_at(incarnation, 3), having_read(&seen, delete()));
+        assert_eq!(show(&deleted, 3), "n=2");
+    }
+    let partial = RowUpdate { context: Some(seen.context_for(&texts(&["other"]))), ..delete() };
+    assert_eq!(try_apply(&row, owner_at(B, 3), partial), Err(UpdateError::StaleContext));
+}
+
+#[test]
+fn context_needs_no_subtotal_that_was_already_removed() {
+    let counter = create(owner_at(A, 1), increment("n", 5));
+    let seen = apply(&counter, owner_at(B, 2), delete());
+    let row = seen.merged_with(&apply(&counter, owner_at(A, 3), increment("n", 2)));
+    assert_eq!(show(&apply(&row, owner_at(B, 4), having_read(&seen, delete())), 4), "n=2");
+}
+
+#[test]
+fn increment_that_races_with_delete_keeps_only_itself() {
+    assert_detects(PlantedBug::OffsetNotRecorded, "2", "7", || {
+        let row = create(owner_at(A, 1), increment("", 5));
+        let deleted = apply(&row, owner_at(B, 2), delete());
+        show(&apply(&row, owner_at(A, 3), increment("", 2)).merged_with(&deleted), 3)
+    });
+}
+
+#[test]
+fn counter_restarts_from_zero_after_delete() {
+    assert_detects(PlantedBug::OffsetIgnoresRun, "2", "-3", || {
+        let deleted = apply(&create(owner_at(A, 1), increment("", 5)), owner_at(B, 2), delete());
+        show(&apply(&deleted, owner_at(A, 3), increment("", 2)), 3)
+    });
+}
+
+#[test]
+fn offset_outlives_increments_that_are_still_in_flight() {
+    assert_detects(PlantedBug::OffsetPrunedEarly, "m=v n=2", "m=v n=7", || {
+        let row = create(owner_at(A, 1), increment("n", 5));
+        let deleted = apply(&row, owner_at(B, 2), delete());
+        let continued = apply(&row, owner_at(A, 3), increment("n", 2)).merged_with(&deleted);
+        // The floor has passed the delete, but not the increment.
+        let owner = OwnerState { floor: Timestamp::from_wall_ms(2), ..owner_at(B, 4) };
+        show(&apply(&deleted, owner, set("m", "v")).merged_with(&continued), 4)
+    });
+}
+
+#[test]
+fn pruned_offset_stays_pruned_in_merges() {
+    let deleted = apply(&create(owner_at(A, 1), increment("n", 5)), owner_at(B, 2), delete());
+    let update_with_floor = |row: &CrdtRow, ms: u64| {
+        let owner = OwnerState { floor: Timestamp::from_wall_ms(ms - 1), ..owner_at(B, ms) };
+        apply(row, owner, delete())
+    };
+    let settled = update_with_floor(&deleted, 3);
+    assert_eq!(settled.entries.len(), 1);
+    let pruned = update_with_floor(&settled, 4);
+    assert!(pruned.merged_with(&deleted).merged_with(&settled).entries.is_empty());
+}
+
+#[test]
+fn update_keeps_expiry_unless_it_creates_or_replaces_the_record() {
+    let row = create(owner_at(A, 1), until(50, set("f", "v")));
+    let cases = [
+        (2, increment("n", 1), Some(50)),
+        (2, set("f", "w"), Some(50)),
+        (2, until(20, increment("n", 1)), Some(20)),
+        (2, expire(NEVER.0), None),
+        (2, put("v"), Some(70)),
+        (2, until(NEVER.0, put("v")), None),
+        (50, increment("n", 1), Some(70)),
+        // An empty row expires at its latest update.
+        (2, delete(), Some(2)),
+        (50, expire(90), Some(50)),
+    ];
+    for (ms, update, expected) in cases {
+        let update = RowUpdate { default_expiry: Some(Expiry(70)), ..update };
+        let applied = try_apply(&row, owner_at(B, ms), update.clone()).expect("valid");
+        assert_eq!(applied.record.expires_at, expected.map(Expiry), "{update:?}");
+        assert_eq!(applied.existed, ms < 50);
+    }
+    assert_eq!([show(&row, 49), show(&row, 50)], ["f=v", ""]);
+}
+
+#[test]
+fn update_without_ttl_does_not_override_concurrent_ttl() {
+    let plain = create(owner_at(A, 1), set("f", "v"));
+    let persisted = apply(&plain, owner_at(A, 2), expire(NEVER.0));
+    for row in [plain, persisted] {
+        let expiring = apply(&row, owner_at(A, 3), expire(50));
+        let merged = apply(&row, owner_at(B, 4), increment("n", 1)).merged_with(&expiring);
+        assert_eq!([show(&merged, 49), show(&merged, 50)], ["f=v n=1", ""]);
+    }
+}
+
+#[test]
+fn new_ttl_does_not_revive_expired_predecessor() {
+    assert_detects(PlantedBug::ExpiryIgnoresSince, "new=v", "new=v old=v", || {
+        let old = create(owner_at(A, 1), until(10, set("old", "v")));
+        show(&create(owner_at(B, 20), until(50, set("new", "v"))).merged_with(&old), 20)
+    });
+}
+
+#[test]
+fn ttl_of_deleted_record_does_not_expire_its_successor() {
+    assert_detects(PlantedBug::DeleteLeavesNoExpiry, "new=v", "", || {
+        let old = create(owner_at(A, 1), until(10, set("old", "v")));
+        let concurrent = apply(&old, owner_at(B, 2), increment("n", 1));
+        let deleted = apply(&old, owner_at(A, 3), delete());
+        show(&apply(&deleted, owner_at(A, 4), set("new", "v")).merged_with(&concurrent), 10)
+    });
+}
+
+#[test]
+fn ttl_of_expired_record_does_not_expire_its_successor() {
+    let old = create(owner_at(A, 1), until(10, set("old", "v")));
+    let extended = apply(&old, owner_at(B, 9), expire(30));
+    let successor = apply(&old, owner_at(A, 11), set("new", "v"));
+    assert_eq!(show(&successor.merged_with(&extended), 30), "new=v");
+}
+
+#[test]
+fn update_after_reaping_does_not_revive_expired_fields() {
+    assert_detects(PlantedBug::WriterReusedAfterReap, "new=v", "new=v old=v", || {
+        let expired = apply(&create(owner_at(B, 1), set("old", "v")), owner_at(A, 2), expire(10));
+        show(&create(owner_at(A, 20), set("new", "v")).merged_with(&expired), 20)
+    });
+}
+
+#[test]
+fn backups_that_are_backdated_differently_count_increments_once() {
+    assert_detects(PlantedBug::WriterBackdated, "7", "12", || {
+        let full = create(owner_at(A, 100), increment("", 5));
+        let incremental = apply(&full, owner_at(A, 200), increment("", 2));
+        let full = full.with_clamped_timestamps(10);
+        show(&full.merged_with(&incremental.with_clamped_timestamps(20)), 20)
+    });
+}
+
+#[test]
+fn delta_is_not_applied_across_a_gap() {
+    assert_detects(PlantedBug::DeltaAppliedAcrossGap, "a=1 b=2", "b=2", || {
+        let first = create(owner_at(A, 1), set("a", "1"));
+        let second = apply(&first, owner_at(A, 2), set("b", "2"));
+        let delta = Delta::between(&first, &second).expect("one update");
+        let replica = match delta.apply(&CrdtRow::default()) {
+            DeltaOutcome::Applied(row) => row,
+            DeltaOutcome::Duplicate | DeltaOutcome::Gap => CrdtRow::default(),
+        };
+        show(&replica.merged_with(&second), 2)
+    });
+}
+
+/// Returns a row of format version 1 with one value, which incarnation `A` wrote at `timestamp`.
+fn legacy_record(timestamp: u64, value: &[u8]) -> Record {
+    let mut bytes: Vec<u8> = vec![1, 0, 0];
+    for _list in ["clock", "values"] {
+        bytes.put_u32(1);
+        bytes.put_u64(A);
+        bytes.put_u64(timestamp);
+    }
+    bytes.put_u32(value.len() as u32);
+    bytes.put_slice(value);
+    Record::new(Version::NONE, Some(bytes.into()))
+}
+
+#[test]
+fn rows_of_old_backups_convert_and_merge() {
+    let convert = |kind, timestamp, value: &[u8]| {
+        let record = convert_legacy_record(kind, legacy_record(timestamp, value)).expect("valid");
+        assert!(is_valid_record(RECORD, &record));
+        assert_eq!(convert_legacy_record(kind, record.clone()).as_ref(), Some(&record));
+        CrdtRow::from_record(&record).expect("the row decodes")
+    };
+    let full = convert(LegacyKind::Counter, 1, &5_i64.to_be_bytes());
+    let incremental = convert(LegacyKind::Counter, 2, &7_i64.to_be_bytes());
+    assert_eq!(show(&full.merged_with(&incremental), 0), "7");
+    assert_eq!(show(&convert(LegacyKind::Set, 1, b"x"), 0), r#"["x"]"#);
+    assert_eq!(siblings_at(&convert(LegacyKind::Siblings, 1, b"x"), 0), ["x"]);
+    assert_eq!(convert_legacy_record(LegacyKind::Counter, legacy_record(1, b"short")), None);
+}
+
+#[test]
+fn malformed_records_are_invalid() {
+    let valid = record_of(&create(owner_at(A, 1), until(10, put("v"))));
+    let mut ahead = valid.clone();
+    ahead.version.timestamp = Timestamp(u64::MAX);
+    let tombstone = Record::new(ahead.version, None);
+    for merge in [SIBLINGS, RECORD] {
+        assert!(is_valid_record(merge, &valid));
+        for invalid in [&ahead, &tombstone, &valid.clone().with_expiry(None)] {
+            assert!(!is_valid_record(merge, invalid), "{invalid:?}");
+        }
+        assert_eq!(merge_records(merge, tombstone.clone(), valid.clone()), valid);
+    }
+    assert!(is_valid_record(MergeStrategy::Lww, &tombstone));
+    assert!(!is_valid_record(SIBLINGS, &record_of(&create(owner_at(A, 1), set("f", "v")))));
+    let binary = convert_legacy_record(LegacyKind::Set, legacy_record(1, b"\xff"));
+    assert!(!is_valid_record(RECORD, &binary.expect("the row decodes")));
+}
+
+#[test]
+fn merge_reports_new_content_and_lost_writes() {
+    let first = create(owner_at(A, 1), set("f", "v"));
+    let deleted = apply(&first, owner_at(B, 2), delete());
+    let after_reaping = create(owner_at(A, 3), set("g", "v"));
+    let merge = |stored: &CrdtRow, incoming: &CrdtRow| {
+        let record = stored.to_record();
+        let merged = merge_incoming(RECORD, record.as_ref(), &record_of(incoming), Incarnation(A));
+        let merged = merged.expect("the row is valid");
+        assert_eq!(merged.record, record_of(&stored.merged_with(incoming)));
+        (merged.adds_content, merged.has_lost_writes)
+    };
+    assert_eq!(merge(&first, &deleted), (false, false));
+    assert_eq!(merge(&deleted, &first), (false, false));
+    assert_eq!(merge(&CrdtRow::default(), &first), (true, true));
+    assert_eq!(merge(&first, &after_reaping), (true, true));
+    assert_eq!(merge(&after_reaping, &deleted), (false, false));
+    // Without a new incarnation, the next update must not cover what the old writer has forgotten.
+    let forgotten = apply(&first, owner_at(A, 2), set("h", "v"));
+    let next = apply(&after_reaping.merged_with(&first), owner_at(A, 4), set("g", "w"));
+    assert_eq!(show(&next.merged_with(&forgotten), 4), "f=v g=w h=v");
+}
+
+#[test]
+fn context_is_bound_to_its_key() {
+    let context = create(owner_at(A, 1), increment("n", 5)).context();
+    let text = context.to_text(KeyspaceId::DEFAULT, &Key::from("k"));
+    assert_eq!(Context::from_text(&text, KeyspaceId::DEFAULT, &Key::from("k")), Ok(context));
+    let other = Context::from_text(&text, KeyspaceId::DEFAULT, &Key::from("other"));
+    assert_eq!(other, Err(CrdtDecodeError::OtherKey));
+    assert!(Context::is_well_formed(&text) && !Context::is_well_formed("nonsense"));
+}
