@@ -150,7 +150,7 @@ fn replica_read_result(want: ReadMode) -> ReplicaReadResult {
     let record = sample_record(7);
     let holding = match want {
         ReadMode::Value => RecordOrVersion::Record(record),
-        ReadMode::Version => RecordOrVersion::Version(record.row_version()),
+        ReadMode::Version | ReadMode::Clock => RecordOrVersion::Version(record.row_version()),
     };
     ReplicaReadResult { record: Some(holding), complete: true }
 }

@@ -27,6 +27,7 @@ use coterie_core::message::{
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
+use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
 use coterie_storage::hint_log::HintLog;
@@ -315,6 +316,10 @@ impl LocalNode {
             (None, _) => None,
             (Some(record), ReadMode::Version) => {
                 Some(RecordOrVersion::Version(record.row_version()))
+            }
+            (Some(record), ReadMode::Clock) => {
+                let clock = Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
+                Some(RecordOrVersion::Clock(record.row_version(), Box::new(clock)))
             }
             (Some(record), ReadMode::Value) => {
                 let tracked = self.admission.values.track_record(record);

@@ -125,6 +125,8 @@ metrics! {
         "Versions discarded because a write with a context conflicted with a concurrent write";
     sibling_warnings: Counter, "Writes that left their key with many siblings";
     context_read_failures: Counter, "Reads that failed because no replica covered their context";
+    deltas_replaced: Counter,
+        "Record updates for which the full row was fetched, because a node could not use the delta";
     read_repairs: Counter, "Stale replicas repaired by reads";
     groups: IntGauge, "Raft groups with a replica on this node";
     groups_led: IntGauge, "Raft groups led by this node";

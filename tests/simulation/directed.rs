@@ -5,6 +5,7 @@ mod catch_up;
 mod confinement;
 mod corruption;
 mod cross_region;
+mod deltas;
 mod draining;
 mod drivers;
 mod expire;

@@ -31,6 +31,7 @@ use crate::shard::watch::{
 use crate::time::clock_skew::ClockReading;
 use crate::types::consistency::Consistency;
 use crate::types::trace::TraceParent;
+use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
 use crate::version::update::RowUpdate;
 
@@ -107,7 +108,7 @@ codec_structs! {
     MissedWrite { pair, since_ms }
     CrdtUpdate { request, keyspace, key, update, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
-    UpdatedRow { record, existed, results }
+    UpdatedRow { record, context, is_empty, existed, results }
     FieldResult { existed, changed, count }
 
     Read { request, keyspace, key, mode, epoch, time_left, floor }
@@ -143,11 +144,13 @@ codec_enum! { VersionRank {
 codec_enum! { ReadMode {
     0 => (ReadMode::Value);
     1 => (ReadMode::Version);
+    2 => (ReadMode::Clock);
 } }
 
 codec_enum! { RecordOrVersion {
     0 => (RecordOrVersion::Record(record)) record;
     1 => (RecordOrVersion::Version(version)) version;
+    2 => (RecordOrVersion::Clock(version, clock)) version, clock;
 } }
 
 codec_enum! { TreeQuery {
@@ -161,6 +164,17 @@ codec_enum! { TreeResult {
     0 => (TreeResult::Hashes(hashes)) hashes;
     1 => (TreeResult::Rows(page)) page;
 } }
+
+impl Codec for Context {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.encode().write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        let context = Context::decode(Bytes::read(reader, field)?);
+        context.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid context" })
+    }
+}
 
 impl Codec for RowUpdate {
     fn write(&self, writer: &mut Writer<'_>) {

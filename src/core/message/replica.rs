@@ -18,6 +18,7 @@ use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, RowVersion, Timestamp,
     Version, cost_bytes,
 };
+use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
 use crate::version::update::RowUpdate;
 
@@ -30,7 +31,7 @@ pub struct RequestId(pub u64);
 pub struct Write {
     /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
-    /// The row to store.
+    /// The row to store, or a [delta](crate::version::delta::replication) to apply.
     pub row: Row,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
@@ -152,8 +153,13 @@ pub type CrdtUpdateReply = PeerReply<UpdatedRow>;
 /// The result of a [`CrdtUpdate`] that an owner has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdatedRow {
-    /// The updated record, which is durable on the owner.
+    /// What the other owners must store: the updated row, which is durable on the owner, or its
+    /// [delta](crate::version::delta::replication).
     pub record: Record,
+    /// The causal context of the updated row.
+    pub context: Context,
+    /// Whether the updated row has no content.
+    pub is_empty: bool,
     /// Whether the key existed on the owner before the update.
     pub existed: bool,
     /// The result of each operation on a field.
@@ -167,6 +173,8 @@ pub enum ReadMode {
     Value,
     /// Only the version.
     Version,
+    /// The version and the clock of a row in a siblings or record keyspace.
+    Clock,
 }
 
 /// A request to read one key from a replica.
@@ -209,6 +217,8 @@ pub enum RecordOrVersion {
     Record(Record),
     /// Only the version.
     Version(RowVersion),
+    /// The version and the clock of a row in a siblings or record keyspace.
+    Clock(RowVersion, Box<Context>),
 }
 
 impl RecordOrVersion {
@@ -216,7 +226,7 @@ impl RecordOrVersion {
     pub fn version(&self) -> RowVersion {
         match self {
             RecordOrVersion::Record(record) => record.row_version(),
-            RecordOrVersion::Version(version) => *version,
+            RecordOrVersion::Version(version) | RecordOrVersion::Clock(version, _) => *version,
         }
     }
 }
@@ -351,8 +361,8 @@ pub enum ReplicaRejection {
     /// The write would exceed the limit on the number or total size of siblings.
     #[error("the key has too many siblings")]
     TooManySiblings = 21,
-    /// The update must supersede writes that its coordinator has read, but this replica has not
-    /// received them yet.
+    /// The replica has not received writes that precede an update or a delta: those that the
+    /// update's coordinator has read, or those that the delta's owner had.
     #[error("the replica has not received all writes in the causal context")]
     ContextNotReached = 23,
     /// The increment would move the counter outside the range of a signed 64-bit integer.

@@ -90,8 +90,8 @@ pub struct ReadParams {
     /// Whether read repair is blocking: the response to the client waits until every quorum stores
     /// the record that is returned.
     pub blocking_repair: bool,
-    /// Whether only the newest version is needed, and no value. Such a read cannot repair replicas,
-    /// so `blocking_repair` must not be set.
+    /// Whether only the newest version is needed, and no value. In a CRDT keyspace, such a read also
+    /// merges the clocks. It cannot repair replicas, so `blocking_repair` must not be set.
     pub version_only: bool,
     /// How long to wait for a replica before contacting another one as well. `None` disables
     /// hedging.
@@ -132,6 +132,8 @@ pub struct ReadSuccess {
     pub record: Option<Record>,
     /// The newest version. Unlike `record`, it is also set by a `version_only` read.
     pub version: Option<Version>,
+    /// The merged clocks, if this is a `version_only` read of a CRDT row that some replica has.
+    pub clock: Option<Box<Context>>,
     /// The replicas whose responses counted toward the quorum.
     pub responded: ReplicaList<NodeId>,
     /// The replicas that acknowledged a repair before the response.
@@ -150,6 +152,8 @@ pub struct ReadQuorum {
     /// The newest record whose value has been received. It can be older than `newest` if a replica
     /// has reported a newer version whose value has not been fetched yet.
     record: Option<Record>,
+    /// The merge of the clocks that replicas have returned in place of records.
+    clock: Option<Box<Context>>,
     /// Whether a replica that counts toward the quorum has returned a full record.
     value_counted: bool,
     rejections: Vec<(NodeId, ReplicaRejection)>,
@@ -414,7 +418,11 @@ impl ReadQuorum {
         let has_value = self.value_counted && !self.needs_full_record();
         let version_only = self.setup.version_only
             || (!self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value()));
-        let want = if version_only { ReadMode::Version } else { ReadMode::Value };
+        let want = match version_only {
+            true if self.setup.merge.is_crdt() => ReadMode::Clock,
+            true => ReadMode::Version,
+            false => ReadMode::Value,
+        };
         self.replicas[index].request = RequestState::Queued { want, since: now };
         true
     }
@@ -462,6 +470,7 @@ impl ReadQuorum {
         ReadSuccess {
             record: self.newest_record().cloned(),
             version: self.newest.map(|newest| newest.version),
+            clock: self.clock.clone(),
             responded: responded.positions().map(node_at).collect(),
             repaired: repaired.positions().map(node_at).collect(),
         }

@@ -5,6 +5,8 @@
 //! the delta equals merging the owner's new row. This is the causal delta-merging condition
 //! (Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018).
 
+pub mod replication;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;

@@ -150,7 +150,7 @@ impl RowUpdate {
     }
 
     /// Returns true if the coordinator must read the key from a quorum and call
-    /// [`RowUpdate::set_prior_read`], so that the update supersedes all acknowledged writes.
+    /// [`RowUpdate::set_observed_clock`], so that the update supersedes all acknowledged writes.
     pub fn requires_prior_read(&self, merge: MergeStrategy) -> bool {
         let is_record = merge == MergeStrategy::Record;
         let supersedes = |operation: &FieldOperation| match &operation.action {
@@ -168,13 +168,18 @@ impl RowUpdate {
         }
     }
 
-    /// Records the row that the coordinator has read from a quorum.
+    /// Calls [`RowUpdate::set_observed_clock`] with the clock of the row `read`.
+    #[cfg(any(test, feature = "testing"))]
     pub fn set_prior_read(&mut self, merge: MergeStrategy, read: Option<&Record>) {
-        let clock = read.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
+        let clock = read.and_then(|record| Context::from_clock_of(record).ok());
+        self.set_observed_clock(merge, clock.unwrap_or_default());
+    }
+
+    /// Records the clock that the coordinator has read from a quorum.
+    pub fn set_observed_clock(&mut self, merge: MergeStrategy, read: Context) {
         if let Some(context) = &mut self.context {
-            context.restrict_to(&clock);
+            context.restrict_to(&read.clock);
         }
-        let read = Context::new(clock, []);
         if merge == MergeStrategy::Siblings && self.change == CrdtChange::Delete {
             // An owner can remove siblings that it has not received, so it need not wait for them.
             self.context.get_or_insert(read);
@@ -223,12 +228,15 @@ impl RowUpdate {
         if !self.change.is_valid_for(owner.merge) {
             return Err(UpdateError::Corrupt);
         }
-        let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
-        let row = row.unwrap_or_default();
+        // An update may be tried several times, so check the clock before decoding the entries.
+        let clock = stored.map(Context::from_clock_of).transpose();
+        let clock = clock.map_err(|_| UpdateError::Corrupt)?.unwrap_or_default();
         // The owner may have reaped the writes at or below the floor, and would never cover them.
-        if !self.observed.clone().retain_entries_later_than(owner.floor).is_seen_by(&row) {
+        if !clock.covers(&self.observed.clone().retain_entries_later_than(owner.floor)) {
             return Err(UpdateError::ContextNotReached);
         }
+        let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
+        let row = row.unwrap_or_default();
         let size_before = RowSize::of(&row);
         let has_no_ttl = match row.expiry_entries().as_slice() {
             [] => true,

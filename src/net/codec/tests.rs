@@ -181,7 +181,13 @@ fn crdt_update_reply_strategy() -> impl Strategy<Value = Message> {
         count,
     });
     let row = (record_strategy(), any::<bool>(), prop::collection::vec(result, 0..3))
-        .prop_map(|(record, existed, results)| UpdatedRow { record, existed, results });
+        .prop_map(|(record, existed, results)| UpdatedRow {
+            record,
+            context: CrdtRow::default().context(),
+            is_empty: !existed,
+            existed,
+            results,
+        });
     let outcome = prop_oneof![row.prop_map(Ok), rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
         Message::CrdtUpdateReply(CrdtUpdateReply { request: RequestId(request), outcome })
@@ -207,6 +213,7 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
 fn record_or_version_strategy() -> impl Strategy<Value = RecordOrVersion> {
     prop_oneof![
         record_strategy().prop_map(RecordOrVersion::Record),
+        row_version_strategy().prop_map(|version| RecordOrVersion::Clock(version, Box::default())),
         row_version_strategy().prop_map(RecordOrVersion::Version)
     ]
 }

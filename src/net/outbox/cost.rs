@@ -26,13 +26,13 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
         Message::MissedWrites(missed) => size_of_val(&missed[..]),
         Message::CrdtUpdate(request) => request.key.0.len() + request.update.size_bytes(),
-        Message::CrdtUpdateReply(reply) => reply
-            .outcome
-            .as_ref()
-            .map_or(0, |row| row.record.value_len() + size_of_val(&row.results[..])),
+        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, |row| {
+            row.record.value_len() + row.context.size_bytes() + size_of_val(&row.results[..])
+        }),
         Message::Read(read) => read.key.0.len(),
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {
             Ok(Some(RecordOrVersion::Record(record))) => record.value_len(),
+            Ok(Some(RecordOrVersion::Clock(_, clock))) => clock.size_bytes(),
             _ => 0,
         },
         Message::ScanReply(reply) => {

@@ -2,12 +2,12 @@
 //!
 //! A write has two phases. First, one owner of the key assigns a dot (the unique ID of the write)
 //! and applies the update to its own row. Then the coordinator, which need not be an owner,
-//! replicates the resulting row like any other write.
+//! replicates the resulting row, or its delta, like any other write.
 //!
-//! An update that sets or removes anything is preceded by a quorum read, and an owner applies it
-//! only if it has every write that the read returned. An owner that lacks some is sent the row that
-//! was read. Later writes do not change what it must have, so one such transfer is enough even if
-//! the key is updated constantly.
+//! An update that sets or removes anything is preceded by a quorum read of the row's clock, and an
+//! owner applies it only if it has every write in that clock. An owner that still lacks some after
+//! a short wait is sent a row that has them. Later writes do not change what it must have, so one
+//! such transfer is enough even if the key is updated constantly.
 //!
 //! If an owner definitely did not apply the update, the next owner is tried. If an owner's response
 //! is lost, the update is not retried: two owners could then apply it under different dots, and the
@@ -25,11 +25,9 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
-use coterie_core::types::{
-    Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row,
-};
+use coterie_core::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row};
+use coterie_core::version::delta::replication::is_valid_row_or_delta;
 use coterie_core::version::dvv::{Context, CrdtRow, SIBLINGS_WARN_THRESHOLD};
-use coterie_core::version::merging::is_valid_record;
 use coterie_core::version::update::{CrdtChange, RowUpdate};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -42,8 +40,8 @@ use crate::replica::committer::ReplyTo;
 
 /// The result of the quorum read that precedes an update.
 struct PriorRead {
-    /// The merged row, or `None` if no replica has one.
-    record: Option<Record>,
+    /// The merged clock, or `None` if no replica has a row.
+    clock: Option<Context>,
     receipt: Receipt,
     /// The ring epoch in which the read started.
     epoch: Epoch,
@@ -107,15 +105,14 @@ impl Coordinator {
         mut receipt: Receipt,
     ) -> Reply {
         let KeyRequest { keyspace, key, .. } = *key_request;
-        let UpdatedRow { record, existed, results } = updated;
-        let row = CrdtRow::from_record(&record).unwrap_or_default();
+        let UpdatedRow { record, context, is_empty, existed, results } = updated;
         // The expiry of an empty row only marks it for reaping.
-        receipt.expires_at = record.expires_at.filter(|_| !row.is_empty());
+        receipt.expires_at = record.expires_at.filter(|_| !is_empty);
         let returns_context = match (operation, keyspace.merge_strategy()) {
             // The caller may lack the permission to read, and a context reveals counters.
             (Operation::Expire(_), _) => false,
             (_, MergeStrategy::Siblings) => {
-                let siblings = row.values().len();
+                let siblings = CrdtRow::from_record(&record).map_or(0, |row| row.values().len());
                 self.warn_about_many_siblings(key_request, siblings);
                 receipt.siblings = Some(siblings as u32);
                 // A later write with the returned causal context replaces all of the key's current
@@ -125,7 +122,7 @@ impl Coordinator {
             }
             _ => true,
         };
-        receipt.context = returns_context.then(|| row.context().to_text(keyspace, key));
+        receipt.context = returns_context.then(|| context.to_text(keyspace, key));
         let count = match operation {
             Operation::Increment { .. } | Operation::UpdateSet { .. } => {
                 results.last().map_or(0, |result| result.count)
@@ -148,7 +145,7 @@ impl Coordinator {
         }
     }
 
-    /// Reads the key at a read quorum if `update` sets or removes anything, and records in the
+    /// Reads the key's clock at a read quorum if `update` sets or removes anything, and records in the
     /// update which writes it must supersede.
     async fn read_before_update(
         &self,
@@ -162,11 +159,11 @@ impl Coordinator {
         let epoch = self.ownership.topology.load().epoch;
         let options = self.preparatory_read_options(key_request)?;
         let read_request = KeyRequest { options: &options, ..*key_request };
-        let read = self.read_row(&read_request, update.context.clone()).await;
+        let read = self.read_clock(&read_request, update.context.as_ref()).await;
         // Nothing has been written yet, so a failed read has no effect.
-        let (record, receipt) = read.map_err(RequestError::marked_as_having_no_effect)?;
-        update.set_prior_read(merge, record.as_ref());
-        Ok(Some(PriorRead { record, receipt, epoch }))
+        let (clock, receipt) = read.map_err(RequestError::marked_as_having_no_effect)?;
+        update.set_observed_clock(merge, clock.clone().unwrap_or_default());
+        Ok(Some(PriorRead { clock, receipt, epoch }))
     }
 
     /// Applies the update on one of the key's owners, and returns once that owner has stored it
@@ -181,7 +178,7 @@ impl Coordinator {
             let mut update = Box::new(update.clone());
             let read = self.read_before_update(key_request, &mut update).await?;
             if update.change == CrdtChange::Expire
-                && let Some(PriorRead { record: None, receipt, .. }) = &read
+                && let Some(PriorRead { clock: None, receipt, .. }) = &read
             {
                 return Ok(Applied::KeyNotFound(receipt.clone()));
             }
@@ -246,8 +243,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends `owner` the row of the prior read, like a read repair, and waits until it is durable.
-    /// A failure is never in doubt, because the update itself has not been applied.
+    /// Sends `owner` a row that covers the prior read, like a read repair, and waits until it is
+    /// durable. A failure is never in doubt, because the update itself has not been applied.
     async fn catch_up_owner(
         &self,
         key_request: &KeyRequest<'_>,
@@ -255,19 +252,23 @@ impl Coordinator {
         partition: PartitionId,
         read: &PriorRead,
     ) -> Result<(), ReplicaRejection> {
-        let record = read.record.clone().ok_or(ReplicaRejection::ContextNotReached)?;
-        let row = Row { keyspace: key_request.keyspace, key: key_request.key.clone(), record };
-        let epoch = read.epoch;
-        let class = TrafficClass::Client;
+        let KeyRequest { keyspace, key, .. } = *key_request;
+        let clock = read.clock.clone().ok_or(ReplicaRejection::ContextNotReached)?;
         let now = self.ownership.env.now();
         // Keep half of the remaining time for the update, or for another owner.
-        let time_left = key_request.deadline.since(now) / 2;
+        let deadline = now + key_request.deadline.since(now) / 2;
+        let record = self.read_row_covering(keyspace, key, clock, deadline).await;
+        let record = record.ok_or(ReplicaRejection::ContextNotReached)?;
+        let row = Row { keyspace, key: key.clone(), record };
+        let epoch = read.epoch;
+        let class = TrafficClass::Client;
+        let time_left = deadline.since(self.ownership.env.now());
         self.ownership.replica.metrics.read_repairs.inc();
         let stored = if owner == self.ownership.local_id {
             let durable = self.ownership.write_with_ack(row, partition, epoch, class, time_left)?;
             tokio::select! { biased;
                 stored = durable => stored.unwrap_or(Err(ReplicaRejection::NotServing)),
-                () = self.ownership.env.sleep_until(now + time_left) => {
+                () = self.ownership.env.sleep_until(deadline) => {
                     Err(ReplicaRejection::Expired)
                 }
             }
@@ -367,7 +368,7 @@ impl Coordinator {
                 Err(rejection)
             }
             Ok(Message::CrdtUpdateReply(CrdtUpdateReply { outcome: Ok(row), .. }))
-                if is_valid_record(merge, &row.record) =>
+                if is_valid_row_or_delta(merge, &row.record) =>
             {
                 Ok(row)
             }

@@ -706,12 +706,14 @@ impl HintedHandoff {
     }
 }
 
-/// Returns whether a replica would reject a hint again however often it is sent.
+/// Returns whether a replica would reject a hint again however often it is sent. That includes a
+/// delta with a gap, because the missing updates may have no hints.
 fn is_permanent(rejection: ReplicaRejection) -> bool {
     matches!(
         rejection,
         ReplicaRejection::KeyspaceDropped
             | ReplicaRejection::Corrupt
             | ReplicaRejection::ClockOffset
+            | ReplicaRejection::ContextNotReached
     )
 }

@@ -22,6 +22,7 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod cleanup;
 pub(crate) mod copying;
+mod crdt_read;
 mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;

@@ -161,7 +161,7 @@ impl Coordinator {
     }
 
     /// Selects the replicas and the repair mode for a read.
-    fn plan_read(
+    pub(super) fn plan_read(
         &self,
         topology: &Topology,
         rule: &QuorumRule<'_>,
@@ -275,7 +275,7 @@ impl Coordinator {
     /// The local replica is read inline, before the read is registered as pending and before any
     /// message is sent. If this node is a replica, a read at consistency level `one` therefore
     /// normally completes without either step.
-    fn start_read_attempt(
+    pub(super) fn start_read_attempt(
         &self,
         setup: ReadParams,
         lookup: KeyLookup,

@@ -2,6 +2,7 @@
 //! acknowledgments, and stores hints for replicas that miss the write.
 
 mod fan_out;
+mod full_rows;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
+use self::full_rows::FullRowRecipient;
 use crate::quorum::rule::QuorumSummary;
 use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::committer::ReplyTo;
@@ -89,6 +91,8 @@ pub(crate) struct WriteOperation {
     /// The primaries for which no hint could be stored. The write's receipt must not list them as
     /// hinted.
     rejected_hints: Vec<NodeId>,
+    /// The nodes that need the full row in place of a delta.
+    full_row_recipients: Vec<FullRowRecipient>,
 }
 
 /// An effect of the state machine, with the data needed to execute it outside the lock.
@@ -97,6 +101,7 @@ enum WriteAction {
     FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
     Hint { target: NodeId, row: Row, waited: Duration },
     Missed { target: NodeId, row: Row },
+    FetchFullRow { delta: Row, deadline: Moment },
 }
 
 impl Coordinator {
@@ -372,6 +377,7 @@ impl Coordinator {
             deadline,
             client: Some(client),
             rejected_hints: Vec::new(),
+            full_row_recipients: Vec::new(),
         });
         let op_id = self.writes.insert_with_timer(operation, Some(timer));
         self.deadlines.schedule(timer);
@@ -393,6 +399,12 @@ impl Coordinator {
         outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
     ) {
+        if outcome == Err(ReplicaRejection::ContextNotReached) {
+            self.update_write(op_id, now, |operation, actions| {
+                operation.send_full_row(op_id, from, None, now, actions);
+            });
+            return;
+        }
         if let Ok(WriteAck { conflict: Some(conflict), .. }) = outcome {
             // This write conflicts with a concurrent write, and last-write-wins discards one of the
             // two. Count each conflicting version once. Record the conflict before processing the
@@ -475,6 +487,9 @@ impl Coordinator {
                 }
             }
             WriteAction::FanOut { to, fan_out } => self.send_fan_out(op_id, to, fan_out, now),
+            WriteAction::FetchFullRow { delta, deadline } => {
+                self.start_full_row_fetch(op_id, delta, deadline);
+            }
             WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
             WriteAction::Hint { target, row, waited } => {
                 if self.calls.transport.is_connected(target) {
@@ -570,6 +585,10 @@ impl WriteOperation {
     fn drain_effects(&mut self, op_id: u64, now: Moment, actions: &mut ReplicaList<WriteAction>) {
         while let Some(effect) = self.core.poll() {
             match effect {
+                // A fallback's acknowledgment must not depend on a row that only other disks have.
+                WriteEffect::Send { to, hint_for: Some(primary) } if self.has_delta() => {
+                    self.send_full_row(op_id, to, Some(primary), now, actions);
+                }
                 WriteEffect::Send { to, hint_for } => {
                     let write = self.write_message(op_id, hint_for, now);
                     match self.fan_out.as_mut().map_or(Route::Direct, |it| it.start_delivery(to)) {

@@ -12,6 +12,7 @@
 pub(crate) mod batching;
 mod conflict_detection;
 mod crdt_merge;
+mod held;
 mod queue;
 mod ranking;
 
@@ -38,6 +39,7 @@ use crate::context::health::NodeHealth;
 use crate::context::tasks::StopSignal;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
+use crate::replica::committer::held::HeldEntries;
 pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
@@ -292,18 +294,22 @@ impl Committer {
     ) {
         let mut batching = GroupCommitPacer::default();
         let mut batch = Vec::new();
+        let mut held = HeldEntries::default();
         loop {
             // Take the whole queue, and leave the previous batch's empty list in its place. Writes
             // that arrive during the commit form the next batch.
             let empty = CommitQueue { waiting: batch, ..CommitQueue::default() };
             batch = std::mem::replace(&mut *self.queue.lock(), empty).waiting;
+            let is_stopping = stop.is_stop_requested();
+            held.release(&mut batch, &*self.env, is_stopping);
             if batch.is_empty() {
-                if stop.is_stop_requested() && self.close_queue_if_empty() {
+                if is_stopping && self.close_queue_if_empty() {
                     return;
                 }
                 tokio::select! { biased;
                     () = self.queued.notified() => {}
                     () = stop.wait_for_stop() => {}
+                    () = held.wait_for_retry(&*self.env) => {}
                 }
                 self.wait_for_batch(&batching).await;
                 continue;
@@ -313,6 +319,9 @@ impl Committer {
             batching.on_commit_started(batch.len(), started);
             let result = self.commit_batch(&mut batch).await;
             batching.on_commit_finished(self.queue.lock().waiting.len());
+            if result.is_ok() && !is_stopping {
+                held.hold(&mut batch, &*self.env);
+            }
             for entry in batch.drain(..) {
                 let (reply_to, outcome) = entry.into_outcome(result);
                 completions.on_committed(reply_to, outcome);

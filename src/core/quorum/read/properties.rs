@@ -378,7 +378,7 @@ impl ModelReplica {
     fn read(&self, want: ReadMode) -> ReplicaReadResult {
         let holding = self.record.clone().map(|record| match want {
             ReadMode::Value => RecordOrVersion::Record(record),
-            ReadMode::Version => RecordOrVersion::Version(record.row_version()),
+            ReadMode::Version | ReadMode::Clock => RecordOrVersion::Version(record.row_version()),
         });
         ReplicaReadResult { record: holding, complete: self.complete }
     }

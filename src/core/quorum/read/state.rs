@@ -76,7 +76,7 @@ impl ReadQuorum {
     /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
     pub(super) fn may_still_receive_value(&self) -> bool {
         self.replicas.iter().any(|replica| {
-            replica.pending_read_mode_unless_slow() == Some(ReadMode::Value)
+            matches!(replica.pending_read_mode_unless_slow(), Some(ReadMode::Value | ReadMode::Clock))
                 && (replica.response == ResponseState::None || replica.version >= self.newest)
         })
     }
@@ -105,7 +105,16 @@ impl ReadQuorum {
     /// known to this read.
     pub(super) fn merge_response(&mut self, response: RecordOrVersion) {
         self.newest = self.newest.max(Some(response.version()));
-        let RecordOrVersion::Record(record) = response else { return };
+        let record = match response {
+            RecordOrVersion::Record(record) => record,
+            RecordOrVersion::Version(_) => return,
+            RecordOrVersion::Clock(_, clock) => {
+                let merged = self.clock.get_or_insert_default();
+                merged.add_clock_of(&clock);
+                self.setup.seen.take_if(|seen| merged.covers(seen));
+                return;
+            }
+        };
         let merged = match self.record.take() {
             Some(current) => merge_records(self.setup.merge, current, record),
             None => record,

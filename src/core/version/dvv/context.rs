@@ -15,7 +15,7 @@ use super::codec::{
 };
 use super::{CrdtDecodeError, CrdtRow, Dot, Entry, Payload, VersionVector, Writer};
 use crate::types::digest::murmur3_64;
-use crate::types::{Key, KeyspaceId, Timestamp};
+use crate::types::{Key, KeyspaceId, Record, Timestamp};
 
 /// The maximum number of subtotals in a context, which must fit in an HTTP header.
 const MAX_SUBTOTALS: usize = 256;
@@ -44,6 +44,24 @@ impl Context {
             _ => None,
         });
         Context { clock, subtotals: subtotals.take(MAX_SUBTOTALS).collect() }
+    }
+
+    /// Returns the clock of a stored row, without decoding its entries.
+    ///
+    /// # Errors
+    /// Returns an error if the record does not start like a row.
+    pub fn from_clock_of(record: &Record) -> Result<Context, CrdtDecodeError> {
+        Ok(Context::new(CrdtRow::clock_of(record)?, []))
+    }
+
+    /// Adds the writes in the clock of `other`.
+    pub(crate) fn add_clock_of(&mut self, other: &Context) {
+        self.clock.add_all(&other.clock);
+    }
+
+    /// Returns true if this context includes every write in `other`.
+    pub fn covers(&self, other: &Context) -> bool {
+        other.clock.dots().all(|dot| self.clock.covers(dot))
     }
 
     /// Returns the highest timestamp in the context. A write that uses this context must be

@@ -17,11 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::message::ReplicaRejection;
+use coterie_core::message::{ReplicaRejection, UpdatedRow};
 use coterie_core::plant;
 use coterie_core::types::{
     Incarnation, Key, KeyspacePartition, MergeStrategy, Record, Timestamp, Version,
 };
+use coterie_core::version::delta::replication::{DeltaError, delta_record, is_delta, merge_delta};
+use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::merging::merge_incoming;
 use coterie_core::version::update::{CrdtChange, OwnerState, TypeMismatch, UpdateError};
 use coterie_storage::store::{Store, StoreError};
@@ -188,16 +190,17 @@ impl<'s> BatchMerger<'s> {
             Ok(stored) => stored,
         };
         let stored_bytes = stored.as_ref().map_or(0, Record::value_len);
-        if update.is_some() && stored_bytes > MAX_SMALL_ROW_BYTES {
-            if self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
-                return Err(ReplicaRejection::Overloaded);
-            }
-            self.rewritten_bytes += stored_bytes;
+        let rewrites_large_row = update.is_some() && stored_bytes > MAX_SMALL_ROW_BYTES;
+        if rewrites_large_row && self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
+            return Err(ReplicaRejection::Overloaded);
         }
         let NewRecord { record, adds_content } = match update {
             Some(client) => self.apply_update(merge, stored.as_ref(), client)?,
             None => self.merge_with_stored_record(merge, stored.as_ref(), &row.record)?,
         };
+        if rewrites_large_row {
+            self.rewritten_bytes += stored_bytes;
+        }
         row.record = record;
         if stored.as_ref() == Some(&row.record) {
             return Ok(RowStatus::Skipped);
@@ -227,15 +230,23 @@ impl<'s> BatchMerger<'s> {
         }
     }
 
-    /// Validates an incoming record and merges it with the stored one.
+    /// Validates an incoming row or delta, and merges it with the stored one.
     fn merge_with_stored_record(
         &self,
         merge: MergeStrategy,
         stored: Option<&Record>,
         incoming: &Record,
     ) -> Result<NewRecord, ReplicaRejection> {
-        let merged = merge_incoming(merge, stored, incoming, self.dot_generator.incarnation());
-        let merged = merged.ok_or(ReplicaRejection::Corrupt)?;
+        let local = self.dot_generator.incarnation();
+        let merged = match is_delta(merge, incoming) {
+            true => merge_delta(stored, incoming, local).map_err(|error| match error {
+                DeltaError::Malformed => ReplicaRejection::Corrupt,
+                DeltaError::Gap => ReplicaRejection::ContextNotReached,
+            })?,
+            false => {
+                merge_incoming(merge, stored, incoming, local).ok_or(ReplicaRejection::Corrupt)?
+            }
+        };
         // The incoming row may contain one of this node's own writes. If the stored row lacks that
         // write, this node has lost it. A later write under the same writer ID (incarnation) would
         // wrongly supersede the lost one, so switch to a new ID.
@@ -265,8 +276,22 @@ impl<'s> BatchMerger<'s> {
         if client.update.change == CrdtChange::Expire && !applied.existed {
             return Err(ReplicaRejection::KeyNotFound);
         }
-        client.existed = applied.existed;
-        client.results = applied.results;
+        let row = CrdtRow::from_record(&applied.record).map_err(|_| ReplicaRejection::Corrupt)?;
+        let delta = delta_record(merge, stored, &row, &applied.record);
+        // The subtotals of all counters could be much larger than the delta.
+        let context = match (&delta, &client.update.change) {
+            (Some(_), CrdtChange::Fields(operations)) => {
+                row.context_for(&operations.iter().map(|it| it.field.clone()).collect())
+            }
+            _ => row.context(),
+        };
+        client.result = Some(UpdatedRow {
+            record: delta.unwrap_or_else(|| applied.record.clone()),
+            context,
+            is_empty: row.is_empty(),
+            existed: applied.existed,
+            results: applied.results,
+        });
         Ok(NewRecord { record: applied.record, adds_content: applied.adds_content })
     }
 }

@@ -11,7 +11,6 @@ use coterie_core::types::{
     KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
 };
 use coterie_core::version::dvv::CrdtRow;
-use coterie_core::version::fields::FieldResult;
 use coterie_core::version::update::RowUpdate;
 use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
@@ -65,15 +64,13 @@ pub(crate) struct ClientCrdtUpdate {
     pub(crate) fence: Timestamp,
     /// The reap floor of the key's partition.
     pub(crate) floor: Timestamp,
-    /// Whether the key existed. Set when the update is applied.
-    pub(super) existed: bool,
-    /// The result of each operation on a field. Set when the update is applied.
-    pub(super) results: Vec<FieldResult>,
+    /// The result for the coordinator. Set when the update is applied.
+    pub(super) result: Option<UpdatedRow>,
 }
 
 impl ClientCrdtUpdate {
     pub(crate) fn new(update: RowUpdate, fence: Timestamp, floor: Timestamp) -> ClientCrdtUpdate {
-        ClientCrdtUpdate { update, fence, floor, existed: false, results: Vec::new() }
+        ClientCrdtUpdate { update, fence, floor, result: None }
     }
 }
 
@@ -114,6 +111,8 @@ pub(super) struct QueuedRow {
     pub(super) origin: RowOrigin,
     /// Whether a CRDT row may add values to the stored row. False on a full disk.
     pub(super) may_add_values: bool,
+    /// Until when the row may wait for the writes that precede it. Set when it first has to wait.
+    pub(super) held_until: Option<Moment>,
     pub(super) status: RowStatus,
     pub(super) ack: WriteAck,
     pub(super) reply_to: ReplyTo,
@@ -163,6 +162,7 @@ impl From<RowSubmission> for QueuedRow {
             deadline,
             origin,
             may_add_values: true,
+            held_until: None,
             status,
             ack,
             reply_to,
@@ -273,11 +273,8 @@ impl QueueEntry {
             QueueEntry::Row(QueuedRow {
                 status: RowStatus::Rejected(rejection), reply_to, ..
             }) => (reply_to, commit.and(Err(rejection))),
-            QueueEntry::Row(QueuedRow { row, update, ack, reply_to, .. }) => {
-                let updated = update.map(|client| {
-                    let ClientCrdtUpdate { existed, results, .. } = *client;
-                    Box::new(UpdatedRow { record: row.record, existed, results })
-                });
+            QueueEntry::Row(QueuedRow { update, ack, reply_to, .. }) => {
+                let updated = update.and_then(|client| client.result).map(Box::new);
                 (reply_to, commit.map(|()| CommittedWrite { stored: ack, updated }))
             }
             QueueEntry::Groups(_, reply_to) => {

@@ -1,0 +1,153 @@
+//! Replicates a [`Delta`] in place of its row.
+//!
+//! A delta travels as a [`Record`] with the version and the expiry of the updated row. Messages,
+//! hints, fences and floors therefore treat it like that row. Its value starts with a byte that is
+//! no row's format version, so it is never [valid](is_valid_record) where a row is required.
+
+use bytes::Bytes;
+
+use super::{Delta, DeltaOutcome, with_dot};
+use crate::types::{Incarnation, MergeStrategy, Record};
+use crate::version::dvv::{Context, CrdtRow, Entry, VersionVector};
+use crate::version::merging::{MergedRecord, is_valid_record};
+
+const DELTA_MARKER: u8 = 0xde;
+
+/// Rows up to this size are replicated in full, because a full row never has to wait for a gap.
+const MAX_FULL_ROW_BYTES: usize = 1 << 10;
+
+/// The reason why a replica cannot apply a delta.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeltaError {
+    /// The record does not contain a valid delta.
+    #[error("the delta is malformed")]
+    Malformed,
+    /// The stored row lacks updates that precede the delta.
+    #[error("the row lacks updates that precede the delta")]
+    Gap,
+}
+
+/// Returns the delta to replicate for the update that turned `before` into `after`, which is the
+/// row of `after_record`. Returns `None` if the full row must be replicated.
+pub fn delta_record(
+    merge: MergeStrategy,
+    before: Option<&Record>,
+    after: &CrdtRow,
+    after_record: &Record,
+) -> Option<Record> {
+    if merge != MergeStrategy::Record || after_record.value_len() <= MAX_FULL_ROW_BYTES {
+        return None;
+    }
+    let before = CrdtRow::from_record(before?).ok()?;
+    let mut value = vec![DELTA_MARKER];
+    value.extend_from_slice(&Delta::between(&before, after)?.encode());
+    let is_smaller = value.len() < after_record.value_len();
+    is_smaller.then(|| Record { value: Some(Bytes::from(value)), ..after_record.clone() })
+}
+
+/// Returns whether `record` stands for a delta rather than a row.
+pub fn is_delta(merge: MergeStrategy, record: &Record) -> bool {
+    let first_byte = || record.value.as_ref()?.first().copied();
+    merge == MergeStrategy::Record && first_byte() == Some(DELTA_MARKER)
+}
+
+/// Returns whether `record` is a well-formed row or delta.
+pub fn is_valid_row_or_delta(merge: MergeStrategy, record: &Record) -> bool {
+    match is_delta(merge, record) {
+        true => decode(record).is_some(),
+        false => is_valid_record(merge, record),
+    }
+}
+
+/// Returns the context that a row must cover to replace `delta`, or `None` if that is malformed.
+pub fn context_of_delta(delta: &Record) -> Option<Context> {
+    Some(Context::new(with_dot(&VersionVector::default(), decode(delta)?.dot), []))
+}
+
+/// Applies a delta to the stored row of the replica whose incarnation is `local`.
+///
+/// # Errors
+/// Returns a [`DeltaError`] if the delta cannot be applied.
+pub fn merge_delta(
+    stored: Option<&Record>,
+    incoming: &Record,
+    local: Incarnation,
+) -> Result<MergedRecord, DeltaError> {
+    let delta = decode(incoming).ok_or(DeltaError::Malformed)?;
+    // The clock suffices to detect duplicates and gaps, and is much cheaper to decode than the row.
+    let clock = stored.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
+    let mut outcome = delta.apply(&CrdtRow { clock, ..CrdtRow::default() });
+    if matches!(outcome, DeltaOutcome::Applied(_)) {
+        let row = stored.and_then(|record| CrdtRow::from_record(record).ok());
+        outcome = delta.apply(&row.unwrap_or_default());
+    }
+    match outcome {
+        DeltaOutcome::Gap => Err(DeltaError::Gap),
+        DeltaOutcome::Duplicate => Ok(MergedRecord {
+            record: stored.cloned().ok_or(DeltaError::Gap)?,
+            adds_content: false,
+            has_lost_writes: false,
+        }),
+        DeltaOutcome::Applied(row) => Ok(MergedRecord {
+            record: row.to_record().ok_or(DeltaError::Malformed)?,
+            adds_content: delta.added.iter().any(Entry::is_content),
+            has_lost_writes: delta.dot.writer.incarnation == local,
+        }),
+    }
+}
+
+fn decode(record: &Record) -> Option<Delta> {
+    let value = record.value.as_ref().filter(|value| value.first() == Some(&DELTA_MARKER))?;
+    let delta = Delta::decode(value.slice(1..)).ok()?;
+    // Fences and floors check the record's timestamp, so it must be that of the update.
+    (delta.dot.timestamp == record.version.timestamp).then_some(delta)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Timestamp, Version};
+    use crate::version::fields::{FieldAction, FieldOperation};
+    use crate::version::update::CrdtChange;
+
+    const MERGE: MergeStrategy = MergeStrategy::Record;
+    const OWNER: Incarnation = Incarnation(1);
+    const REPLICA: Incarnation = Incarnation(2);
+
+    /// Sets a new field to a value of `bytes` bytes. Returns the row, and its delta if it has one.
+    fn update(before: Option<&Record>, timestamp: u64, bytes: usize) -> (Record, Option<Record>) {
+        let row = before.map(|record| CrdtRow::from_record(record).unwrap()).unwrap_or_default();
+        let action = FieldAction::Set(Bytes::from(vec![b'x'; bytes]));
+        let operation = FieldOperation { field: Bytes::from(timestamp.to_string()), action };
+        let dot = Version { timestamp: Timestamp(timestamp), incarnation: OWNER };
+        let after = row.with_change(MERGE, dot, CrdtChange::Fields(vec![operation]), None);
+        let record = after.to_record().unwrap();
+        let delta = delta_record(MERGE, before, &after, &record);
+        (record, delta)
+    }
+
+    #[test]
+    fn small_and_new_rows_are_replicated_in_full() {
+        assert_eq!(update(None, 1, 2_000).1, None);
+        let (small, _) = update(None, 1, 10);
+        assert_eq!(update(Some(&small), 2, 10).1, None);
+    }
+
+    #[test]
+    fn delta_applies_once_and_only_after_its_predecessors() {
+        let (first, _) = update(None, 1, 2_000);
+        let (second, _) = update(Some(&first), 2, 10);
+        let (third, delta) = update(Some(&second), 3, 10);
+        let delta = delta.unwrap();
+        assert!(is_valid_row_or_delta(MERGE, &delta) && !is_valid_record(MERGE, &delta));
+        let merge = |stored| merge_delta(stored, &delta, REPLICA).map(|merged| merged.record);
+        assert_eq!(merge(None), Err(DeltaError::Gap));
+        assert_eq!(merge(Some(&first)), Err(DeltaError::Gap));
+        assert_eq!(merge(Some(&second)), Ok(third.clone()));
+        assert_eq!(merge(Some(&third)), Ok(third.clone()));
+        assert!(merge_delta(Some(&second), &delta, OWNER).unwrap().has_lost_writes);
+
+        let disguised = Record { version: second.version, ..delta.clone() };
+        assert_eq!(merge_delta(Some(&second), &disguised, REPLICA), Err(DeltaError::Malformed));
+    }
+}

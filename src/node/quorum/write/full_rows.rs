@@ -1,0 +1,103 @@
+//! Replaces the delta of a write with the full row, for the nodes that cannot use the delta: a
+//! replica that lacks earlier updates, and a fallback.
+//!
+//! The coordinator reads the row from the owners, at least one of which has the update. The row may
+//! include later updates too. The quorum keeps waiting for the node, as if it were slow.
+
+use coterie_core::message::ReplicaRejection;
+use coterie_core::types::{Moment, NodeId, ReplicaList, Row};
+use coterie_core::version::delta::replication::{context_of_delta, is_delta};
+use coterie_core::version::dvv::Context;
+
+use super::{WriteAction, WriteOperation};
+use crate::quorum::Coordinator;
+
+/// A node that needs the full row.
+pub(super) struct FullRowRecipient {
+    node: NodeId,
+    hint_for: Option<NodeId>,
+    /// Whether the node waits for a fetch that is in progress.
+    is_waiting: bool,
+}
+
+impl WriteOperation {
+    pub(super) fn has_delta(&self) -> bool {
+        is_delta(self.write.row.keyspace.merge_strategy(), &self.write.row.record)
+    }
+
+    /// Sends the full row to `node` at most once, after fetching it if necessary.
+    pub(super) fn send_full_row(
+        &mut self,
+        op_id: u64,
+        node: NodeId,
+        hint_for: Option<NodeId>,
+        now: Moment,
+        actions: &mut ReplicaList<WriteAction>,
+    ) {
+        if self.full_row_recipients.iter().any(|recipient| recipient.node == node) {
+            return;
+        }
+        let is_waiting = self.has_delta();
+        if !is_waiting {
+            let write = self.write_message(op_id, hint_for, now);
+            actions.push(WriteAction::Send { to: node, write, partition: self.partition });
+        } else if !self.full_row_recipients.iter().any(|recipient| recipient.is_waiting) {
+            let delta = self.write.row.clone();
+            actions.push(WriteAction::FetchFullRow { delta, deadline: self.deadline });
+        }
+        self.full_row_recipients.push(FullRowRecipient { node, hint_for, is_waiting });
+    }
+
+    /// Sends the fetched row to the nodes that wait for it. If the fetch has failed, they count as
+    /// having rejected the write.
+    fn on_full_row_fetched(
+        &mut self,
+        op_id: u64,
+        fetched: Option<Row>,
+        now: Moment,
+        actions: &mut ReplicaList<WriteAction>,
+    ) {
+        if let Some(row) = fetched {
+            self.write.row = row;
+        }
+        for index in 0..self.full_row_recipients.len() {
+            let FullRowRecipient { node, hint_for, is_waiting } = self.full_row_recipients[index];
+            if !is_waiting {
+                continue;
+            }
+            self.full_row_recipients[index].is_waiting = false;
+            if self.has_delta() {
+                self.on_response(node, Err(ReplicaRejection::ContextNotReached), now, actions);
+            } else {
+                let write = self.write_message(op_id, hint_for, now);
+                actions.push(WriteAction::Send { to: node, write, partition: self.partition });
+            }
+        }
+    }
+}
+
+impl Coordinator {
+    /// Fetches the full row for the write `op_id` in the background, because the write may outlive
+    /// its client's task.
+    pub(super) fn start_full_row_fetch(&self, op_id: u64, delta: Row, deadline: Moment) {
+        let Some(coordinator) = self.weak_self.upgrade() else { return };
+        self.ownership.replica.metrics.deltas_replaced.inc();
+        self.ownership.tasks.spawn_until_stop(async move {
+            let fetched = coordinator.fetch_full_row(delta, deadline).await;
+            let now = coordinator.ownership.env.now();
+            coordinator.update_write(op_id, now, |operation, actions| {
+                operation.on_full_row_fetched(op_id, fetched, now, actions);
+            });
+        });
+    }
+
+    /// Returns a row that includes the update of `delta`.
+    async fn fetch_full_row(&self, delta: Row, deadline: Moment) -> Option<Row> {
+        let update = context_of_delta(&delta.record)?;
+        let read = self.read_row_covering(delta.keyspace, &delta.key, update.clone(), deadline);
+        let record = read.await?;
+        // The read ignores an update at or below the reap floor, but an acknowledgment must not.
+        let has_update = Context::from_clock_of(&record).ok()?.covers(&update);
+        has_update.then_some(Row { record, ..delta })
+    }
+}
