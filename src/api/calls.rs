@@ -1,7 +1,9 @@
-//! The `Kv` calls that become one request to the node: those for a single key, and transactions.
+//! The `Kv` calls that become one request to the node: those for a single key, transactions and
+//! atomic batches.
 //!
-//! Each of them can arrive as a unary RPC or on a `Kv/Pipeline` stream. [`KeyCall`] defines how a
-//! call is parsed and how its response is built, so that both ways behave the same.
+//! Each of them can arrive as a unary RPC and, except for a batch, on a `Kv/Pipeline` stream.
+//! [`KeyCall`] defines how a call is parsed and how its response is built, so that both ways behave
+//! the same.
 
 use std::net::SocketAddr;
 
@@ -20,7 +22,7 @@ use tonic::{Response, Status};
 
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
 use crate::error::{error_to_status, key_not_found_status};
-use crate::{batch, record};
+use crate::{batch, record, write_batch};
 
 /// A request message of the `Kv` service that becomes one request to the node.
 pub(crate) trait KeyCall {
@@ -36,7 +38,7 @@ pub(crate) trait KeyCall {
 
 /// A valid call.
 pub(crate) struct ParsedCall {
-    /// The key, which the response repeats. Empty for a transaction.
+    /// The key, which the response repeats. Empty for a transaction or a batch.
     key: KeyFields,
     request: Request,
 }
@@ -437,6 +439,23 @@ impl KeyCall for v1::GetAndSetRequest {
             data,
             receipt: Some(reply.receipt.to_proto()),
         })
+    }
+}
+
+impl KeyCall for v1::WriteBatchRequest {
+    type Response = v1::WriteBatchResponse;
+
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+            .combine(codec::write_guarantee(self.session, None)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        let writes = write_batch::parse_writes(self.writes, limits)?;
+        let request = write_batch::build_request(writes, options)?;
+        Ok(ParsedCall { key: KeyFields::default(), request })
+    }
+
+    fn respond(_key: KeyFields, reply: Reply) -> Result<Self::Response, Status> {
+        Ok(v1::WriteBatchResponse { receipt: Some(reply.receipt.to_proto()) })
     }
 }
 

@@ -93,6 +93,10 @@ grpc_service! { Kv for KvService as (node, origin),
         serve_unary(node, request, origin).await?
     }
 
+    async fn write_batch(request: v1::WriteBatchRequest) -> v1::WriteBatchResponse {
+        serve_unary(node, request, origin).await?
+    }
+
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
         let v1::BatchGetRequest { keys, keys_bytes, level, r, keyspace } = request;
         let items = batch::parse_get_items(&keys, &keys_bytes, node.limits())?;

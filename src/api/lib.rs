@@ -49,6 +49,7 @@ mod record;
 mod rejections;
 mod relay;
 pub mod server;
+mod write_batch;
 
 pub use self::http::openapi_document;
 

@@ -42,13 +42,13 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Size of the prefix of a gRPC message: a compression flag and a 32-bit length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// Estimated memory of a message in a repeated field, including unused capacity of the vector.
-const MESSAGE_ELEMENT_BYTES: usize = 288;
+const MESSAGE_ELEMENT_BYTES: usize = 320;
 /// Estimated memory of a string or bytes element, excluding its contents.
 const STRING_ELEMENT_BYTES: usize = 64;
 /// Memory of the widest number. Each byte of a packed field can encode one.
 const NUMBER_ELEMENT_BYTES: usize = 8;
 /// Maximum memory of all elements of one message, unless `--max-batch-keys` requires more. This is
-/// 29,127 messages or 131,072 strings.
+/// 26,214 messages or 131,072 strings.
 const MAX_ELEMENT_BYTES: usize = 8 << 20;
 /// Decoded elements up to this total size need no reservation, because the fixed memory estimate
 /// for each open request covers them.
@@ -466,6 +466,7 @@ mod tests {
     #[test]
     fn estimate_covers_the_largest_element_types() {
         let largest = size_of::<v1::BatchPutItem>().max(size_of::<v1::Operation>());
+        let largest = largest.max(size_of::<v1::BatchWrite>());
         assert!(2 * largest <= MESSAGE_ELEMENT_BYTES, "{largest}");
     }
 

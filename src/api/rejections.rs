@@ -17,7 +17,7 @@ use crate::auth;
 use crate::http::{self, ErrorCode};
 
 /// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
-const KV_OPERATIONS: [(&str, OperationKind); 20] = [
+const KV_OPERATIONS: [(&str, OperationKind); 21] = [
     ("Append", OperationKind::Transact),
     ("BatchGet", OperationKind::Get),
     ("BatchPut", OperationKind::Put),
@@ -38,6 +38,7 @@ const KV_OPERATIONS: [(&str, OperationKind); 20] = [
     ("Update", OperationKind::Update),
     ("UpdateSet", OperationKind::UpdateSet),
     ("Watch", OperationKind::Watch),
+    ("WriteBatch", OperationKind::WriteBatch),
 ];
 
 /// Returns the operation of a method of the `Kv` service.

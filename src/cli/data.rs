@@ -107,7 +107,7 @@ struct TtlArg {
     ttl: Option<Ttl>,
 }
 
-fn parse_ttl(text: &str) -> anyhow::Result<Ttl> {
+pub(super) fn parse_ttl(text: &str) -> anyhow::Result<Ttl> {
     if text == "none" { Ok(Ttl::Never) } else { positive_duration(text).map(Ttl::After) }
 }
 

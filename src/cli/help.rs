@@ -11,7 +11,10 @@ use clap::builder::StyledStr;
 /// The headings of `coterie --help`, with their commands in display order.
 const HEADINGS: &[(&str, &[&str])] = &[
     ("Run nodes", &["serve", "dev"]),
-    ("Read and write keys", &["put", "get", "exists", "delete", "expire", "scan", "delete-range"]),
+    (
+        "Read and write keys",
+        &["put", "get", "exists", "delete", "expire", "write-batch", "scan", "delete-range"],
+    ),
     ("Records, counters and sets", &["update", "increment", "update-set"]),
     (
         "Strong keyspaces",
@@ -47,6 +50,8 @@ const EXAMPLES: &[&str] = &[
     "delete color",
     "expire session:42 30m",
     "expire session:42 none",
+    "write-batch put {ada}/order/7 placed ttl 90d delete {ada}/cart",
+    "write-batch -k users update {ada} incr orders 1 put {ada}/order/7 placed",
     "update ada -k users --set city=London --incr logins=1 --add roles=admin",
     "update ada -k users --remove-element roles=admin --remove city --ttl 90d",
     "increment home 5 -k views",

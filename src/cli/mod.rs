@@ -48,6 +48,7 @@ mod status;
 mod stopping;
 mod transact;
 mod watch;
+mod write_batch;
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -155,6 +156,8 @@ enum Command {
     Data(data::DataCommand),
     /// Apply several operations atomically. Requires a strong keyspace.
     Transact(transact::TransactArgs),
+    /// Write several keys with the same hash tag atomically, in any keyspace.
+    WriteBatch(write_batch::WriteBatchArgs),
     /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
     /// Print the elements of a hash, list, set or sorted set, one per line.
@@ -264,6 +267,7 @@ impl Command {
             self,
             Command::Data(_)
                 | Command::Transact(_)
+                | Command::WriteBatch(_)
                 | Command::Scan(_)
                 | Command::Elements(_)
                 | Command::DeleteRange(_)
@@ -523,6 +527,7 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
         let result = match command {
             Command::Data(command) => data::run(&cluster, command, out).await,
             Command::Transact(args) => transact::run(&cluster, args, out).await,
+            Command::WriteBatch(args) => write_batch::run(&cluster, args, out).await,
             Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
             Command::Elements(args) => elements::run(&cluster, args, out).await,
             Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,

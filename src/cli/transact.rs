@@ -172,18 +172,18 @@ fn parse_condition(words: &mut Words<'_>) -> Result<Condition> {
 }
 
 /// The arguments that have not been parsed yet.
-struct Words<'a>(Peekable<Iter<'a, String>>);
+pub(super) struct Words<'a>(pub(super) Peekable<Iter<'a, String>>);
 
 impl<'a> Words<'a> {
     /// Returns the next argument of `keyword`. `expected` describes it if it is missing.
-    fn take(&mut self, keyword: &str, expected: &str) -> Result<&'a str> {
+    pub(super) fn take(&mut self, keyword: &str, expected: &str) -> Result<&'a str> {
         self.0.next().map(String::as_str).ok_or_else(|| {
-            let hint = "see `coterie transact --help`";
+            let hint = "run the command with `--help` for its syntax";
             Failure::invalid_usage(format!("{keyword:?} is missing {expected}; {hint}"))
         })
     }
 
-    fn take_integer(&mut self, keyword: &str) -> Result<i64> {
+    pub(super) fn take_integer(&mut self, keyword: &str) -> Result<i64> {
         let word = self.take(keyword, "a number")?;
         word.parse().map_err(|_| {
             Failure::invalid_usage(format!("{keyword:?} requires a 64-bit integer, not {word:?}"))

@@ -96,6 +96,7 @@ mod tls;
 mod transport;
 mod watch;
 mod write;
+mod write_batch;
 
 #[cfg(test)]
 mod tests;
@@ -137,6 +138,7 @@ pub use self::write::{
     GetAndSet, GetAndSetResult, Increment, IncrementResult, Put, Transaction, TransactionResult,
     UpdateSet, UpdateSetResult,
 };
+pub use self::write_batch::{BatchWrite, FieldChange, WriteBatch};
 
 /// A client for a Coterie cluster.
 ///

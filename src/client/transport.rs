@@ -355,6 +355,12 @@ macro_rules! part {
             coterie_proto::select_key(&first.key, &first.key_bytes)
         }
     };
+    (writes) => {
+        fn key(&self) -> &[u8] {
+            let Some(first) = self.writes.first() else { return &[] };
+            coterie_proto::select_key(&first.key, &first.key_bytes)
+        }
+    };
     (session) => {
         fn set_session(&mut self, session: v1::Session) {
             self.session = Some(session);

@@ -145,6 +145,12 @@ pub enum PlantedBug {
     OffsetPrunedEarly,
     /// Bug: a replica applies a delta although it lacks earlier updates of the record.
     DeltaAppliedAcrossGap,
+    /// Bug: an owner applies the other updates of a batch although one of them fails.
+    BatchPartlyRejected,
+    /// Bug: a last-write-wins batch gets a version without regard to the versions of its keys.
+    BatchSkipsVersionFetch,
+    /// Bug: during a move, an owner that gives up the partition may be the first to store a batch.
+    DepartingOwnerStoresBatchFirst,
     /// Bug: an owner that has reaped a row updates it again as the same writer.
     WriterReusedAfterReap,
     /// Bug: the TTL of a record also applies to the entries of its expired predecessor.

@@ -18,6 +18,7 @@ mod small_bytes;
 #[cfg(any(test, feature = "testing"))]
 pub mod tampering;
 pub mod trace;
+mod write_rows;
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -34,6 +35,7 @@ pub use self::group_id::{GroupId, MAX_SHARDS, ParseGroupIdError};
 pub use self::hash::Sha256;
 pub use self::hash::{from_hex, hex, random_bytes};
 pub use self::small_bytes::SmallBytes;
+pub use self::write_rows::{WriteRows, share_hash_tag};
 
 /// Maximum size of a row's key and value, including all siblings.
 ///

@@ -232,15 +232,15 @@ impl CommitListener for Dispatcher {
                 attached.send_write_reply(peer, request, outcome.map(|committed| committed.stored));
             }
             ReplyTo::PeerCrdtUpdate(peer, request) => {
-                attached.reply_to_crdt_update(peer, request, extract_updated_row(outcome))
+                attached.reply_to_crdt_update(peer, request, outcome.map(|it| it.updated))
             }
             // Sending fails only if the local caller has stopped waiting, for example after a
             // timeout. Ignore that: the client can still read the key to find out whether the
             // update was applied.
-            ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(extract_updated_row(outcome))),
+            ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(outcome.map(|it| it.updated))),
             // If the caller has stopped waiting, the result is not needed.
             ReplyTo::Waiter(waiter) => drop(waiter.send(outcome.map(drop))),
-            ReplyTo::Discard => {}
+            ReplyTo::Discard | ReplyTo::NextRow(_) => {}
         }
     }
 }
@@ -437,14 +437,15 @@ impl ClusterComponents {
         };
         let checked = match message {
             // A fallback node stores a hint for a key that it does not own.
-            Message::Write(Write { row, hint_for: Some(_), .. }) => {
-                topology.check_keyspace_accessible(row.keyspace)
+            Message::Write(Write { rows, hint_for: Some(_), .. }) => {
+                topology.check_keyspace_accessible(rows.first.keyspace)
             }
-            Message::Write(Write { row, epoch, .. }) => {
-                check(AccessKind::Write, row.keyspace, &row.key, *epoch)
+            Message::Write(Write { rows, epoch, .. }) => {
+                check(AccessKind::Write, rows.first.keyspace, &rows.first.key, *epoch)
             }
-            Message::CrdtUpdate(CrdtUpdate { keyspace, key, epoch, .. }) => {
-                check(AccessKind::Write, *keyspace, key, *epoch)
+            Message::CrdtUpdate(CrdtUpdate { keyspace, updates, epoch, .. }) => {
+                let check_key = |(key, _): &(Key, _)| check(AccessKind::Write, *keyspace, key, *epoch);
+                updates.first().map_or(Ok(()), check_key)
             }
             Message::Read(Read { keyspace, key, epoch, .. }) => {
                 check(AccessKind::Read, *keyspace, key, *epoch)
@@ -515,42 +516,39 @@ impl ClusterComponents {
         write: Write,
         topology: &Topology,
     ) -> Result<(), RejectReason> {
-        topology.check_keyspace_accessible(write.row.keyspace)?;
-        validate_key(&write.row.key)?;
-        let partition = topology.ring.partition_of(&write.row.key);
-        let Write { request, row, epoch, hint_for, seen, class, time_left, unverified } = write;
+        let Write { request, rows, epoch, hint_for, seen, class, time_left, unverified } = write;
+        let keyspace = rows.first.keyspace;
+        topology.check_keyspace_accessible(keyspace)?;
+        if !rows.has_valid_keys() {
+            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
+        }
+        let partition = topology.ring.partition_of(&rows.first.key);
         // A deleted last-write-wins row is recognized by its timestamp. A CRDT row can contain a
         // deleted value whatever its timestamp is.
-        if row.keyspace.merge_strategy().is_crdt() {
-            self.ownership.check_sender_is_current(
-                topology,
-                (row.keyspace, partition),
-                unverified,
-            )?;
+        if keyspace.merge_strategy().is_crdt() {
+            self.ownership.check_sender_is_current(topology, (keyspace, partition), unverified)?;
         }
         let reply_to = ReplyTo::Peer(from, request, seen);
         let Some(target) = hint_for else {
-            return self.ownership.write(row, partition, epoch, class, time_left, reply_to);
+            return self.ownership.write(rows, partition, epoch, class, time_left, reply_to);
         };
         // The write is meant for `target`, and this node holds it on `target`'s behalf (hinted
         // handoff). Validate the row and store it as a hint.
-        if !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
+        if !rows.iter().all(|row| is_valid_record(keyspace.merge_strategy(), &row.record)) {
             return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
         }
         let topology = self.topology.load();
-        self.ownership.check_cannot_resurrect_key(
-            topology.reap_floor(partition),
-            &row.record,
-            epoch,
-            true,
-        )?;
+        for row in rows.iter() {
+            let floor = topology.reap_floor(partition);
+            self.ownership.check_cannot_resurrect_key(floor, &row.record, epoch, true)?;
+        }
         let admitted = topology.accepts_hint(partition, epoch);
         let outcome = match (time_left.is_zero(), admitted) {
             (true, _) => Err(ReplicaRejection::Expired),
             (_, false) => Err(ReplicaRejection::StaleRing),
-            _ => self.ownership.replica.advance_clock_past_row(&row),
+            _ => self.ownership.replica.advance_clock_past_rows(&rows),
         };
-        let stored = outcome.and_then(|()| self.handoff.store_hint_durably(target, row, reply_to));
+        let stored = outcome.and_then(|()| self.handoff.store_hint_durably(target, rows, reply_to));
         stored.map_err(RejectReason::Rejected)
     }
 
@@ -562,11 +560,13 @@ impl ClusterComponents {
         topology: &Topology,
     ) -> Result<(), RejectReason> {
         topology.check_keyspace_accessible(update.keyspace)?;
-        validate_key(&update.key)?;
+        let Some((key, _)) = update.updates.first() else {
+            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
+        };
         if update.time_left.is_zero() {
             return Err(RejectReason::Rejected(ReplicaRejection::Expired));
         }
-        let partition = topology.ring.partition_of(&update.key);
+        let partition = topology.ring.partition_of(key);
         self.ownership.apply_crdt_update(
             partition,
             update.clone(),
@@ -606,7 +606,7 @@ impl ClusterComponents {
         &self,
         peer: NodeId,
         request: RequestId,
-        outcome: Result<UpdatedRow, ReplicaRejection>,
+        outcome: Result<Vec<UpdatedRow>, ReplicaRejection>,
     ) {
         self.send_reply(peer, Message::CrdtUpdateReply(CrdtUpdateReply { request, outcome }));
     }
@@ -626,18 +626,4 @@ impl ClusterComponents {
     fn send_reply(&self, peer: NodeId, message: Message) {
         self.calls.send_reply(peer, TrafficClass::Client, message);
     }
-}
-
-/// Rejects the empty key, which no client could have written.
-fn validate_key(key: &Key) -> Result<(), RejectReason> {
-    if key.0.is_empty() { Err(RejectReason::Rejected(ReplicaRejection::Corrupt)) } else { Ok(()) }
-}
-
-/// Extracts the result of a CRDT update.
-fn extract_updated_row(
-    outcome: Result<CommittedWrite, ReplicaRejection>,
-) -> Result<UpdatedRow, ReplicaRejection> {
-    outcome.map(|committed| {
-        *committed.updated.expect("invariant: a committed CRDT update returns its row")
-    })
 }

@@ -26,7 +26,7 @@ use coterie_core::message::{
     TreeQuery, TreeResult,
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
-use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
+use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Timestamp, WriteRows};
 use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
@@ -114,43 +114,52 @@ pub(crate) struct KeyLookup {
 }
 
 impl LocalNode {
-    /// Queues a row or a CRDT update for commit. `reply_to` is notified when the write is durable
-    /// or has been rejected.
+    /// Queues the rows of one write for commit. `reply_to` is notified when the write is durable or
+    /// has been rejected. `updates` is either empty, or has one CRDT update for each row.
     ///
     /// # Errors
     /// Returns a [`ReplicaRejection`] if the write could not be queued. `reply_to` is not notified
     /// in that case.
     pub(crate) fn write(
         &self,
-        row: Row,
-        update: Option<Box<ClientCrdtUpdate>>,
+        rows: WriteRows,
+        updates: Vec<ClientCrdtUpdate>,
         partition: PartitionId,
         class: TrafficClass,
         time_left: Duration,
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
-        self.check_keyspace_is_known(row.keyspace)?;
+        self.check_keyspace_is_known(rows.first.keyspace)?;
         self.check_not_rolled_back()?;
         if !self.admission.may_start_work(class) {
             return Err(ReplicaRejection::Overloaded);
         }
-        if update.is_none() {
-            self.advance_clock_past_row(&row)?;
+        if updates.is_empty() {
+            self.advance_clock_past_rows(&rows)?;
         }
         let deadline = self.env.now() + time_left;
-        let submission = RowSubmission { row, update, partition, deadline, reply_to };
-        self.committer.submit([submission]).inspect_err(|_| {
+        let last = rows.rest.len();
+        let request_kind = reply_to.request_kind();
+        let mut reply_to = Some(reply_to);
+        let mut updates = updates.into_iter().map(Box::new);
+        let submissions = rows.into_rows().enumerate().map(|(index, row)| {
+            let reply_to = reply_to.take_if(|_| index == last);
+            let reply_to = reply_to.unwrap_or(ReplyTo::NextRow(request_kind));
+            RowSubmission { row, update: updates.next(), partition, deadline, reply_to }
+        });
+        self.committer.submit(submissions).inspect_err(|_| {
             self.metrics.writes_rejected.inc();
         })
     }
 
-    /// Advances this node's hybrid logical clock past a row's timestamp, so that later writes get
+    /// Advances this node's hybrid logical clock past a write's timestamp, so that later writes get
     /// newer timestamps.
     ///
-    /// Rejects the row only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
+    /// Rejects the write only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
     /// timestamp is accepted, even if it is ahead of the local clock.
-    pub(crate) fn advance_clock_past_row(&self, row: &Row) -> Result<(), ReplicaRejection> {
-        let timestamp = row.record.latest_timestamp();
+    pub(crate) fn advance_clock_past_rows(&self, rows: &WriteRows) -> Result<(), ReplicaRejection> {
+        let timestamps = rows.iter().map(|row| row.record.latest_timestamp());
+        let timestamp = timestamps.max().unwrap_or_default();
         self.clock.observe_remote_timestamp(timestamp);
         match timestamp < Timestamp::MAX_PLAUSIBLE {
             true => Ok(()),

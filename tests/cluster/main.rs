@@ -73,3 +73,4 @@ mod traces;
 mod upgrade;
 mod volume_snapshots;
 mod wiretap;
+mod write_batches;

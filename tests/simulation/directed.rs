@@ -1,6 +1,7 @@
 //! Hand-written simulation scenarios for situations that random runs would rarely produce.
 
 mod abandonment;
+mod batches;
 mod catch_up;
 mod confinement;
 mod corruption;

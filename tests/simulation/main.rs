@@ -13,6 +13,7 @@
 
 mod anti_entropy;
 mod backups;
+mod batches;
 mod budgets;
 mod clocks;
 mod cluster;

@@ -133,7 +133,7 @@ impl InfrastructureBug {
             (InfrastructureBug::StrippedExpiries, Message::Write(mut write))
                 if class != TrafficClass::Client =>
             {
-                write.row.record.expires_at = None;
+                write.rows.first.record.expires_at = None;
                 (Some(Message::Write(write)), None)
             }
             (InfrastructureBug::DroppedAckedRepairsOfAnyClass, Message::Write(write)) => {
@@ -363,7 +363,7 @@ fn strip_session(mut forward: Forward) -> Forward {
 }
 
 fn alter_value(mut write: Write) -> Write {
-    write.row.record.value = Some(Bytes::from_static(b"nobody wrote this"));
+    write.rows.first.record.value = Some(Bytes::from_static(b"nobody wrote this"));
     write
 }
 

@@ -16,6 +16,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::{Trace, TraceCounts};
 use futures_util::future::{OptionFuture, join};
 
+use crate::batches::BatchWorkload;
 use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
 use crate::crdt_workload::CrdtHistory;
@@ -228,6 +229,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_records {
         records::create_record_keyspace(&cluster, START_TIMEOUT).await;
     }
+    let batches = match has_quorum_clients && operator.is_none() {
+        true => BatchWorkload::maybe_create(&cluster, &plan, &rng, START_TIMEOUT).await,
+        false => None,
+    };
     let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
     if let Some(operator) = &operator {
@@ -255,7 +260,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     // Run the clients under faults, then let the cluster heal.
     let (monitors, _) = join(
         run_fault_phase(&cluster, workloads, plan, &rng),
-        OptionFuture::from(operator.as_ref().map(Operator::run)),
+        join(
+            OptionFuture::from(operator.as_ref().map(Operator::run)),
+            OptionFuture::from(batches.as_ref().map(|batches| batches.run(&cluster))),
+        ),
     )
     .await;
     let operator_violations = OptionFuture::from(operator.as_ref().map(Operator::finish)).await;
@@ -273,6 +281,9 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     }
     if has_records {
         evidence.records = record_history.final_history(&cluster, rng.fork("office judge")).await;
+    }
+    if let Some(batches) = &batches {
+        evidence.step_violations.extend(batches.check(&cluster).await);
     }
     cluster.shut_down();
     let node_ids = cluster.node_ids().into_iter();

@@ -1,7 +1,7 @@
 //! Handlers for `/v1/{keyspace}`.
 //!
 //! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
-//! batch (see the `operations` module) if the query has `op=batch`. DELETE deletes a range of keys.
+//! batch (see the `operations` module) if the query has `op`. DELETE deletes a range of keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -214,13 +214,17 @@ struct DeletedBatchBody {
 
 parameter_set!(
     OperationsParameters,
-    op: op_parameter(&[operations::BATCH_OP], Required::False),
-    query: [uri::WRITE_QUERY.allowed, operations::BATCH_QUERY.allowed],
+    op: op_parameter(&[operations::BATCH_OP, operations::WRITE_BATCH_OP], Required::False),
+    query: [
+        uri::WRITE_QUERY.allowed,
+        operations::BATCH_QUERY.allowed,
+        operations::WRITE_BATCH_QUERY.allowed,
+    ],
     headers: ["X-Coterie-Context", "Coterie-Session"],
 );
 schema_union!(
     Operations = TransactionBody | BatchBody,
-    "A transaction, or with `op=batch`, a batch."
+    "A transaction, or with `op=batch` or `op=write-batch`, a batch."
 );
 schema_union!(
     OperationsResult = KeyResult | BatchResponse,
@@ -235,6 +239,11 @@ schema_union!(
 ///
 /// With `op=batch`, the operations are independent and each has its own result. Operations on the
 /// same key run in order. A batch accepts only `level` and `timeout`.
+///
+/// With `op=write-batch`, the batch is atomic: all operations take effect or none does, and the
+/// response is one receipt. It works in any keyspace, and may contain `put`, `delete`, `increment`
+/// and `update`. All keys must have the same hash tag, and a key may appear only once. In a quorum
+/// keyspace, a reader can see a part of the batch until all replicas have it.
 #[utoipa::path(
     post, path = "/v1/{keyspace}", operation_id = "run_operations", tag = "keyspaces",
     params(OperationsParameters),

@@ -365,6 +365,7 @@ pub(crate) fn build_response_body<'a>(
             _ => reply::KeyResponse { value_bytes: Some(executed.final_value_bytes()), ..body },
         },
         (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => body,
+        (Operation::WriteBatch(_), _) => reply::KeyResponse::default(),
     }
 }
 

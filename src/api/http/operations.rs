@@ -1,7 +1,9 @@
-//! Handler for batches: `POST /v1/{keyspace}?op=batch`.
+//! Handlers for batches: `POST /v1/{keyspace}?op=batch` and `?op=write-batch`.
 //!
-//! Each operation gets the result that it would have as a separate request. Operations on the same
-//! key run in order, and operations on different keys run concurrently.
+//! With `op=batch`, each operation gets the result that it would have as a separate request.
+//! Operations on the same key run in order, and operations on different keys run concurrently.
+//!
+//! With `op=write-batch`, the same body is one atomic write.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::kv::request::BatchWrite;
 use coterie_core::kv::{Operation, Reply, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::types::{Key, from_hex};
@@ -25,19 +28,25 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::codec::{Result, invalid, parse_bounds};
+use crate::codec::{Result, invalid, parse_bounds, parse_context};
 use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SINGLE_KEY_HEADERS};
 use crate::http::kv;
 use crate::http::record::{FieldOperationBody, UpdateBody};
-use crate::http::reply::{FailedCondition, HttpError, KeyBody, KeyResult};
+use crate::http::reply::{
+    CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResponse, KeyResult,
+};
 use crate::http::uri::{self, AllowedParams};
-use crate::{auth, batch, error, record};
+use crate::{auth, batch, error, record, write_batch};
 
 /// The value of the `op` parameter that selects a batch.
 pub(crate) const BATCH_OP: &str = "batch";
 pub(crate) const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
+/// The value of the `op` parameter that selects an atomic batch.
+pub(crate) const WRITE_BATCH_OP: &str = "write-batch";
+pub(crate) const WRITE_BATCH_QUERY: AllowedParams =
+    AllowedParams { name: "an atomic batch", allowed: &["op", "w", "level", "timeout", "sloppy"] };
 
 /// The expected form of a batch, appended to parse errors.
 const BATCH_USAGE: &str =
@@ -47,7 +56,8 @@ const BATCH_USAGE: &str =
 /// limit applies to the parser's description of the problem.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// A batch of independent operations.
+/// The operations of a batch. They are independent with `op=batch`, and atomic with
+/// `op=write-batch`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Batch)]
@@ -60,7 +70,7 @@ pub(crate) struct BatchBody {
 
 /// One operation of a batch. The field names match the parameters and body of the corresponding
 /// single-key request. A key is given either as text in `key` or in hexadecimal in `key_hex`, and a
-/// value likewise in `value` or `value_hex`.
+/// value likewise in `value` or `value_hex`. Only an atomic batch accepts `context`.
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
@@ -83,10 +93,11 @@ enum BatchOperation {
         value: Option<String>,
         value_hex: Option<String>,
         ttl: Option<String>,
+        context: Option<String>,
     },
     /// Deletes a key.
     #[schema(title = "BatchDelete")]
-    Delete { key: Option<String>, key_hex: Option<String> },
+    Delete { key: Option<String>, key_hex: Option<String>, context: Option<String> },
     /// Adds `by`, which defaults to 1, to a number. In a strong keyspace, `min` and `max` limit the
     /// result.
     #[schema(title = "BatchIncrement")]
@@ -97,6 +108,7 @@ enum BatchOperation {
         min: Option<i64>,
         max: Option<i64>,
         ttl: Option<String>,
+        context: Option<String>,
     },
     /// Changes the fields of a record with `operations`, or a set with `add` and `remove`.
     #[schema(title = "BatchUpdate")]
@@ -110,6 +122,7 @@ enum BatchOperation {
         #[serde(default)]
         remove: Vec<String>,
         ttl: Option<String>,
+        context: Option<String>,
     },
     /// Sets the TTL of a key, or removes it if `ttl` is `none`.
     #[schema(title = "BatchExpire")]
@@ -133,6 +146,16 @@ enum BatchOperation {
 }
 
 impl BatchOperation {
+    fn context(&self) -> Option<&str> {
+        match self {
+            BatchOperation::Put { context, .. }
+            | BatchOperation::Delete { context, .. }
+            | BatchOperation::Increment { context, .. }
+            | BatchOperation::Update { context, .. } => context.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Converts an operation from the JSON body of a batch into its key and the [`Operation`] for
     /// the node to execute.
     fn into_operation(self, limits: &Limits) -> Result<(Key, Operation)> {
@@ -147,21 +170,21 @@ impl BatchOperation {
             BatchOperation::Exists { key, key_hex } => {
                 (parse_key(key, key_hex)?, Operation::Exists)
             }
-            BatchOperation::Put { key, key_hex, value, value_hex, ttl } => {
+            BatchOperation::Put { key, key_hex, value, value_hex, ttl, .. } => {
                 let ttl = parse_ttl(ttl)?;
                 let value = parse_text_or_hex_value(value, value_hex)?;
                 (parse_key(key, key_hex)?, Operation::Put { value, ttl })
             }
-            BatchOperation::Delete { key, key_hex } => {
+            BatchOperation::Delete { key, key_hex, .. } => {
                 (parse_key(key, key_hex)?, Operation::Delete)
             }
-            BatchOperation::Increment { key, key_hex, by, min, max, ttl } => {
+            BatchOperation::Increment { key, key_hex, by, min, max, ttl, .. } => {
                 let bounds = parse_bounds(min, max)?;
                 let by = by.unwrap_or(1);
                 let ttl = parse_ttl(ttl)?;
                 (parse_key(key, key_hex)?, Operation::Increment { by, bounds, ttl })
             }
-            BatchOperation::Update { key, key_hex, operations, add, remove, ttl } => {
+            BatchOperation::Update { key, key_hex, operations, add, remove, ttl, .. } => {
                 let update = UpdateBody { operations, add, remove };
                 (parse_key(key, key_hex)?, update.into_operation(parse_ttl(ttl)?, limits)?)
             }
@@ -219,8 +242,31 @@ pub(crate) fn malformed_operation_error(
     invalid("operations", message)
 }
 
-/// Parses a batch body into keys and operations. One malformed operation fails the whole batch.
+/// Parses the body of a batch of independent operations.
 fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(Key, Operation)>> {
+    parse_operations(body, limits, |operation| {
+        if operation.context().is_some() {
+            return Err(invalid("context", "requires op=write-batch or a single-key request"));
+        }
+        operation.into_operation(limits)
+    })
+}
+
+/// Parses the body of an atomic batch. The node rejects the operations that it cannot contain.
+fn parse_write_batch(body: &[u8], limits: &Limits) -> Result<Vec<BatchWrite>> {
+    parse_operations(body, limits, |operation| {
+        let causal_token = operation.context().map(parse_context).transpose()?;
+        let (key, operation) = operation.into_operation(limits)?;
+        Ok(BatchWrite { key, operation, causal_token })
+    })
+}
+
+/// Parses a batch body and converts each operation. One malformed operation fails the whole batch.
+fn parse_operations<T>(
+    body: &[u8],
+    limits: &Limits,
+    convert: impl Fn(BatchOperation) -> Result<T>,
+) -> Result<Vec<T>> {
     let BatchBody { operations } = body::parse_json_body(body, BATCH_USAGE)?;
     check_item_count("operations", operations.len(), limits)?;
     let parse = |(index, raw): (usize, Value)| {
@@ -229,20 +275,46 @@ fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(Key, Operation)>> {
         };
         let JsonObject(parsed) =
             JsonObject::<BatchOperation>::deserialize(&raw).map_err(|error| malformed(&error))?;
-        parsed.into_operation(limits).map_err(|error| malformed(&error))
+        convert(parsed).map_err(|error| malformed(&error))
     };
     operations.into_iter().enumerate().map(parse).collect()
 }
 
-/// Executes the operations of a batch and responds with one result for each.
+/// Executes the kind of batch that the `op` parameter selects.
 pub(crate) async fn handle_batch_request(
     node: &Node,
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let kind = *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, BATCH_QUERY)])?;
+    let is_atomic =
+        *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, false), (WRITE_BATCH_OP, true)])?;
+    if is_atomic {
+        run_write_batch(node, parts, body).await
+    } else {
+        run_batch(node, parts, body).await
+    }
+}
+
+/// Executes an atomic batch and responds with its receipt.
+async fn run_write_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let options = uri::parse_query(kind, &parts.uri, node.limits())?.options;
+    let options = uri::parse_query(WRITE_BATCH_QUERY, &parts.uri, node.limits())?.options;
+    let unsupported = ["if-match", "if-none-match", CONTEXT_HEADER];
+    condition::reject_single_key_headers(&parts.headers, &unsupported, WRITE_BATCH_QUERY.name)?;
+    let options = condition::apply_write_headers(&parts.headers, options)?;
+    let caller = auth::caller_from_extensions(&parts.extensions);
+    let options = RequestOptions { keyspace, caller, ..options };
+    let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
+    let request = write_batch::build_request(parse_write_batch(&body, node.limits())?, options)?;
+    let executed = kv::execute(node, request).await?;
+    let response = KeyResponse::default().with_receipt(&executed.receipt).into_response();
+    Ok(kv::add_leader_header(node, &executed, response))
+}
+
+/// Executes independent operations and responds with one result for each.
+async fn run_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let options = uri::parse_query(BATCH_QUERY, &parts.uri, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
@@ -426,6 +498,7 @@ mod tests {
             (r#"{"op":"put","key":"k"}"#, "exactly one of value and value_hex"),
             (r#"{"op":"put","key":"k","value":"v","value_hex":"76"}"#, "exactly one of value and"),
             (r#"{"op":"append","key":"k","value_hex":"7"}"#, "value_hex: must be an even number"),
+            (r#"{"op":"delete","key":"k","context":"c"}"#, "requires op=write-batch"),
             (r#"{"op":"get","key":"k","value":"v"}"#, "unknown field `value`"),
             (r#"{"op":"increment","key":"k","by":"5"}"#, "invalid type: string \"5\""),
             (r#"{"op":"put","key":"k","value":"v","ttl":"30"}"#, "ttl: invalid TTL \"30\""),

@@ -10,13 +10,14 @@ use coterie_node::telemetry::OperationKind;
 
 use crate::http::uri;
 
-/// Maps the `op` query parameter of a single-key `POST` request to its operation.
-const POST_OPERATIONS: [(&str, OperationKind); 5] = [
+/// Maps the `op` query parameter of a `POST` request to its operation.
+const POST_OPERATIONS: [(&str, OperationKind); 6] = [
     ("append", OperationKind::Transact),
     ("expire", OperationKind::Expire),
     ("get-and-set", OperationKind::Transact),
     ("increment", OperationKind::Increment),
     ("update", OperationKind::Update),
+    ("write-batch", OperationKind::WriteBatch),
 ];
 
 /// Extracts the operation, keyspace and key of a request. Parts that cannot be parsed are omitted.

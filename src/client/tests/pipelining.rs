@@ -117,6 +117,7 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
         crate::range_delete::CALLS,
         crate::record::CALLS,
         write::CALLS,
+        crate::write_batch::CALLS,
         watch::CALLS,
         admin::CALLS,
         backups::CALLS,

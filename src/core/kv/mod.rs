@@ -4,6 +4,7 @@
 //! server for the commands that do not run as a procedure. The code in between is independent of
 //! the protocol. To add an operation, start with [`Operation`].
 
+pub mod batch;
 pub mod error;
 pub mod inspection;
 pub mod reply;
@@ -11,6 +12,8 @@ pub mod request;
 
 pub use self::error::{CliExitCode, ErrorKind, Outcome, RequestError};
 pub use self::reply::{Receipt, Reply};
-pub use self::request::{CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions};
+pub use self::request::{
+    BatchWrite, CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions,
+};
 pub use crate::shard::command::SetUpdate;
 pub use crate::shard::integer::IntegerBounds;

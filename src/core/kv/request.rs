@@ -21,10 +21,10 @@ use crate::version::fields::FieldOperation;
 /// The maximum number of operations in an [`Operation::Update`].
 pub const MAX_UPDATE_OPERATIONS: usize = 1000;
 
-/// A request for one key, or a transaction on several keys of a strong keyspace.
+/// A request for one key, or a transaction or a batch on several keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The key. For a transaction, the key of its first operation.
+    /// The key. For a transaction or a batch, the key of its first operation.
     pub key: Key,
     /// The operation to perform.
     pub operation: Operation,
@@ -84,6 +84,20 @@ pub enum Operation {
     /// Applies the operations atomically and in order. Strong keyspaces only. It takes one Raft
     /// round if all keys are in the same shard, and two otherwise.
     Transact(Vec<(Key, Action)>),
+    /// Applies writes to keys that share a hash tag atomically. In a quorum keyspace, readers may
+    /// temporarily see only some of them. The reply has only a receipt.
+    WriteBatch(Vec<BatchWrite>),
+}
+
+/// One write of an [`Operation::WriteBatch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchWrite {
+    /// The key, which no other write of the batch may have.
+    pub key: Key,
+    /// A put, a delete, an increment, or an update of a set or a record.
+    pub operation: Operation,
+    /// The version or causal context of this key that the client last saw.
+    pub causal_token: Option<CausalToken>,
 }
 
 /// Per-request options. Options that are absent use the keyspace's defaults.
@@ -160,6 +174,9 @@ impl Request {
             Operation::Transact(operations) => {
                 operations.iter().try_for_each(|(key, action)| visit(key, action.value_bytes()))
             }
+            Operation::WriteBatch(writes) => {
+                writes.iter().try_for_each(|write| visit(&write.key, write.operation.value_bytes()))
+            }
             operation => visit(&self.key, operation.value_bytes()),
         }
     }
@@ -170,6 +187,7 @@ impl Request {
             Operation::Transact(operations) => {
                 operations.iter().map(|(key, _)| key.clone()).collect()
             }
+            Operation::WriteBatch(writes) => writes.iter().map(|write| write.key.clone()).collect(),
             _ => vec![self.key.clone()],
         }
     }
@@ -193,6 +211,13 @@ impl Request {
             | Operation::UpdateSet { .. }
             | Operation::Update { .. } => (true, true),
             Operation::Transact(_) => (true, !self.operation.is_read_only()),
+            Operation::WriteBatch(writes) => {
+                let reveals_state = |write: &BatchWrite| {
+                    write.causal_token.is_some()
+                        || !matches!(write.operation, Operation::Put { .. } | Operation::Delete)
+                };
+                (is_conditional || writes.iter().any(reveals_state), true)
+            }
         }
     }
 
@@ -206,6 +231,14 @@ impl Request {
         merge: MergeStrategy,
     ) -> Result<(), RequestError> {
         let guarantee = &self.options.guarantee;
+        let has_bounds = |operation: &Operation| match operation {
+            Operation::Increment { bounds, .. } => *bounds != IntegerBounds::NONE,
+            _ => false,
+        };
+        let has_bounds = match &self.operation {
+            Operation::WriteBatch(writes) => writes.iter().any(|it| has_bounds(&it.operation)),
+            operation => has_bounds(operation),
+        };
         let unsupported = match (mode, &self.operation) {
             (Mode::Quorum, Operation::Transact(operations)) => {
                 let name = match operations.as_slice() {
@@ -214,9 +247,7 @@ impl Request {
                 };
                 Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
             }
-            (Mode::Quorum, Operation::Increment { bounds, .. })
-                if *bounds != IntegerBounds::NONE =>
-            {
+            (Mode::Quorum, _) if has_bounds => {
                 Some(KeyspaceFeature::StrongOnly("an increment with min or max"))
             }
             (Mode::Strong, Operation::Update { .. }) => Some(KeyspaceFeature::UpdateFields),
@@ -249,13 +280,14 @@ impl Operation {
             | Operation::Increment { .. }
             | Operation::UpdateSet { .. }
             | Operation::Update { .. }
-            | Operation::Expire(_) => false,
+            | Operation::Expire(_)
+            | Operation::WriteBatch(_) => false,
         }
     }
 
     /// Returns the size of the operation's values and field names, in bytes. Returns 0 for a
-    /// transaction, because the caller counts each of its operations separately.
-    fn value_bytes(&self) -> usize {
+    /// transaction or a batch, because the caller counts each of its operations separately.
+    pub(super) fn value_bytes(&self) -> usize {
         match self {
             Operation::Put { value, .. } => value.len(),
             Operation::UpdateSet { update, .. } => update.value_bytes(),
@@ -268,7 +300,8 @@ impl Operation {
             | Operation::Delete
             | Operation::Increment { .. }
             | Operation::Expire(_)
-            | Operation::Transact(_) => 0,
+            | Operation::Transact(_)
+            | Operation::WriteBatch(_) => 0,
         }
     }
 }

@@ -98,7 +98,7 @@ codec_discriminants! { TrafficClass ReplicaRejection SnapshotRejection RowCondit
 // Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
 
 codec_structs! {
-    Write { request, row, epoch, hint_for, seen, class, time_left, unverified }
+    Write { request, rows, epoch, hint_for, seen, class, time_left, unverified }
     UnverifiedSender { fence, epoch }
     WriteReply { request, outcome }
     WriteAck { conflict, rank }
@@ -106,7 +106,7 @@ codec_structs! {
     ForwardedWrite { coordinator, write }
     FanOutFailure { request, targets }
     MissedWrite { pair, since_ms }
-    CrdtUpdate { request, keyspace, key, update, epoch, time_left, floor, unverified }
+    CrdtUpdate { request, keyspace, updates, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
     UpdatedRow { record, context, is_empty, existed, results }
     FieldResult { existed, changed, count }

@@ -15,8 +15,8 @@ use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, RowVersion, Timestamp,
-    Version, cost_bytes,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, RowVersion, Timestamp,
+    Version, WriteRows, cost_bytes,
 };
 use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
@@ -26,13 +26,13 @@ use crate::version::update::RowUpdate;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A request to store one row durably.
+/// A request to store one row, or all rows of a batch, durably.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Write {
     /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
-    /// The row to store, or a [delta](crate::version::delta::replication) to apply.
-    pub row: Row,
+    /// The rows to store. Each may be a [delta](crate::version::delta::replication).
+    pub rows: WriteRows,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
     /// If the receiver is a fallback node, the unavailable primary for which it must store the row
@@ -131,11 +131,9 @@ pub struct CrdtUpdate {
     pub request: RequestId,
     /// The keyspace of the key. Its merge strategy determines which changes are valid.
     pub keyspace: KeyspaceId,
-    /// The key to update. It must not be empty.
-    pub key: Key,
-    /// The update to apply to the receiver's current record for the key. It is boxed to keep all
-    /// messages small.
-    pub update: Box<RowUpdate>,
+    /// The keys, each with the update to apply to the receiver's current row. The receiver applies
+    /// all or none. The keys must be valid for [`WriteRows`].
+    pub updates: Vec<(Key, RowUpdate)>,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
     /// The time left until the sender's request times out, counted from when the receiver gets this
@@ -147,8 +145,8 @@ pub struct CrdtUpdate {
     pub unverified: Option<UnverifiedSender>,
 }
 
-/// The reply to a [`CrdtUpdate`].
-pub type CrdtUpdateReply = PeerReply<UpdatedRow>;
+/// The reply to a [`CrdtUpdate`], with one result for each key.
+pub type CrdtUpdateReply = PeerReply<Vec<UpdatedRow>>;
 
 /// The result of a [`CrdtUpdate`] that an owner has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -397,11 +395,14 @@ pub enum ReplicaRejection {
     /// The update changes the TTL of a key that is missing or has expired.
     #[error("the key does not exist")]
     KeyNotFound = 32,
+    /// The rows that a batch changes are too large for one commit.
+    #[error("the rows of the batch are too large")]
+    BatchTooLarge = 33,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 24] = [
+    pub const ALL: [ReplicaRejection; 25] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -426,6 +427,7 @@ impl ReplicaRejection {
         ReplicaRejection::NotARecord,
         ReplicaRejection::StaleContext,
         ReplicaRejection::KeyNotFound,
+        ReplicaRejection::BatchTooLarge,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.

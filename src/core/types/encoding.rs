@@ -6,7 +6,7 @@ use crate::codec::{
 use crate::types::{
     ClientId, ClusterId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Lsn,
     Moment, NodeId, PartitionId, Record, ReplicaId, ReplicaPair, Revision, Row, RowVersion,
-    SmallBytes, Term, Timestamp, Version,
+    SmallBytes, Term, Timestamp, Version, WriteRows,
 };
 
 codec_newtypes! { Epoch Key KeyspaceId LogIndex Lsn Moment PartitionId ReplicaId Term }
@@ -16,6 +16,7 @@ codec_fixed_newtypes! { ClientId ClusterId Expiry Incarnation NodeId Revision Ti
 codec_structs! {
     Version { timestamp, incarnation }
     Row { keyspace, key, record }
+    WriteRows { first, rest }
     ReplicaPair { keyspace, partition, peer }
 }
 

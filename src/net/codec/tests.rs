@@ -19,7 +19,7 @@ use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
-    Record, ReplicaPair, Row, RowVersion, Timestamp, Version,
+    Record, ReplicaPair, Row, RowVersion, Timestamp, Version, WriteRows,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult};
@@ -79,7 +79,7 @@ fn write_request_strategy() -> impl Strategy<Value = Message> {
             let row = Row { keyspace: KeyspaceId(keyspace), key: Key::from(key), record };
             Message::Write(Write {
                 request: RequestId(request),
-                row,
+                rows: WriteRows { rest: vec![row.clone(); (epoch % 3) as usize], first: row },
                 epoch: Epoch(epoch),
                 hint_for: hint_for.map(NodeId),
                 seen,
@@ -104,7 +104,7 @@ fn cross_region_message_strategy() -> impl Strategy<Value = Message> {
             2 => Message::FanOutFailure(FanOutFailure { request: write.request, targets }),
             _ => {
                 let partition = PartitionId(partition);
-                let pair = ReplicaPair { keyspace: write.row.keyspace, partition, peer: node };
+                let pair = ReplicaPair { keyspace: write.rows.first.keyspace, partition, peer: node };
                 Message::MissedWrites(vec![MissedWrite { pair, since_ms }])
             }
         }
@@ -163,8 +163,7 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
             Message::CrdtUpdate(CrdtUpdate {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
-                key: Key::from(key),
-                update: Box::new(RowUpdate { context, ..RowUpdate::new(change) }),
+                updates: vec![(Key::from(key), RowUpdate { context, ..RowUpdate::new(change) })],
                 epoch: Epoch(request ^ 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
                 floor: Timestamp(request ^ 2),
@@ -188,7 +187,8 @@ fn crdt_update_reply_strategy() -> impl Strategy<Value = Message> {
             existed,
             results,
         });
-    let outcome = prop_oneof![row.prop_map(Ok), rejection_strategy().prop_map(Err)];
+    let rows = prop::collection::vec(row, 1..3);
+    let outcome = prop_oneof![rows.prop_map(Ok), rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
         Message::CrdtUpdateReply(CrdtUpdateReply { request: RequestId(request), outcome })
     })

@@ -18,16 +18,23 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// plus the variable-length payload, such as keys, values and Raft log entries.
 pub fn estimated_message_bytes(message: &Message) -> usize {
     let payload = match message {
-        Message::Write(write) => write.row.cost_bytes(),
+        Message::Write(write) => write.rows.cost_bytes(),
         Message::FanOutWrite(fan_out) => {
-            fan_out.write.row.cost_bytes() + size_of_val(&fan_out.targets[..])
+            fan_out.write.rows.cost_bytes() + size_of_val(&fan_out.targets[..])
         }
-        Message::ForwardedWrite(forwarded) => forwarded.write.row.cost_bytes(),
+        Message::ForwardedWrite(forwarded) => forwarded.write.rows.cost_bytes(),
         Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
         Message::MissedWrites(missed) => size_of_val(&missed[..]),
-        Message::CrdtUpdate(request) => request.key.0.len() + request.update.size_bytes(),
-        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, |row| {
-            row.record.value_len() + row.context.size_bytes() + size_of_val(&row.results[..])
+        Message::CrdtUpdate(request) => {
+            let updates = request.updates.iter();
+            size_of_val(&request.updates[..])
+                + updates.map(|(key, update)| key.0.len() + update.size_bytes()).sum::<usize>()
+        }
+        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, |rows| {
+            let payloads = rows.iter().map(|row| {
+                row.record.value_len() + row.context.size_bytes() + size_of_val(&row.results[..])
+            });
+            size_of_val(&rows[..]) + payloads.sum::<usize>()
         }),
         Message::Read(read) => read.key.0.len(),
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {

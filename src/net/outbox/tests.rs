@@ -38,7 +38,7 @@ fn new_write_request(value_bytes: usize) -> Message {
     let time_left = std::time::Duration::from_secs(1);
     Message::Write(Write {
         request: RequestId(0),
-        row,
+        rows: row.into(),
         epoch: Epoch(0),
         hint_for: None,
         seen: None,

@@ -454,7 +454,7 @@ impl AntiEntropy {
                 let no_context = None;
                 Message::Write(Write {
                     request,
-                    row,
+                    rows: row.into(),
                     epoch,
                     hint_for,
                     seen: no_context,

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
 use coterie_core::kv::{Operation, RequestError};
@@ -55,8 +56,9 @@ pub(super) fn to_row_update(
             check_operations(operations)?;
             (CrdtChange::Fields(operations.clone()), *ttl)
         }
-        // The coordinator serves reads itself, so only a transaction gets here.
+        // The coordinator serves reads and splits batches, so only a transaction gets here.
         Operation::Transact(_)
+        | Operation::WriteBatch(_)
         | Operation::Get { .. }
         | Operation::GetFields(_)
         | Operation::Exists => {
@@ -107,6 +109,13 @@ pub(super) fn error_for_rejection(rejection: ReplicaRejection) -> Option<Request
         ReplicaRejection::StaleContext => RequestError::invalid_context(
             "a counter has changed since the read, and the context does not include its total; \
              read fewer fields and retry, or omit the context",
+        ),
+        ReplicaRejection::BatchTooLarge => RequestError::invalid_field(
+            "writes",
+            format!(
+                "the stored values of the batch's keys exceed {} MiB; use smaller batches",
+                MAX_BATCH_ROW_BYTES >> 20
+            ),
         ),
         _ => return None,
     })

@@ -25,21 +25,28 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
-use coterie_core::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row};
+use coterie_core::types::{
+    Epoch, Key, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row,
+};
 use coterie_core::version::delta::replication::is_valid_row_or_delta;
 use coterie_core::version::dvv::{Context, CrdtRow, SIBLINGS_WARN_THRESHOLD};
 use coterie_core::version::update::{CrdtChange, RowUpdate};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::sync::oneshot;
 
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
 use crate::quorum::crdt_request::{error_for_rejection, to_row_update};
-use crate::quorum::write::RecordOrigin;
+use crate::quorum::read::MAX_CONCURRENT_READS;
+use crate::quorum::write::{RecordOrigin, staying_owners};
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
+/// How many rows of a batch are sent at a time to an owner that lacks earlier writes.
+const MAX_CONCURRENT_CATCH_UPS: usize = 16;
+
 /// The result of the quorum read that precedes an update.
 struct PriorRead {
+    key: Key,
     /// The merged clock, or `None` if no replica has a row.
     clock: Option<Context>,
     receipt: Receipt,
@@ -48,9 +55,9 @@ struct PriorRead {
 }
 
 /// The result of the first phase of a write.
-enum Applied {
-    /// An owner has durably applied the update, which was routed in this ring epoch.
-    Row(UpdatedRow, Epoch),
+pub(super) enum Applied {
+    /// An owner has durably applied the updates, which were routed in this ring epoch.
+    Rows(Vec<UpdatedRow>, Epoch),
     /// The update changes the TTL of a missing key, so nothing was written. The receipt is that of
     /// the prior read.
     KeyNotFound(Receipt),
@@ -64,17 +71,10 @@ impl Coordinator {
         operation: &'a Operation,
     ) -> BoxFuture<'a, Result<Reply, RequestError>> {
         Box::pin(async move {
-            let default_ttl = self.default_ttl(key_request.keyspace);
-            let ttl_start_ms = self.ownership.replica.clock.ttl_start_ms();
-            let update = to_row_update(key_request, operation, default_ttl, ttl_start_ms)?;
-            // The new write's dot (its unique ID) gets a timestamp above those in the client's
-            // causal context. A forged context could therefore push that timestamp far into the
-            // future. If the context is ahead of the cluster's clocks, verify that a replica has
-            // the writes named in the context.
-            let latest = update.context.as_ref().and_then(Context::latest_timestamp);
-            self.verify_context(key_request, latest, update.context.clone()).await?;
-            let (updated, epoch) = match self.apply_on_any_owner(key_request, &update).await? {
-                Applied::Row(updated, epoch) => (updated, epoch),
+            let update = self.prepare_update(key_request, operation).await?;
+            let updates = [(key_request.key.clone(), update)];
+            let (updated, epoch) = match self.apply_on_any_owner(key_request, &updates).await? {
+                Applied::Rows(mut updated, epoch) => (updated.remove(0), epoch),
                 Applied::KeyNotFound(receipt) => {
                     return Ok(Reply { receipt, ..Reply::default() });
                 }
@@ -82,6 +82,24 @@ impl Coordinator {
             let receipt = self.replicate_update(key_request, &updated, epoch).await?;
             Ok(self.build_write_reply(key_request, operation, updated, receipt))
         })
+    }
+
+    /// Validates a write, and converts it to the update that an owner applies.
+    pub(super) async fn prepare_update(
+        &self,
+        key_request: &KeyRequest<'_>,
+        operation: &Operation,
+    ) -> Result<RowUpdate, RequestError> {
+        let default_ttl = self.default_ttl(key_request.keyspace);
+        let ttl_start_ms = self.ownership.replica.clock.ttl_start_ms();
+        let update = to_row_update(key_request, operation, default_ttl, ttl_start_ms)?;
+        // The new write's dot (its unique ID) gets a timestamp above those in the client's causal
+        // context. A forged context could therefore push that timestamp far into the future. If the
+        // context is ahead of the cluster's clocks, verify that a replica has the writes named in
+        // the context.
+        let latest = update.context.as_ref().and_then(Context::latest_timestamp);
+        self.verify_context(key_request, latest, update.context.clone()).await?;
+        Ok(update)
     }
 
     /// Replicates an applied update. One owner already has it, so any failure has an unknown
@@ -149,7 +167,7 @@ impl Coordinator {
     /// update which writes it must supersede.
     async fn read_before_update(
         &self,
-        key_request: &KeyRequest<'_>,
+        key_request: KeyRequest<'_>,
         update: &mut RowUpdate,
     ) -> Result<Option<PriorRead>, RequestError> {
         let merge = key_request.keyspace.merge_strategy();
@@ -157,28 +175,46 @@ impl Coordinator {
             return Ok(None);
         }
         let epoch = self.ownership.topology.load().epoch;
-        let options = self.preparatory_read_options(key_request)?;
-        let read_request = KeyRequest { options: &options, ..*key_request };
+        let options = self.preparatory_read_options(&key_request)?;
+        let read_request = KeyRequest { options: &options, ..key_request };
         let read = self.read_clock(&read_request, update.context.as_ref()).await;
         // Nothing has been written yet, so a failed read has no effect.
         let (clock, receipt) = read.map_err(RequestError::marked_as_having_no_effect)?;
         update.set_observed_clock(merge, clock.clone().unwrap_or_default());
-        Ok(Some(PriorRead { clock, receipt, epoch }))
+        Ok(Some(PriorRead { key: key_request.key.clone(), clock, receipt, epoch }))
     }
 
-    /// Applies the update on one of the key's owners, and returns once that owner has stored it
-    /// durably. Starts again, including the prior read, if the ring changes.
-    async fn apply_on_any_owner(
+    /// Calls [`Coordinator::read_before_update`] for each update, and returns the reads that ran.
+    async fn read_before_updates(
         &self,
         key_request: &KeyRequest<'_>,
-        update: &RowUpdate,
+        updates: &mut [(Key, RowUpdate)],
+    ) -> Result<Vec<PriorRead>, RequestError> {
+        let mut reads = Vec::new();
+        for chunk in updates.chunks_mut(MAX_CONCURRENT_READS) {
+            let mut pending = Vec::new();
+            for (key, update) in chunk {
+                pending.push(self.read_before_update(KeyRequest { key, ..*key_request }, update));
+            }
+            let finished = try_join_all(pending).await?;
+            reads.extend(finished.into_iter().flatten());
+        }
+        Ok(reads)
+    }
+
+    /// Applies the updates of one key or one batch on one of the owners, and returns once that owner
+    /// has stored them durably. Starts again, including the prior reads, if the ring changes.
+    pub(super) async fn apply_on_any_owner(
+        &self,
+        key_request: &KeyRequest<'_>,
+        updates: &[(Key, RowUpdate)],
     ) -> Result<Applied, RequestError> {
         let KeyRequest { keyspace, started, deadline, .. } = *key_request;
         loop {
-            let mut update = Box::new(update.clone());
-            let read = self.read_before_update(key_request, &mut update).await?;
-            if update.change == CrdtChange::Expire
-                && let Some(PriorRead { clock: None, receipt, .. }) = &read
+            let mut updates = updates.to_vec();
+            let reads = self.read_before_updates(key_request, &mut updates).await?;
+            if updates[0].1.change == CrdtChange::Expire
+                && let Some(PriorRead { clock: None, receipt, .. }) = reads.first()
             {
                 return Ok(Applied::KeyNotFound(receipt.clone()));
             }
@@ -195,8 +231,7 @@ impl Coordinator {
             let request = CrdtUpdate {
                 request: RequestId(0),
                 keyspace,
-                key: key_request.key.clone(),
-                update,
+                updates,
                 epoch,
                 time_left: Duration::ZERO,
                 floor: topology.agreed_floor((keyspace, partition)).at,
@@ -204,28 +239,32 @@ impl Coordinator {
             };
             let required = plan.summary.required;
             let mut rejections = Vec::new();
+            let mut owners = self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started);
+            if request.updates.len() > 1
+                && let Some(staying) = staying_owners(&topology, keyspace, partition)
+            {
+                owners.retain(|owner| staying.contains(owner));
+            }
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
-            for owner in self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started) {
+            for owner in owners {
                 let apply = || self.apply_on_owner(owner, partition, request.clone(), deadline);
                 let mut result = apply().await;
-                if matches!(result, Err(ReplicaRejection::ContextNotReached))
-                    && let Some(read) = &read
-                {
-                    result = match self.catch_up_owner(key_request, owner, partition, read).await {
+                if matches!(result, Err(ReplicaRejection::ContextNotReached)) {
+                    result = match self.catch_up_owner(key_request, owner, partition, &reads).await {
                         Ok(()) => apply().await,
                         Err(rejection) => Err(rejection),
                     };
                 }
                 match result {
-                    Ok(updated) => return Ok(Applied::Row(updated, epoch)),
+                    Ok(updated) => return Ok(Applied::Rows(updated, epoch)),
                     Err(rejection) if rejection.is_in_doubt() => {
                         let lost = timeout_error(required, 0, Outcome::Unknown);
                         return Err(self.record_error(lost, started));
                     }
                     Err(ReplicaRejection::KeyNotFound) => {
-                        let receipt = read.map(|read| read.receipt).unwrap_or_default();
-                        return Ok(Applied::KeyNotFound(receipt));
+                        let receipt = reads.first().map(|read| read.receipt.clone());
+                        return Ok(Applied::KeyNotFound(receipt.unwrap_or_default()));
                     }
                     Err(rejection) => match error_for_rejection(rejection) {
                         Some(error) => return Err(error),
@@ -238,25 +277,45 @@ impl Coordinator {
                 true => RequestError::quorum_unavailable(1, 0),
                 false => RequestError::quorum_failed(required, 0, rejections, outcome),
             };
-            let oldest_epoch = read.map_or(epoch, |read| read.epoch);
+            let oldest_epoch = reads.first().map_or(epoch, |read| read.epoch);
             self.wait_for_newer_ring(error, oldest_epoch, started, deadline).await?;
         }
     }
 
-    /// Sends `owner` a row that covers the prior read, like a read repair, and waits until it is
-    /// durable. A failure is never in doubt, because the update itself has not been applied.
+    /// Sends `owner` the rows that it needs to cover the prior reads. A failure is never in doubt,
+    /// because the updates themselves have not been applied.
     async fn catch_up_owner(
+        &self,
+        key_request: &KeyRequest<'_>,
+        owner: NodeId,
+        partition: PartitionId,
+        reads: &[PriorRead],
+    ) -> Result<(), ReplicaRejection> {
+        let now = self.ownership.env.now();
+        // Keep half of the remaining time for the update, or for another owner.
+        let deadline = now + key_request.deadline.since(now) / 2;
+        let key_request = KeyRequest { deadline, ..*key_request };
+        for chunk in reads.chunks(MAX_CONCURRENT_CATCH_UPS) {
+            let mut pending = Vec::new();
+            for read in chunk {
+                pending.push(self.send_covering_row(&key_request, owner, partition, read));
+            }
+            try_join_all(pending).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends `owner` a row that covers `read`, like a read repair, and waits until it is durable.
+    async fn send_covering_row(
         &self,
         key_request: &KeyRequest<'_>,
         owner: NodeId,
         partition: PartitionId,
         read: &PriorRead,
     ) -> Result<(), ReplicaRejection> {
-        let KeyRequest { keyspace, key, .. } = *key_request;
-        let clock = read.clock.clone().ok_or(ReplicaRejection::ContextNotReached)?;
-        let now = self.ownership.env.now();
-        // Keep half of the remaining time for the update, or for another owner.
-        let deadline = now + key_request.deadline.since(now) / 2;
+        let KeyRequest { keyspace, deadline, .. } = *key_request;
+        let key = &read.key;
+        let Some(clock) = read.clock.clone() else { return Ok(()) };
         let record = self.read_row_covering(keyspace, key, clock, deadline).await;
         let record = record.ok_or(ReplicaRejection::ContextNotReached)?;
         let row = Row { keyspace, key: key.clone(), record };
@@ -277,7 +336,7 @@ impl Coordinator {
             let call = self.calls.send(owner, class, |request| {
                 Message::Write(Write {
                     request,
-                    row,
+                    rows: row.into(),
                     epoch,
                     hint_for: None,
                     seen: None,
@@ -320,7 +379,7 @@ impl Coordinator {
         partition: PartitionId,
         mut update: CrdtUpdate,
         deadline: Moment,
-    ) -> Result<UpdatedRow, ReplicaRejection> {
+    ) -> Result<Vec<UpdatedRow>, ReplicaRejection> {
         let time_left = deadline.since(self.ownership.env.now());
         if time_left.is_zero() {
             return Err(ReplicaRejection::Expired);
@@ -354,10 +413,13 @@ impl Coordinator {
         owner: NodeId,
         update: CrdtUpdate,
         time_left: Duration,
-    ) -> Result<UpdatedRow, ReplicaRejection> {
+    ) -> Result<Vec<UpdatedRow>, ReplicaRejection> {
         let merge = update.keyspace.merge_strategy();
+        let count = update.updates.len();
         plant!(ContextLostInForwarding, let update = CrdtUpdate {
-            update: Box::new(RowUpdate { context: None, ..*update.update.clone() }),
+            updates: (update.updates.iter().cloned())
+                .map(|(key, update)| (key, RowUpdate { context: None, ..update }))
+                .collect(),
             ..update
         });
         let call = self.calls.send(owner, TrafficClass::Client, |request| {
@@ -367,10 +429,11 @@ impl Coordinator {
             Ok(Message::CrdtUpdateReply(CrdtUpdateReply { outcome: Err(rejection), .. })) => {
                 Err(rejection)
             }
-            Ok(Message::CrdtUpdateReply(CrdtUpdateReply { outcome: Ok(row), .. }))
-                if is_valid_row_or_delta(merge, &row.record) =>
+            Ok(Message::CrdtUpdateReply(CrdtUpdateReply { outcome: Ok(rows), .. }))
+                if rows.len() == count
+                    && rows.iter().all(|row| is_valid_row_or_delta(merge, &row.record)) =>
             {
-                Ok(row)
+                Ok(rows)
             }
             _ => Err(ReplicaRejection::InDoubt),
         }

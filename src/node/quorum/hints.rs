@@ -18,7 +18,7 @@ use coterie_core::quorum::hints::missed_writes::MissedWrites;
 use coterie_core::quorum::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
-use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row};
+use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row, WriteRows};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintLog, HintLogError};
@@ -91,7 +91,7 @@ impl HintTargetState {
 enum HintDiskOperation {
     Fetch { after: u64, max_bytes: u64 },
     Acknowledge { up_to: u64 },
-    Redirect { id: u64, row: Row, owners: Vec<NodeId> },
+    Redirect { id: u64, rows: WriteRows, owners: Vec<NodeId> },
 }
 
 /// Stores hints and delivers them to their targets.
@@ -208,18 +208,18 @@ impl HintedHandoff {
 
     /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
     /// row must not be stored in this node's region. An owner then repairs the primary instead.
-    pub(crate) fn try_store_hint(&self, target: NodeId, row: Row) -> bool {
-        if self.is_confined_elsewhere(&row) {
-            self.record_missed_row(target, &row);
+    pub(crate) fn try_store_hint(&self, target: NodeId, rows: WriteRows) -> bool {
+        if self.is_confined_elsewhere(&rows.first) {
+            self.record_missed_row(target, &rows.first);
             return false;
         }
-        if let Err(reason) = self.check_can_store_hint(target, &row) {
+        if let Err(reason) = self.check_can_store_hint(target, &rows) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
-            self.record_missed_row(target, &row);
+            self.record_missed_row(target, &rows.first);
             return false;
         }
-        self.append_hint(target, row);
+        self.append_hint(target, rows);
         true
     }
 
@@ -232,11 +232,11 @@ impl HintedHandoff {
     pub(crate) fn store_hint_durably(
         &self,
         target: NodeId,
-        row: Row,
+        rows: WriteRows,
         waiter: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         self.ownership.replica.health.check_writable()?;
-        if !self.try_store_hint(target, row) {
+        if !self.try_store_hint(target, rows) {
             return Err(ReplicaRejection::HintNotAdmitted);
         }
         self.waiting.lock().push(waiter);
@@ -271,7 +271,7 @@ impl HintedHandoff {
             // Leave the row to anti-entropy.
             Err(rejection) if is_permanent(rejection) => {
                 if let Some(hint) = state.fetched.get(&id) {
-                    self.record_row_missed_since(from, &hint.row, hint.created_wall_ms);
+                    self.record_row_missed_since(from, &hint.rows.first, hint.created_wall_ms);
                 }
                 state.finish_hint(id, now);
                 self.ownership.replica.metrics.hints_expired.inc();
@@ -303,7 +303,7 @@ impl HintedHandoff {
         }
         if let Some(hint) = state.fetched.get(&id) {
             for owner in &forwarded.missed {
-                self.record_row_missed_since(*owner, &hint.row, hint.created_wall_ms);
+                self.record_row_missed_since(*owner, &hint.rows.first, hint.created_wall_ms);
             }
         }
         state.finish_hint(id, now);
@@ -394,7 +394,7 @@ impl HintedHandoff {
         Activity::new("hinted handoff", state, detail)
     }
 
-    fn check_can_store_hint(&self, target: NodeId, row: &Row) -> Result<(), HintRejection> {
+    fn check_can_store_hint(&self, target: NodeId, rows: &WriteRows) -> Result<(), HintRejection> {
         let is_stuck = self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES;
         if is_stuck || self.ownership.replica.health.check_writable().is_err() {
             return Err(HintRejection::NotWritable);
@@ -402,17 +402,18 @@ impl HintedHandoff {
         if !self.members.is_member(target) {
             return Err(HintRejection::UnknownTarget);
         }
-        if row.record.version.timestamp <= self.ownership.fence.fence_timestamp() {
+        let fence = self.ownership.fence.fence_timestamp();
+        if rows.iter().any(|row| row.record.version.timestamp <= fence) {
             return Err(HintRejection::BelowFence);
         }
         let down_for = self.members.downtime_of(target);
         let queued_bytes = self.log.bytes_for_target(target);
-        self.hint_policy().check_hint_allowed(down_for, queued_bytes, row.cost_bytes() as u64)
+        self.hint_policy().check_hint_allowed(down_for, queued_bytes, rows.cost_bytes() as u64)
     }
 
-    fn append_hint(&self, target: NodeId, row: Row) {
+    fn append_hint(&self, target: NodeId, rows: WriteRows) {
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        let id = self.log.append(target, row, wall_ms);
+        let id = self.log.append(target, rows, wall_ms);
         self.ownership.replica.metrics.hints_stored.inc();
         self.with_target_state(target, |state, now| {
             state.last_appended = state.last_appended.max(id);
@@ -503,7 +504,7 @@ impl HintedHandoff {
                         let later = state.fetched.split_off(&(up_to + 1));
                         for hint in std::mem::replace(&mut state.fetched, later).into_values() {
                             self.ownership.replica.metrics.hints_expired.inc();
-                            self.record_row_missed_since(*target, &hint.row, hint.created_wall_ms);
+                            self.record_row_missed_since(*target, &hint.rows.first, hint.created_wall_ms);
                         }
                         work.push((*target, HintDiskOperation::Acknowledge { up_to }));
                     }
@@ -522,7 +523,8 @@ impl HintedHandoff {
         id: u64,
         now: Moment,
     ) -> Option<HintDiskOperation> {
-        let row = &state.fetched.get(&id)?.row;
+        let rows = &state.fetched.get(&id)?.rows;
+        let row = &rows.first;
         let topology = self.ownership.topology.load();
         if topology.is_keyspace_dropped(row.keyspace) {
             state.finish_hint(id, now);
@@ -541,14 +543,14 @@ impl HintedHandoff {
         if !owners.contains(&target) {
             owners.retain(|owner| !self.members.is_removed(*owner));
             if !owners.is_empty() && self.is_confined_elsewhere(row) {
-                match self.forward_hint(&topology, target, id, row, owners) {
+                match self.forward_hint(&topology, target, id, rows, owners) {
                     Some(forwarded) => _ = state.forwarded.insert(id, forwarded),
                     None => state.delivery.on_send_failed(id, now),
                 }
                 return None;
             }
             if !owners.is_empty() {
-                return Some(HintDiskOperation::Redirect { id, row: row.clone(), owners });
+                return Some(HintDiskOperation::Redirect { id, rows: rows.clone(), owners });
             }
         }
         let is_leaving =
@@ -560,7 +562,7 @@ impl HintedHandoff {
             state.delivery.on_send_failed(id, now);
             return None;
         }
-        if !self.send_row(target, id, row, topology.epoch) {
+        if !self.send_rows(target, id, rows, topology.epoch) {
             state.delivery.on_send_failed(id, now);
         }
         None
@@ -573,29 +575,29 @@ impl HintedHandoff {
         topology: &Topology,
         target: NodeId,
         id: u64,
-        row: &Row,
+        rows: &WriteRows,
         owners: Vec<NodeId>,
     ) -> Option<ForwardedHint> {
-        let placement = topology.placement(row.keyspace)?;
-        let partition = topology.ring.partition_of(&row.key);
+        let placement = topology.placement(rows.first.keyspace)?;
+        let partition = topology.ring.partition_of(&rows.first.key);
         // Each target numbers its hints separately. Its random ID keeps the numbers distinct.
         let number = id.wrapping_add(target.0);
         let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
             .filter(|owner| !placement.is_moving_away_from(*owner, partition))
-            .partition(|owner| self.send_row(*owner, number, row, topology.epoch));
+            .partition(|owner| self.send_rows(*owner, number, rows, topology.epoch));
         (!awaiting.is_empty()).then_some(ForwardedHint { awaiting, missed })
     }
 
-    /// Sends a hinted row, and returns whether it was queued. `number` identifies the reply.
-    fn send_row(&self, to: NodeId, number: u64, row: &Row, epoch: Epoch) -> bool {
+    /// Sends a hint, and returns whether it was queued. `number` identifies the reply.
+    fn send_rows(&self, to: NodeId, number: u64, rows: &WriteRows, epoch: Epoch) -> bool {
         let request = RequestKind::Hint.request_id(self.id_offset.wrapping_add(number));
-        let row = row.clone();
+        let rows = rows.clone();
         let class = TrafficClass::Hint;
         let time_left = HINT_TIMEOUT;
         // The row may have been read in any earlier epoch.
         let unverified = self.ownership.unverified_sender(Epoch::default());
         let write =
-            Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
+            Write { request, rows, epoch, hint_for: None, seen: None, class, time_left, unverified };
         self.transport.send(to, TrafficClass::Hint, Message::Write(write)).is_ok()
     }
 
@@ -615,8 +617,8 @@ impl HintedHandoff {
             HintDiskOperation::Acknowledge { up_to } => {
                 run_blocking(env, move || log.acknowledge(target, up_to)).await
             }
-            HintDiskOperation::Redirect { id, row, owners } => {
-                self.redirect_hint_to_owners(target, id, &row, owners).await
+            HintDiskOperation::Redirect { id, rows, owners } => {
+                self.redirect_hint_to_owners(target, id, &rows, owners).await
             }
         };
         if let Err(error) = done {
@@ -632,7 +634,7 @@ impl HintedHandoff {
         &self,
         target: NodeId,
         id: u64,
-        row: &Row,
+        rows: &WriteRows,
         owners: Vec<NodeId>,
     ) -> Result<(), HintLogError> {
         plant!(HintForPreviousOwnerDropped, {
@@ -641,10 +643,10 @@ impl HintedHandoff {
         });
         for owner in owners {
             if owner != self.ownership.local_id {
-                self.append_hint(owner, row.clone());
-            } else if let Err(error) = self.write_to_local_replica(row).await
-                // A row that is too old for a hint is rejected permanently.
-                && error != ReplicaRejection::ClockOffset
+                self.append_hint(owner, rows.clone());
+            } else if let Err(error) = self.write_to_local_replica(rows).await
+                // Leave the rows to anti-entropy.
+                && !is_permanent(error)
             {
                 tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
                 self.with_delivery_state(target, |delivery, now| delivery.on_send_failed(id, now));
@@ -666,12 +668,12 @@ impl HintedHandoff {
         self.ownership.replica.metrics.hints_redirected.inc();
     }
 
-    async fn write_to_local_replica(&self, row: &Row) -> Result<(), ReplicaRejection> {
+    async fn write_to_local_replica(&self, rows: &WriteRows) -> Result<(), ReplicaRejection> {
         let topology = self.ownership.topology.load();
-        let partition = topology.ring.partition_of(&row.key);
+        let partition = topology.ring.partition_of(&rows.first.key);
         let epoch = topology.epoch;
         let durable = self.ownership.write_with_ack(
-            row.clone(),
+            rows.clone(),
             partition,
             epoch,
             TrafficClass::Hint,
@@ -698,7 +700,7 @@ impl HintedHandoff {
         }
         for hint in hints {
             let time_left = self.hint_policy().time_until_expiry(hint.created_wall_ms, wall_ms);
-            let bytes = hint.row.cost_bytes() as u64;
+            let bytes = hint.rows.cost_bytes() as u64;
             fetched.push(FetchedHint { id: hint.sequence, bytes, time_left });
             state.fetched.insert(hint.sequence, hint);
         }
@@ -715,5 +717,6 @@ fn is_permanent(rejection: ReplicaRejection) -> bool {
             | ReplicaRejection::Corrupt
             | ReplicaRejection::ClockOffset
             | ReplicaRejection::ContextNotReached
+            | ReplicaRejection::BatchTooLarge
     )
 }

@@ -20,6 +20,7 @@
 //! machines are therefore never held across an `await`, and rarely taken branches are boxed.
 
 pub(crate) mod anti_entropy;
+mod batch;
 pub(crate) mod cleanup;
 pub(crate) mod copying;
 mod crdt_read;
@@ -159,6 +160,7 @@ impl Coordinator {
             Operation::Expire(ttl) if !is_crdt => {
                 Box::pin(self.expire_value(key_request, *ttl)).await
             }
+            Operation::WriteBatch(writes) => self.write_batch(key_request, writes).await,
             // This also rejects the operations that the keyspace does not support.
             _ => self.write_crdt(key_request, operation).await,
         }

@@ -36,6 +36,9 @@ use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
 use crate::topology::{AccessKind, Topology};
 
+/// For how many keys of a batch the versions or clocks are read at a time.
+pub(super) const MAX_CONCURRENT_READS: usize = 256;
+
 /// The result of one attempt of a quorum read.
 type ReadResult = Result<ReadSuccess, RequestError>;
 
@@ -548,7 +551,7 @@ impl Coordinator {
             let unverified = self.ownership.unverified_sender(epoch);
             let write = Write {
                 request,
-                row,
+                rows: row.into(),
                 epoch,
                 hint_for: None,
                 seen: None,

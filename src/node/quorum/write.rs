@@ -24,7 +24,7 @@ use coterie_core::quorum::write::{
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp,
-    Version,
+    Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
@@ -99,9 +99,9 @@ pub(crate) struct WriteOperation {
 enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
     FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
-    Hint { target: NodeId, row: Row, waited: Duration },
+    Hint { target: NodeId, rows: WriteRows, waited: Duration },
     Missed { target: NodeId, row: Row },
-    FetchFullRow { delta: Row, deadline: Moment },
+    FetchFullRow { rows: WriteRows, deadline: Moment },
 }
 
 impl Coordinator {
@@ -338,7 +338,20 @@ impl Coordinator {
         record: Record,
         origin: RecordOrigin,
     ) -> impl Future<Output = WriteResult> + use<> {
-        let KeyRequest { keyspace, key, options, started, deadline } = *key_request;
+        let row = Row { keyspace: key_request.keyspace, key: key_request.key.clone(), record };
+        self.start_attempt_with_rows(topology, plan, key_request, row.into(), origin)
+    }
+
+    /// Like [`Coordinator::start_write_attempt`], for any number of rows.
+    pub(super) fn start_attempt_with_rows(
+        &self,
+        topology: &Topology,
+        plan: WritePlan,
+        key_request: &KeyRequest<'_>,
+        rows: WriteRows,
+        origin: RecordOrigin,
+    ) -> impl Future<Output = WriteResult> + use<> {
+        let KeyRequest { options, started, deadline, .. } = *key_request;
         let WritePlan { setup, partition, epoch, summary } = plan;
         let required = summary.required;
         let kind = match origin {
@@ -351,7 +364,7 @@ impl Coordinator {
         };
         let write = Write {
             request: RequestId(0),
-            row: Row { keyspace, key: key.clone(), record },
+            rows,
             epoch,
             hint_for: None,
             seen: options.last_seen_version().unwrap_or_default(),
@@ -487,11 +500,11 @@ impl Coordinator {
                 }
             }
             WriteAction::FanOut { to, fan_out } => self.send_fan_out(op_id, to, fan_out, now),
-            WriteAction::FetchFullRow { delta, deadline } => {
-                self.start_full_row_fetch(op_id, delta, deadline);
+            WriteAction::FetchFullRow { rows, deadline } => {
+                self.start_full_row_fetch(op_id, rows, deadline);
             }
             WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
-            WriteAction::Hint { target, row, waited } => {
+            WriteAction::Hint { target, rows, waited } => {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
                     // wait as a latency sample.
@@ -500,7 +513,7 @@ impl Coordinator {
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.
-                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, row) {
+                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, rows) {
                     self.writes
                         .with_operation(op_id, |write| (write.rejected_hints.push(target), false));
                 }
@@ -529,11 +542,11 @@ impl Coordinator {
     fn write_local(&self, write: Write, partition: PartitionId) -> Result<(), ReplicaRejection> {
         let reply_to = ReplyTo::Local(write.request, write.seen);
         match write.hint_for {
-            Some(target) => self.handoff.store_hint_durably(target, write.row, reply_to),
+            Some(target) => self.handoff.store_hint_durably(target, write.rows, reply_to),
             None => {
-                let Write { row, epoch, class, time_left, .. } = write;
+                let Write { rows, epoch, class, time_left, .. } = write;
                 let queued =
-                    self.ownership.write(row, partition, epoch, class, time_left, reply_to);
+                    self.ownership.write(rows, partition, epoch, class, time_left, reply_to);
                 queued.map_err(RejectReason::into_rejection)
             }
         }
@@ -607,9 +620,9 @@ impl WriteOperation {
                     }
                 }
                 WriteEffect::Hint { target } => {
-                    let row = self.write.row.clone();
+                    let rows = self.write.rows.clone();
                     let waited = now.since(self.started);
-                    actions.push(WriteAction::Hint { target, row, waited });
+                    actions.push(WriteAction::Hint { target, rows, waited });
                 }
                 WriteEffect::Respond(result) => self.respond_to_client(result),
             }
@@ -633,6 +646,20 @@ impl WriteOperation {
             let _client_gone = client.send(result);
         }
     }
+}
+
+/// Returns the owners that keep a partition, if it is moving to another set of owners.
+pub(super) fn staying_owners(
+    topology: &Topology,
+    keyspace: KeyspaceId,
+    partition: PartitionId,
+) -> Option<Vec<NodeId>> {
+    plant!(DepartingOwnerStoresBatchFirst, return None);
+    let WriteRings { current, next } = topology.placement(keyspace)?.rings_for_writes(partition);
+    let current = current.primaries(partition);
+    let next = next?.primaries(partition);
+    let staying: Vec<NodeId> = current.iter().copied().filter(|node| next.contains(node)).collect();
+    (staying.len() < current.len().max(next.len())).then_some(staying)
 }
 
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have

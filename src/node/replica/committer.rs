@@ -9,6 +9,7 @@
 //! data (as PostgreSQL found in 2018 for failed `fsync` calls), so the node acknowledges no further
 //! writes.
 
+mod atomic;
 pub(crate) mod batching;
 mod conflict_detection;
 mod crdt_merge;
@@ -322,8 +323,9 @@ impl Committer {
             if result.is_ok() && !is_stopping {
                 held.hold(&mut batch, &*self.env);
             }
+            let mut updated = Vec::new();
             for entry in batch.drain(..) {
-                let (reply_to, outcome) = entry.into_outcome(result);
+                let (reply_to, outcome) = entry.into_outcome(result, &mut updated);
                 completions.on_committed(reply_to, outcome);
             }
             batch.shrink_to(MAX_RETAINED_QUEUE_ENTRIES);
@@ -423,6 +425,7 @@ impl Committer {
         if let Some(error) = crdt_merge::merge_batch(&self.store, &self.dot_generator, batch) {
             self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
+        atomic::build_batch_records(batch);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
         let record_count = records.clone().count();
         if record_count == 0 {
@@ -530,7 +533,8 @@ fn reject_expired_rows(batch: &mut Vec<QueueEntry>, now: Moment, completions: &d
     let is_expired =
         |entry: &mut QueueEntry| entry.as_row().is_some_and(|queued| queued.deadline < now);
     for expired in batch.extract_if(.., is_expired) {
-        let (reply_to, outcome) = expired.into_outcome(Err(ReplicaRejection::Expired));
+        let (reply_to, outcome) =
+            expired.into_outcome(Err(ReplicaRejection::Expired), &mut Vec::new());
         completions.on_committed(reply_to, outcome);
     }
 }

@@ -18,7 +18,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::types::{
-    Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version,
+    Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version, WriteRows,
 };
 use tokio::sync::oneshot;
 
@@ -64,20 +64,22 @@ impl OwnershipCheckedReplica {
         }
     }
 
-    /// Queues a row for commit if this node owns its partition. The outcome is sent to `reply_to`.
+    /// Queues a row or a batch for commit if this node owns its partition. The outcome is sent to
+    /// `reply_to`.
     pub(crate) fn write(
         &self,
-        row: Row,
+        rows: impl Into<WriteRows>,
         partition: PartitionId,
         epoch: Epoch,
         class: TrafficClass,
         time_left: Duration,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
+        let rows: WriteRows = rows.into();
         // Hold the topology lock until the row is queued, so that the ring cannot change after the
         // check.
         self.topology.with_current(|topology| {
-            let partition_key = (row.keyspace, partition);
+            let partition_key = (rows.first.keyspace, partition);
             topology.check_can_serve_request(
                 self.local_id,
                 AccessKind::Write,
@@ -86,19 +88,21 @@ impl OwnershipCheckedReplica {
             )?;
             let is_client_write = reply_to.is_client_write();
             let floor = topology.reap_floor(partition);
-            self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
+            for row in rows.iter() {
+                self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
+            }
             // A hint at or below the reap floor or the fence could resurrect a deleted key. It may
             // also be a restored row that this replica needs, so the sender must not count it as
             // delivered. It schedules an anti-entropy exchange instead.
             let is_old =
-                || row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
-            let is_late_hint = class == TrafficClass::Hint && is_old();
+                |row: &Row| row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
+            let is_late_hint = class == TrafficClass::Hint && rows.iter().any(is_old);
             plant!(HintsIgnoreReapFloor, let is_late_hint = false);
             if is_late_hint {
                 self.replica.metrics.late_hints_dropped.inc();
                 return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
-            let queued = self.replica.write(row, None, partition, class, time_left, reply_to);
+            let queued = self.replica.write(rows, Vec::new(), partition, class, time_left, reply_to);
             queued.map_err(RejectReason::Rejected)
         })
     }
@@ -107,14 +111,14 @@ impl OwnershipCheckedReplica {
     /// once the row is durable.
     pub(crate) fn write_with_ack(
         &self,
-        row: Row,
+        rows: impl Into<WriteRows>,
         partition: PartitionId,
         epoch: Epoch,
         class: TrafficClass,
         time_left: Duration,
     ) -> Result<oneshot::Receiver<Result<(), ReplicaRejection>>, ReplicaRejection> {
         let (sender, durable) = oneshot::channel();
-        let queued = self.write(row, partition, epoch, class, time_left, ReplyTo::Waiter(sender));
+        let queued = self.write(rows, partition, epoch, class, time_left, ReplyTo::Waiter(sender));
         queued.map(|()| durable).map_err(RejectReason::into_rejection)
     }
 
@@ -125,8 +129,8 @@ impl OwnershipCheckedReplica {
         request: CrdtUpdate,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
-        let CrdtUpdate { keyspace, key, update, epoch, time_left, floor, unverified, .. } = request;
-        if !update.change.is_valid_for(keyspace.merge_strategy()) {
+        let CrdtUpdate { keyspace, updates, epoch, time_left, floor, unverified, .. } = request;
+        if !updates.iter().all(|(_, update)| update.change.is_valid_for(keyspace.merge_strategy())) {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
         // This node accepts no new writes with a timestamp at or below its reap fence, because
@@ -134,7 +138,13 @@ impl OwnershipCheckedReplica {
         // the update gets a later timestamp.
         let fence = self.fence.fence_timestamp();
         self.replica.clock.observe_remote_timestamp(fence);
-        let row = Row { keyspace, key, record: Record::new(Version::NONE, None) };
+        let rows = WriteRows::from_rows(updates.iter().map(|(key, _)| Row {
+            keyspace,
+            key: key.clone(),
+            record: Record::new(Version::NONE, None),
+        }));
+        let rows = rows.filter(WriteRows::has_valid_keys);
+        let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
         self.topology.with_current(|topology| {
             topology.check_can_serve_request(
                 self.local_id,
@@ -145,9 +155,11 @@ impl OwnershipCheckedReplica {
             self.check_rows_are_current(topology, (keyspace, partition), floor)?;
             self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
             let floor = topology.agreed_floor((keyspace, partition)).at;
+            let updates = (updates.into_iter())
+                .map(|(_, update)| committer::ClientCrdtUpdate::new(update, fence, floor));
             let queued = self.replica.write(
-                row,
-                Some(Box::new(committer::ClientCrdtUpdate::new(*update, fence, floor))),
+                rows,
+                updates.collect(),
                 partition,
                 TrafficClass::Client,
                 time_left,

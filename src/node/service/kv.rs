@@ -1,8 +1,9 @@
-//! Serves requests for single keys, and transactions.
+//! Serves requests for single keys, transactions and batches.
 
 use std::sync::Arc;
 
-use coterie_core::kv::{Reply, Request, RequestError};
+use coterie_core::kv::batch::check_batch;
+use coterie_core::kv::{Operation, Reply, Request, RequestError};
 
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
@@ -34,6 +35,9 @@ impl KvService {
 async fn execute(admitted: Admitted<'_>, request: &Request) -> Result<Reply, RequestError> {
     let merge = admitted.keyspace.keyspace_id().merge_strategy();
     request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
+    if let Operation::WriteBatch(writes) = &request.operation {
+        check_batch(writes)?;
+    }
     let reply = match &admitted.keyspace {
         ResolvedKeyspace::Quorum(keyspace) => {
             let coordinator = &admitted.attached.coordinator;

@@ -2,8 +2,9 @@
 //!
 //! A range in one shard of a strong keyspace is deleted by a single Raft command, which selects its
 //! batch atomically. For any other range, the request lists one page of keys and deletes them: key
-//! by key in a quorum keyspace, and with one command per shard in a strong one. The client then
-//! continues from the returned cursor, so the node keeps no state between requests.
+//! by key in a quorum keyspace, and with one command per shard in a strong one. Last-write-wins keys
+//! that share a hash tag are deleted with one write. The client then continues from the returned
+//! cursor, so the node keeps no state between requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
 use coterie_core::plant;
 use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
-use coterie_core::types::Key;
+use coterie_core::types::{Key, share_hash_tag};
 use futures_util::future::join_all;
 
 use crate::service::audit::DataAccess;
@@ -192,6 +193,19 @@ impl RangeDeleteService {
         keys: KeyRange,
     ) -> Result<DeleteProgress, RequestError> {
         let Page { mut rows, reached } = self.list_batch(context, &keys).await?;
+        if let ResolvedKeyspace::Quorum(keyspace) = &context.admitted.keyspace
+            && !keyspace.merge_strategy().is_crdt()
+            && rows.len() > 1
+            && rows.iter().all(|(key, _)| share_hash_tag(&rows[0].0, key))
+        {
+            let admitted = &context.admitted;
+            let deleted = rows.len() as u64;
+            let listed = rows.into_iter().map(|(key, row)| (key, row.version)).collect();
+            let timeout = admitted.deadline.since(admitted.now());
+            let coordinator = &admitted.attached.coordinator;
+            coordinator.delete_listed_keys(*keyspace, listed, admitted.options(), timeout).await?;
+            return Ok(DeleteProgress::through(reached.as_ref(), deleted));
+        }
         let listed = match &reached {
             Some(reached) => keys.through(reached, Direction::Forward),
             None => keys,

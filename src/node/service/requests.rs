@@ -314,7 +314,10 @@ impl RequestService {
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
         let reads = !matches!(
             operation,
-            OperationKind::Put | OperationKind::Delete | OperationKind::Expire
+            OperationKind::Put
+                | OperationKind::Delete
+                | OperationKind::Expire
+                | OperationKind::WriteBatch
         );
         let access = DataAccess { reads, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
@@ -359,6 +362,12 @@ impl RequestService {
             Scope::KeyValue(request) => match &request.operation {
                 Operation::Update { operations, .. } => operations.len() as u64,
                 Operation::GetFields(names) => names.len() as u64,
+                Operation::WriteBatch(writes) => (writes.iter())
+                    .map(|write| match &write.operation {
+                        Operation::Update { operations, .. } => 1 + operations.len() as u64,
+                        _ => 1,
+                    })
+                    .sum(),
                 _ => cost.operations,
             },
             _ => 0,

@@ -9,7 +9,7 @@ use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{
-    Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
+    BatchWrite, Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
@@ -139,6 +139,13 @@ impl StrongKeyspaceCoordinator<'_> {
                 let write = self.prepare_write(operations, &options)?;
                 return self.write(&write).await;
             }
+            Operation::WriteBatch(writes) => {
+                let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
+                // The caller may lack the permission to read the results.
+                let receipt = self.write(&write).await?.receipt;
+                let receipt = Receipt { expires_at: None, ..receipt };
+                return Ok(Reply { receipt, ..Reply::default() });
+            }
             Operation::Update { .. } => return Err(self.unsupported(KeyspaceFeature::UpdateFields)),
             Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
             Operation::Put { value, ttl } => (Action::Put(value), ttl),
@@ -163,6 +170,29 @@ impl StrongKeyspaceCoordinator<'_> {
             reply.existed = is_expire && result.existed;
         }
         Ok(reply)
+    }
+
+    /// Converts a batch to a transaction. The TTLs come last, so that an error reports the index of
+    /// its write.
+    fn batch_actions(&self, writes: Vec<BatchWrite>) -> Result<Vec<(Key, Action)>, RequestError> {
+        let mut actions = Vec::new();
+        let mut ttl_actions = Vec::new();
+        for BatchWrite { key, operation, causal_token } in writes {
+            RequestOptions { causal_token, ..RequestOptions::default() }.last_seen_version()?;
+            let (action, ttl) = match operation {
+                Operation::Put { value, ttl } => (Action::Put(value), ttl),
+                Operation::Delete => (Action::Delete, None),
+                Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
+                Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
+                _ => return Err(self.unsupported(KeyspaceFeature::UpdateFields)),
+            };
+            if let Some(ttl) = ttl {
+                ttl_actions.push((key.clone(), ttl_action(ttl)?));
+            }
+            actions.push((key, action));
+        }
+        actions.append(&mut ttl_actions);
+        Ok(actions)
     }
 
     fn unsupported(&self, feature: KeyspaceFeature) -> RequestError {

@@ -62,6 +62,8 @@ pub enum OperationKind {
     Update,
     /// A change to the TTL of a key.
     Expire,
+    /// An atomic batch of writes.
+    WriteBatch,
     /// A transaction.
     Transact,
     /// A call to a procedure that may write.
@@ -71,7 +73,7 @@ pub enum OperationKind {
 }
 
 /// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 16] = [
+const OPERATIONS: [&str; 17] = [
     "get",
     "exists",
     "list",
@@ -85,6 +87,7 @@ const OPERATIONS: [&str; 16] = [
     "update_set",
     "update",
     "expire",
+    "write_batch",
     "transact",
     "write_call",
     "unparsed",
@@ -101,6 +104,7 @@ impl OperationKind {
             kv::Operation::UpdateSet { .. } => OperationKind::UpdateSet,
             kv::Operation::Update { .. } => OperationKind::Update,
             kv::Operation::Expire(_) => OperationKind::Expire,
+            kv::Operation::WriteBatch(_) => OperationKind::WriteBatch,
             kv::Operation::Transact(_) => OperationKind::Transact,
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! magic [8] | format u32 | target u64 | segment u64 | preceding u64 | crc32c u32 | entries
-//! entry: crc32c u32 | row bytes u32 | sequence u64 | created ms u64 | row
+//! entry: crc32c u32 | row bytes u32 | sequence u64 | created ms u64 | rows
 //! ```
 //!
 //! `target` is the node that the hints are for. `preceding` is the sequence number of the last hint
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use coterie_core::codec::{Codec, Reader, Writer, encoded_len};
-use coterie_core::types::{NodeId, Row};
+use coterie_core::types::{NodeId, WriteRows};
 
 use crate::encryption::Cipher;
 use crate::files::Files;
@@ -141,7 +141,7 @@ impl SegmentId {
         out.put_bytes(0, 2 * CRC_BYTES);
         out.put_u64_le(hint.sequence);
         out.put_u64_le(hint.created_wall_ms);
-        hint.row.write(&mut Writer::new(out));
+        hint.rows.write(&mut Writer::new(out));
         if let Some(cipher) = cipher {
             cipher.encrypt(&self.associated_data(hint.sequence), out, start + ENTRY_HEADER_BYTES);
         }
@@ -176,9 +176,9 @@ impl SegmentId {
             _ => Some(cipher?.decrypt(&self.associated_data(sequence), row)?),
         };
         let mut reader = Reader::new(decrypted.as_deref().unwrap_or(row));
-        let row = Row::read(&mut reader, "Hint.row").ok()?;
+        let rows = WriteRows::read(&mut reader, "Hint.rows").ok()?;
         reader.finish().ok()?;
-        Some((Hint { sequence, row, created_wall_ms }, entry_bytes))
+        Some((Hint { sequence, rows, created_wall_ms }, entry_bytes))
     }
 
     /// Returns the AEAD associated data for a hint: its target node, segment number and sequence
@@ -196,14 +196,16 @@ impl SegmentId {
     }
 }
 
-/// Returns the encoded size of a hint entry that holds `row`, excluding encryption overhead.
-pub(super) fn encoded_entry_size(row: &Row) -> usize {
-    ENTRY_HEADER_BYTES + encoded_len(&|writer| row.write(writer))
+/// Returns the encoded size of a hint entry that holds `rows`, excluding encryption overhead.
+pub(super) fn encoded_entry_size(rows: &WriteRows) -> usize {
+    ENTRY_HEADER_BYTES + encoded_len(&|writer| rows.write(writer))
 }
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
+    use coterie_core::types::{
+        Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version,
+    };
 
     use super::*;
     use crate::encryption::ENCRYPTION_OVERHEAD_BYTES;
@@ -216,7 +218,7 @@ mod tests {
         let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
         let record = Record::new(version, Some("value".into())).with_expiry(Some(Expiry(8)));
         let row = Row { keyspace: KeyspaceId(0), key: Key::from("key"), record };
-        Hint { sequence: 9, row, created_wall_ms: 77 }
+        Hint { sequence: 9, rows: row.into(), created_wall_ms: 77 }
     }
 
     #[test]
@@ -233,7 +235,7 @@ mod tests {
             let mut bytes = Vec::new();
             ID.encode_entry(&sample_hint(), cipher, &mut bytes);
             let overhead_bytes = cipher.map_or(0, |_| ENCRYPTION_OVERHEAD_BYTES);
-            assert_eq!(bytes.len(), encoded_entry_size(&sample_hint().row) + overhead_bytes);
+            assert_eq!(bytes.len(), encoded_entry_size(&sample_hint().rows) + overhead_bytes);
             let expected = Some((sample_hint(), bytes.len()));
             bytes.push(1);
             assert_eq!(ID.parse_entry(&bytes, cipher), expected);

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coterie_core::types::{NodeId, Row};
+use coterie_core::types::{NodeId, WriteRows};
 use parking_lot::RwLock;
 
 use crate::files::Files;
@@ -38,8 +38,8 @@ pub struct Hint {
     /// The hint's position in the queue for its target node. Sequence numbers are consecutive and
     /// start at 1. They may start again from 1 if the node restarts while the queue is empty.
     pub sequence: u64,
-    /// The row to deliver.
-    pub row: Row,
+    /// The row to deliver, or all rows of a batch.
+    pub rows: WriteRows,
     /// When the hint was created, in Unix milliseconds.
     pub created_wall_ms: u64,
 }
@@ -99,13 +99,14 @@ impl HintLog {
 
     /// Queues a hint in memory and returns its sequence number. The hint is not durable until
     /// [`HintLog::flush`] succeeds.
-    pub fn append(&self, target: NodeId, row: Row, created_wall_ms: u64) -> u64 {
+    pub fn append(&self, target: NodeId, rows: impl Into<WriteRows>, created_wall_ms: u64) -> u64 {
+        let rows = rows.into();
         if let Some(log) = self.queue_for_target(target) {
-            return log.append(row, created_wall_ms);
+            return log.append(rows, created_wall_ms);
         }
         let mut targets = self.targets.write();
         let new = || Arc::new(TargetHintQueue::new(target, Arc::clone(&self.shared), Vec::new()));
-        targets.entry(target).or_insert_with(new).append(row, created_wall_ms)
+        targets.entry(target).or_insert_with(new).append(rows, created_wall_ms)
     }
 
     /// Writes and syncs all buffered hints.

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use coterie_core::types::{NodeId, Row};
+use coterie_core::types::{NodeId, WriteRows};
 use parking_lot::Mutex;
 use tracing::error;
 
@@ -100,13 +100,13 @@ impl TargetHintQueue {
         TargetHintQueue { target, shared, disk: Mutex::new(disk), queue: Mutex::new(queue) }
     }
 
-    pub(super) fn append(&self, row: Row, created_wall_ms: u64) -> u64 {
-        let bytes = encoded_entry_size(&row);
+    pub(super) fn append(&self, rows: WriteRows, created_wall_ms: u64) -> u64 {
+        let bytes = encoded_entry_size(&rows);
         let mut queue = self.queue.lock();
         let sequence = queue.next_sequence;
         queue.next_sequence += 1;
         queue.buffered_bytes += bytes;
-        queue.buffer.push_back(Hint { sequence, row, created_wall_ms });
+        queue.buffer.push_back(Hint { sequence, rows, created_wall_ms });
         self.shared.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
         sequence
     }
@@ -173,7 +173,7 @@ impl TargetHintQueue {
         while let Some(front) = queue.buffer.front()
             && front.sequence <= through
         {
-            let bytes = encoded_entry_size(&front.row);
+            let bytes = encoded_entry_size(&front.rows);
             queue.buffered_bytes -= bytes;
             self.shared.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             queue.buffer.pop_front();
@@ -198,7 +198,7 @@ impl TargetHintQueue {
         let max = self.shared.max_segment_bytes;
         let mut batch = Vec::new();
         let Some(front) = queue.buffer.front() else { return batch };
-        let first_bytes = encoded_entry_size(&front.row) as u64;
+        let first_bytes = encoded_entry_size(&front.rows) as u64;
         // Close the active segment if even the first hint does not fit.
         disk.active.take_if(|(active, _)| active.bytes + first_bytes > max);
         let active = disk.active.as_ref().map(|(active, _)| active);
@@ -212,7 +212,7 @@ impl TargetHintQueue {
         );
         let mut end = active.map_or(SEGMENT_HEADER_BYTES as u64, |active| active.bytes);
         for hint in &queue.buffer {
-            end += encoded_entry_size(&hint.row) as u64;
+            end += encoded_entry_size(&hint.rows) as u64;
             if end > max && !batch.is_empty() {
                 break;
             }
@@ -413,7 +413,7 @@ impl HintReadBatch {
         if hint.sequence <= self.after {
             return true;
         }
-        let bytes = encoded_entry_size(&hint.row);
+        let bytes = encoded_entry_size(&hint.rows);
         self.full |= !self.hints.is_empty() && self.bytes + bytes > self.max_bytes;
         if !self.full {
             self.bytes += bytes;

@@ -20,7 +20,7 @@ pub enum WalRecord {
     /// Deletes the rows of a partition that were written before this record. It is used when the
     /// partition has moved to other nodes.
     DropPartition(KeyspaceId, PartitionId),
-    /// The rows produced by applied Raft commands. They are stored atomically.
+    /// The rows produced by applied Raft commands, or those of a batch. They are stored atomically.
     Rows(Vec<(PartitionId, Row)>),
     /// A change to a replica's persistent Raft state.
     Group(GroupRecord),

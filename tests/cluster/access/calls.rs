@@ -26,6 +26,8 @@ const READ: &str = "reader writer prefixed keeper root";
 /// The test users who may read every key, and not only the keys that start with `user:`.
 pub(super) const READ_ALL: &str = "reader writer keeper root";
 const WRITE: &str = "loader writer prefixed keeper root";
+/// The test users who may write every key, and not only the keys that start with `user:`.
+const WRITE_ALL: &str = "loader writer keeper root";
 const READ_AND_WRITE: &str = "writer prefixed keeper root";
 const OBSERVE: &str = "observer operator root";
 const OPERATE: &str = "operator root";
@@ -76,6 +78,14 @@ fn kv_calls() -> Vec<AccessCase> {
     let removal = v1::FieldOperation { field: key(), action: Some(remove) };
     let prefix = || "user:".to_owned();
     let version = "0000000000000001-0000000000000001".to_owned();
+    let write = |key: &str, action| v1::BatchWrite {
+        key: key.to_owned(),
+        action: Some(action),
+        ..Default::default()
+    };
+    let put = |key| write(key, v1::batch_write::Action::Put("v".to_owned()));
+    let increment = write("user:{t}n", v1::batch_write::Action::Increment(1));
+    let with_context = v1::BatchWrite { context: version.clone(), ..put("user:{t}2") };
     kv_calls! {
         "Put" WRITE QUORUM PutRequest { key: key(), data: data() }
         "Put" READ_AND_WRITE STRONG PutRequest { key: key(), data: data(), condition: absent() }
@@ -89,6 +99,10 @@ fn kv_calls() -> Vec<AccessCase> {
         "BatchGet" READ_ALL QUORUM BatchGetRequest { keys: vec![key(), "users".to_owned()] }
         "BatchPut" WRITE QUORUM BatchPutRequest { items: items() }
         "BatchPut" READ_AND_WRITE SIBLINGS BatchPutRequest { items: items() }
+        "WriteBatch" WRITE QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), put("user:{t}2")] }
+        "WriteBatch" WRITE_ALL QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), put("users{t}")] }
+        "WriteBatch" READ_AND_WRITE QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), with_context] }
+        "WriteBatch" READ_AND_WRITE STRONG WriteBatchRequest { writes: vec![put("user:{t}1"), increment] }
         "List" READ QUORUM ListRequest { prefix: prefix() }
         "List" READ_ALL QUORUM ListRequest { prefix: "user".to_owned() }
         "List" READ QUORUM ListRequest { start: "user:1".to_owned(), end: "user;".to_owned() }
@@ -211,6 +225,8 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}", "POST", "/v1/carts?op=batch", PUTS, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_AND_PUT, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/orders?op=batch", APPENDS, READ_AND_WRITE),
+    ("/v1/{keyspace}", "POST", "/v1/visits?op=write-batch", PUTS, WRITE),
+    ("/v1/{keyspace}", "POST", "/v1/visits?op=write-batch", DELETE_OUTSIDE_PREFIX, WRITE_ALL),
     ("/", "GET", "/", "", ALL),
     ("/openapi.json", "GET", "/openapi.json", "", ALL),
     ("/healthz", "GET", "/healthz", "", ALL),
@@ -244,6 +260,8 @@ const GETS: &str = r#"{"operations":[{"op":"get","key":"user:1"},{"op":"exists",
 const GET_OUTSIDE_PREFIX: &str =
     r#"{"operations":[{"op":"get","key":"user:1"},{"op":"get","key":"users"}]}"#;
 const PUTS: &str = r#"{"operations":[{"op":"put","key":"user:1","value":"v"}]}"#;
+const DELETE_OUTSIDE_PREFIX: &str =
+    r#"{"operations":[{"op":"delete","key":"user:{t}1"},{"op":"delete","key":"users{t}"}]}"#;
 const GET_AND_PUT: &str =
     r#"{"operations":[{"op":"put","key":"user:1","value":"v"},{"op":"get","key":"user:1"}]}"#;
 const APPENDS: &str = r#"{"operations":[{"op":"append","key":"user:1","value":"v"}]}"#;

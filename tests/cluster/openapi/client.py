@@ -112,6 +112,7 @@ def check_rare_responses():
     cases = [
         ("POST", "strong?", {"operations": transaction}, 200, "KeyResult"),
         ("POST", "strong?op=batch&", {"operations": batch}, 200, "BatchResponse"),
+        ("POST", "strong?op=write-batch&", {"operations": batch[:1]}, 200, "KeyResult"),
         ("GET", "strong/b?", None, 406, "ErrorResponse"),
         ("GET", "strong?", None, 200, "KeyPage"),
         ("PUT", "siblings/k?w=3&", {"value": "a"}, 200, "KeyResult"),

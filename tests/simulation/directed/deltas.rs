@@ -284,7 +284,7 @@ fn fallback_gets_the_full_row() {
         result.expect("the fourth node is a fallback");
         let mut messages = fixture.cluster.network.finish_capture().into_iter();
         let hinted = messages.find_map(|sent| match sent.message {
-            Message::Write(write) => write.hint_for.map(|_| write.row.record),
+            Message::Write(write) => write.hint_for.map(|_| write.rows.first.record),
             _ => None,
         });
         let owner = fixture.node(fixture.owners[0]);

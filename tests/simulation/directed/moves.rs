@@ -10,7 +10,9 @@ use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::partition_map::MovePhase;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::ring_change_plan::plan_ring_change;
+use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
@@ -18,7 +20,9 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::FutureExt;
 
+use crate::batches::write_batch;
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::convergence::read_local_record;
 use crate::directed::system_group_voter_machines;
 use crate::disk::UnsyncedDataSurvival;
 use crate::planted::InfrastructureBug as NetworkPlanted;
@@ -425,6 +429,35 @@ fn node_does_not_leave_with_undelivered_hints() {
 #[test]
 fn hints_for_a_removed_node_reach_the_new_owners() {
     assert_detects_planted_bug(PlantedBug::HintForPreviousOwnerDropped, hints_are_redirected);
+}
+
+/// A part of the batch could otherwise be copied, and the rest be dropped with the partition.
+#[test]
+fn departing_owner_is_not_the_first_to_store_a_batch() {
+    assert_detects_planted_bug(PlantedBug::DepartingOwnerStoresBatchFirst, async || {
+        let fixture = PartitionMoveFixture::start(READ_AT_ONE).await;
+        let cluster = &fixture.cluster;
+        let owners = cluster.primary_machines_of(&fixture.key);
+        let staying = owners.into_iter().find(|machine| *machine != fixture.owner).expect("N is 2");
+        cluster.network.set_link_blocked(JOINER, fixture.owner, true);
+        cluster.network.set_link_blocked(fixture.owner, JOINER, true);
+        cluster.start_node(JOINER);
+        assert!(fixture.wait_for_phase(fixture.owner, is_copying_phase).await, "move did not start");
+        let node = fixture.node(fixture.owner);
+        let keys = |name: &str| [1, 2].map(|it| Key::from(format!("{{{}}}{name}{it}", fixture.key)));
+        let write = async |name: &str| {
+            let writes = keys(name).map(|key| (key, Operation::Delete));
+            let options = RequestOptions { level: Some(Level::One), ..short_timeout_options() };
+            write_batch(&node, writes.into(), options).await
+        };
+        write("healthy").await.expect("both current owners are up");
+
+        cluster.machine(staying).set_disk_stalled(true);
+        assert!(write("stalled").await.is_err(), "no future owner can store the batch");
+        let stored = read_local_record(&node, None, &keys("stalled")[0]);
+        cluster.shut_down();
+        stored == Ok(None)
+    });
 }
 
 /// Asserts that a scenario passes normally and fails with `bug` planted.

@@ -12,6 +12,7 @@
 use crate::history::RecordedRun;
 
 pub(crate) mod acknowledged_write_is_never_lost;
+pub(crate) mod batches_are_atomic;
 pub(crate) mod cluster_serves_after_healing;
 pub(crate) mod confined_data_stays_in_its_regions;
 pub(crate) mod consecutive_quorums_overlap;

@@ -1,12 +1,29 @@
-"""The operations of a transaction. Pass them to `Keyspace.transact`.
+"""The operations of `Keyspace.transact` and `Keyspace.write_batch`.
 
-Each operation sees the effects of the ones before it.
+A transaction accepts all of them except `update`, and each operation sees the effects of the ones
+before it. An atomic batch accepts `put`, `delete`, `increment`, `update_set` and `update`.
+
+Only a batch accepts the arguments `ttl` and `context`, which `Keyspace` describes.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
 
-from coterie._model import Condition, Key, Value, set_elements, to_bytes, to_milliseconds
-from coterie.v1.transaction_pb2 import Operation, SetChange
+from coterie._model import (
+    Condition,
+    Key,
+    Ttl,
+    Value,
+    field_operations,
+    set_elements,
+    to_bytes,
+    to_milliseconds,
+    ttl_fields,
+)
+from coterie.v1 import transaction_pb2
+from coterie.v1.transaction_pb2 import SetChange
+from coterie.v1.write_batch_pb2 import BatchWrite, FieldOperations
 
 __all__ = [
     "Operation",
@@ -18,53 +35,114 @@ __all__ = [
     "get_and_delete",
     "increment",
     "put",
+    "update",
     "update_set",
 ]
 
 
+@dataclass(frozen=True)
+class Operation:
+    """An operation on one key. Create one with the functions of this module."""
+
+    _key: Key
+    # The fields of the message for each kind of request, or `None` if it lacks the operation.
+    _transaction: dict[str, Any] | None
+    _batch: dict[str, Any] | None = None
+    _ttl: Ttl | None = None
+    _context: str | None = None
+
+    def to_transaction_message(self) -> transaction_pb2.Operation:
+        """Returns the operation as a part of a transaction, or raises `ValueError`."""
+        if self._transaction is None or self._ttl is not None or self._context is not None:
+            raise ValueError(
+                f"the operation on key {self._key!r} requires write_batch; a transaction has no "
+                "update, context or ttl, but can set a TTL with op.expire"
+            )
+        return transaction_pb2.Operation(key_bytes=to_bytes(self._key), **self._transaction)
+
+    def to_batch_message(self) -> BatchWrite:
+        """Returns the operation as a part of an atomic batch, or raises `ValueError`."""
+        if self._batch is None:
+            raise ValueError(
+                f"the operation on key {self._key!r} requires transact; a batch has only put, "
+                "delete, update, update_set, and increment without min and max"
+            )
+        return BatchWrite(
+            key_bytes=to_bytes(self._key),
+            context=self._context,
+            **self._batch,
+            **ttl_fields(self._ttl),
+        )
+
+
 def check(key: Key, condition: Condition) -> Operation:
     """Aborts the transaction unless `condition` holds."""
-    return Operation(key_bytes=to_bytes(key), check=condition.message)
+    return Operation(key, {"check": condition.message})
 
 
 def get(key: Key) -> Operation:
     """Returns the value in `OperationResult.value`."""
-    return Operation(key_bytes=to_bytes(key), read=True)
+    return Operation(key, {"read": True})
 
 
-def put(key: Key, value: Value) -> Operation:
-    """Sets the value, and removes any TTL."""
-    return Operation(key_bytes=to_bytes(key), put=to_bytes(value))
+def put(key: Key, value: Value, *, ttl: Ttl | None = None, context: str | None = None) -> Operation:
+    """Sets the value, and replaces any TTL."""
+    data = to_bytes(value)
+    return Operation(key, {"put": data}, {"put_bytes": data}, ttl, context)
 
 
 def expire(key: Key, ttl: float) -> Operation:
     """Sets the TTL of an existing value, in seconds."""
-    return Operation(key_bytes=to_bytes(key), ttl_ms=to_milliseconds(ttl))
+    return Operation(key, {"ttl_ms": to_milliseconds(ttl)})
 
 
 def append(key: Key, value: Value) -> Operation:
     """Appends to the value. A missing value counts as empty."""
-    return Operation(key_bytes=to_bytes(key), append=to_bytes(value))
+    return Operation(key, {"append": to_bytes(value)})
 
 
-def delete(key: Key) -> Operation:
+def delete(key: Key, *, context: str | None = None) -> Operation:
     """Deletes the key."""
-    return Operation(key_bytes=to_bytes(key), delete=True)
+    return Operation(key, {"delete": True}, {"delete": True}, None, context)
 
 
 def get_and_delete(key: Key) -> Operation:
     """Deletes the key, and returns its value in `OperationResult.value`."""
-    return Operation(key_bytes=to_bytes(key), get_and_delete=True)
+    return Operation(key, {"get_and_delete": True})
 
 
 def increment(
-    key: Key, by: int = 1, *, min: int | None = None, max: int | None = None
+    key: Key, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Ttl | None = None
 ) -> Operation:
     """Adds to an integer. Aborts the transaction if the total would be outside `min` to `max`."""
-    return Operation(key_bytes=to_bytes(key), add=by, min=min, max=max)
+    batch = {"increment": by} if min is None and max is None else None
+    return Operation(key, {"add": by, "min": min, "max": max}, batch, ttl)
 
 
-def update_set(key: Key, *, add: Iterable[str] = (), remove: Iterable[str] = ()) -> Operation:
+def update_set(
+    key: Key,
+    *,
+    add: Iterable[str] = (),
+    remove: Iterable[str] = (),
+    ttl: Ttl | None = None,
+    context: str | None = None,
+) -> Operation:
     """Adds and removes set elements."""
-    change = SetChange(add=set_elements(add), remove=set_elements(remove))
-    return Operation(key_bytes=to_bytes(key), change_set=change)
+    fields = {"change_set": SetChange(add=set_elements(add), remove=set_elements(remove))}
+    return Operation(key, fields, fields, ttl, context)
+
+
+def update(
+    key: Key,
+    *,
+    set: Mapping[str, Value] | None = None,
+    increment: Mapping[str, int] | None = None,
+    add: Mapping[str, Iterable[str]] | None = None,
+    remove_elements: Mapping[str, Iterable[str]] | None = None,
+    remove: Iterable[str] = (),
+    ttl: Ttl | None = None,
+    context: str | None = None,
+) -> Operation:
+    """Changes fields of a record, like `Keyspace.update`. Only in a batch, in a record keyspace."""
+    changes = field_operations(set or {}, increment or {}, add or {}, remove_elements or {}, remove)
+    return Operation(key, None, {"update": FieldOperations(operations=changes)}, ttl, context)

@@ -13,7 +13,7 @@ fn new_write_request(request: u64, value_bytes: usize) -> Message {
     let time_left = Duration::from_secs(1);
     Message::Write(Write {
         request: RequestId(request),
-        row,
+        rows: row.into(),
         epoch: Epoch(0),
         hint_for: None,
         seen: None,

@@ -186,7 +186,7 @@ impl WriteOperation {
             Err(rejection) => self.core.on_rejection(from, rejection, now),
         }
         if is_remote && self.core.is_hint_forbidden(from) {
-            actions.push(WriteAction::Missed { target: from, row: self.write.row.clone() });
+            actions.push(WriteAction::Missed { target: from, row: self.write.rows.first.clone() });
         }
     }
 }

@@ -5,12 +5,16 @@
 //! include later updates too. The quorum keeps waiting for the node, as if it were slow.
 
 use coterie_core::message::ReplicaRejection;
-use coterie_core::types::{Moment, NodeId, ReplicaList, Row};
+use coterie_core::types::{MAX_ROW_BYTES, Moment, NodeId, ReplicaList, Row, WriteRows};
 use coterie_core::version::delta::replication::{context_of_delta, is_delta};
 use coterie_core::version::dvv::Context;
+use futures_util::future::join_all;
 
 use super::{WriteAction, WriteOperation};
 use crate::quorum::Coordinator;
+
+/// How many rows of a batch are fetched at a time.
+const MAX_CONCURRENT_FETCHES: usize = 16;
 
 /// A node that needs the full row.
 pub(super) struct FullRowRecipient {
@@ -22,7 +26,7 @@ pub(super) struct FullRowRecipient {
 
 impl WriteOperation {
     pub(super) fn has_delta(&self) -> bool {
-        is_delta(self.write.row.keyspace.merge_strategy(), &self.write.row.record)
+        self.write.rows.iter().any(|row| is_delta(row.keyspace.merge_strategy(), &row.record))
     }
 
     /// Sends the full row to `node` at most once, after fetching it if necessary.
@@ -42,8 +46,8 @@ impl WriteOperation {
             let write = self.write_message(op_id, hint_for, now);
             actions.push(WriteAction::Send { to: node, write, partition: self.partition });
         } else if !self.full_row_recipients.iter().any(|recipient| recipient.is_waiting) {
-            let delta = self.write.row.clone();
-            actions.push(WriteAction::FetchFullRow { delta, deadline: self.deadline });
+            let rows = self.write.rows.clone();
+            actions.push(WriteAction::FetchFullRow { rows, deadline: self.deadline });
         }
         self.full_row_recipients.push(FullRowRecipient { node, hint_for, is_waiting });
     }
@@ -53,12 +57,12 @@ impl WriteOperation {
     fn on_full_row_fetched(
         &mut self,
         op_id: u64,
-        fetched: Option<Row>,
+        fetched: Option<WriteRows>,
         now: Moment,
         actions: &mut ReplicaList<WriteAction>,
     ) {
-        if let Some(row) = fetched {
-            self.write.row = row;
+        if let Some(rows) = fetched {
+            self.write.rows = rows;
         }
         for index in 0..self.full_row_recipients.len() {
             let FullRowRecipient { node, hint_for, is_waiting } = self.full_row_recipients[index];
@@ -79,11 +83,11 @@ impl WriteOperation {
 impl Coordinator {
     /// Fetches the full row for the write `op_id` in the background, because the write may outlive
     /// its client's task.
-    pub(super) fn start_full_row_fetch(&self, op_id: u64, delta: Row, deadline: Moment) {
+    pub(super) fn start_full_row_fetch(&self, op_id: u64, rows: WriteRows, deadline: Moment) {
         let Some(coordinator) = self.weak_self.upgrade() else { return };
         self.ownership.replica.metrics.deltas_replaced.inc();
         self.ownership.tasks.spawn_until_stop(async move {
-            let fetched = coordinator.fetch_full_row(delta, deadline).await;
+            let fetched = coordinator.fetch_full_rows(rows, deadline).await;
             let now = coordinator.ownership.env.now();
             coordinator.update_write(op_id, now, |operation, actions| {
                 operation.on_full_row_fetched(op_id, fetched, now, actions);
@@ -91,8 +95,33 @@ impl Coordinator {
         });
     }
 
-    /// Returns a row that includes the update of `delta`.
+    /// Returns `rows` with a full row in place of each delta, if they fit in one message.
+    async fn fetch_full_rows(&self, rows: WriteRows, deadline: Moment) -> Option<WriteRows> {
+        let rows: Vec<Row> = rows.into_rows().collect();
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
+        for chunk in rows.chunks(MAX_CONCURRENT_FETCHES) {
+            let mut fetches = Vec::new();
+            for row in chunk {
+                fetches.push(self.fetch_full_row(row.clone(), deadline));
+            }
+            for row in join_all(fetches).await {
+                let row = row?;
+                bytes += row.key.0.len() + row.record.value_len();
+                fetched.push(row);
+            }
+            if bytes > MAX_ROW_BYTES {
+                return None;
+            }
+        }
+        WriteRows::from_rows(fetched)
+    }
+
+    /// Returns a row that includes the update of `delta`, which may already be a full row.
     async fn fetch_full_row(&self, delta: Row, deadline: Moment) -> Option<Row> {
+        if !is_delta(delta.keyspace.merge_strategy(), &delta.record) {
+            return Some(delta);
+        }
         let update = context_of_delta(&delta.record)?;
         let read = self.read_row_covering(delta.keyspace, &delta.key, update.clone(), deadline);
         let record = read.await?;

@@ -3,7 +3,8 @@
 //!
 //! Commits are sequential and each is visible before the next starts, so merges of a key are
 //! serialized without a lock. If a merge leaves the stored row unchanged, nothing is written. If a
-//! commit changes a key several times, only the final row is written.
+//! commit changes a key several times, only the final row is written, and those of atomic batches.
+//! The rows of such a batch are accepted or rejected together, and its updates share one dot.
 //!
 //! Each write is identified by a dot, which consists of a timestamp and an incarnation. The
 //! incarnation is a random ID that identifies the writing node. Dotted version vectors
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
 use coterie_core::message::{ReplicaRejection, UpdatedRow};
 use coterie_core::plant;
 use coterie_core::types::{
@@ -31,6 +33,7 @@ use coterie_storage::wal::WalRecord;
 
 use crate::context::clock::Clock;
 use crate::context::env::Env;
+use crate::replica::committer::atomic::split_into_writes;
 use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
 };
@@ -84,12 +87,19 @@ impl DotGenerator {
     }
 }
 
+/// The row that has last changed a key in the current commit.
+struct LatestRow<'s> {
+    queued: &'s mut QueuedRow,
+    /// Whether the row belongs to an atomic batch, whose WAL record must stay complete.
+    is_in_batch: bool,
+}
+
 /// The working state while the rows of one commit are merged.
 struct BatchMerger<'s> {
     store: &'s Store,
     dot_generator: &'s DotGenerator,
     /// The latest row of each CRDT key that this commit changes. It holds the merged record.
-    rows: BTreeMap<(KeyspacePartition, Key), &'s mut QueuedRow>,
+    rows: BTreeMap<(KeyspacePartition, Key), LatestRow<'s>>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
     /// The total size of the large rows that client updates have rewritten.
@@ -111,16 +121,10 @@ pub(super) fn merge_batch(
     let dropped = BTreeSet::new();
     let mut merger =
         BatchMerger { store, dot_generator, rows, dropped, rewritten_bytes: 0, engine_error: None };
-    for entry in batch {
-        match entry {
-            QueueEntry::Row(queued) => {
-                if queued.origin == RowOrigin::Crdt {
-                    merger.add_row(queued);
-                }
-            }
-            QueueEntry::Groups(records, _) => {
-                records.iter().for_each(|record| merger.track_partition_drop(record));
-            }
+    for write in split_into_writes(batch) {
+        write[0].raft_records().iter().for_each(|record| merger.track_partition_drop(record));
+        if write[0].as_row().is_some_and(|queued| queued.origin == RowOrigin::Crdt) {
+            merger.add_write(write.iter_mut().filter_map(QueueEntry::as_row_mut).collect());
         }
     }
     merger.engine_error
@@ -149,27 +153,83 @@ impl<'s> BatchMerger<'s> {
         }
     }
 
-    /// Merges a row and sets its status. If the row changes its key, it is written to the WAL in
-    /// place of any earlier row of that key in this commit.
-    fn add_row(&mut self, queued: &'s mut QueuedRow) {
-        queued.status = self.merge_row(queued).unwrap_or_else(RowStatus::Rejected);
-        if queued.is_accepted()
-            && let Some(earlier) =
-                self.rows.insert((queued.location(), queued.row.key.clone()), queued)
-        {
-            earlier.status = RowStatus::Skipped;
+    /// Merges the rows of one write and sets their statuses. A row that changes its key is written
+    /// to the WAL in place of an earlier single row of that key in this commit.
+    fn add_write(&mut self, mut rows: Vec<&'s mut QueuedRow>) {
+        if let Err(rejection) = self.merge_rows(&mut rows) {
+            rows.into_iter().for_each(|queued| queued.status = RowStatus::Rejected(rejection));
+            return;
+        }
+        let is_in_batch = rows.len() > 1;
+        for queued in rows.into_iter().filter(|queued| queued.is_accepted()) {
+            let key = (queued.location(), queued.row.key.clone());
+            let earlier = self.rows.insert(key, LatestRow { queued, is_in_batch });
+            if let Some(earlier) = earlier.filter(|earlier| !earlier.is_in_batch) {
+                earlier.queued.status = RowStatus::Skipped;
+            }
         }
     }
 
-    /// Merges an incoming row with the stored row, or applies a client's update to the stored row,
-    /// and puts the resulting record into `queued`. Returns [`RowStatus::Skipped`] if the result
-    /// equals the stored record.
-    fn merge_row(&mut self, queued: &mut QueuedRow) -> Result<RowStatus, ReplicaRejection> {
-        let partition_key = queued.location();
-        let update = queued.update.as_deref_mut();
-        let row = &mut queued.row;
-        let merge = row.keyspace.merge_strategy();
-        let stored = match self.read_current_record(partition_key, &row.key) {
+    /// Merges the incoming rows of one write with the stored rows, or applies its updates to them,
+    /// and puts the resulting records into `rows`. A row that equals the stored one is
+    /// [`RowStatus::Skipped`]. After an error, no record has changed, so the write can be retried.
+    fn merge_rows(&mut self, rows: &mut [&mut QueuedRow]) -> Result<(), ReplicaRejection> {
+        let is_update = rows.iter().any(|queued| queued.update.is_some());
+        // The rows of other replicas may be larger than those of the owner that applies a batch.
+        let max_bytes = match rows.len() {
+            1 => usize::MAX,
+            _ if is_update => MAX_BATCH_ROW_BYTES,
+            _ => self.dot_generator.max_row_bytes,
+        };
+        let mut stored_records = Vec::new();
+        let mut stored_bytes = 0;
+        // The dot must be later than every write in the stored rows and in the updates' contexts.
+        let mut latest = None;
+        for queued in &*rows {
+            let stored = self.read_stored_record(queued)?;
+            stored_bytes += stored.as_ref().map_or(0, Record::value_len);
+            if stored_bytes > max_bytes {
+                return Err(ReplicaRejection::BatchTooLarge);
+            }
+            let stored_at = stored.as_ref().map(|record| record.version.timestamp);
+            let seen_at = queued.update.as_ref().and_then(|it| it.update.latest_timestamp());
+            latest = stored_at.max(seen_at).max(latest);
+            stored_records.push(stored);
+        }
+        let rewrites_large_rows = is_update && stored_bytes > MAX_SMALL_ROW_BYTES;
+        if rewrites_large_rows && self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
+            return Err(ReplicaRejection::Overloaded);
+        }
+        let dot = is_update.then(|| self.dot_generator.next_dot(latest));
+        let mut records = Vec::new();
+        for (queued, stored) in rows.iter_mut().zip(&stored_records) {
+            let merged = self.merge_row(queued, stored.as_ref(), dot);
+            plant!(BatchPartlyRejected if merged.is_err() && !records.is_empty(), {
+                queued.status = RowStatus::Rejected(ReplicaRejection::NotAnInteger);
+                break;
+            });
+            records.push(merged?);
+        }
+        if records.iter().map(Record::value_len).sum::<usize>() > max_bytes {
+            return Err(ReplicaRejection::BatchTooLarge);
+        }
+        if rewrites_large_rows {
+            self.rewritten_bytes += stored_bytes;
+        }
+        for ((queued, stored), record) in rows.iter_mut().zip(stored_records).zip(records) {
+            let is_unchanged = stored.as_ref() == Some(&record);
+            queued.status = if is_unchanged { RowStatus::Skipped } else { RowStatus::Accepted };
+            queued.row.record = record;
+        }
+        Ok(())
+    }
+
+    /// Returns the record with which `queued` must be merged.
+    fn read_stored_record(
+        &mut self,
+        queued: &QueuedRow,
+    ) -> Result<Option<Record>, ReplicaRejection> {
+        match self.read_current_record(queued.location(), &queued.row.key) {
             // The stored row is corrupt, and the incoming row repairs it.
             //
             // The corrupt row may have contained writes by this node that are now lost, so switch
@@ -178,43 +238,45 @@ impl<'s> BatchMerger<'s> {
             // An earlier repair of this key may already be in the memtable while the engine still
             // has the corrupt row. Merge the incoming row with the memtable's version, so that the
             // earlier repair is kept.
-            Err(StoreError::Corrupt { .. }) if update.is_none() => {
+            Err(StoreError::Corrupt { .. }) if queued.update.is_none() => {
                 self.dot_generator.start_new_incarnation();
-                self.store.read_from_memtables(partition_key, &row.key)
+                Ok(self.store.read_from_memtables(queued.location(), &queued.row.key))
             }
-            Err(StoreError::Corrupt { .. }) => return Err(ReplicaRejection::Corrupt),
+            Err(StoreError::Corrupt { .. }) => Err(ReplicaRejection::Corrupt),
             Err(error) => {
                 self.engine_error = Some(error);
-                return Err(ReplicaRejection::Storage);
+                Err(ReplicaRejection::Storage)
             }
-            Ok(stored) => stored,
-        };
-        let stored_bytes = stored.as_ref().map_or(0, Record::value_len);
-        let rewrites_large_row = update.is_some() && stored_bytes > MAX_SMALL_ROW_BYTES;
-        if rewrites_large_row && self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
-            return Err(ReplicaRejection::Overloaded);
+            Ok(stored) => Ok(stored),
         }
-        let NewRecord { record, adds_content } = match update {
-            Some(client) => self.apply_update(merge, stored.as_ref(), client)?,
-            None => self.merge_with_stored_record(merge, stored.as_ref(), &row.record)?,
+    }
+
+    /// Returns the record of a key after merging `queued`, or after applying its update under `dot`.
+    fn merge_row(
+        &self,
+        queued: &mut QueuedRow,
+        stored: Option<&Record>,
+        dot: Option<Version>,
+    ) -> Result<Record, ReplicaRejection> {
+        let row = &queued.row;
+        let merge = row.keyspace.merge_strategy();
+        let NewRecord { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
+            Some((client, dot)) => self.apply_update(merge, stored, client, dot)?,
+            None => self.merge_with_stored_record(merge, stored, &row.record)?,
         };
-        if rewrites_large_row {
-            self.rewritten_bytes += stored_bytes;
-        }
-        row.record = record;
-        if stored.as_ref() == Some(&row.record) {
-            return Ok(RowStatus::Skipped);
+        if stored == Some(&record) {
+            return Ok(record);
         }
         if adds_content && !queued.may_add_values {
             return Err(ReplicaRejection::DiskFull);
         }
-        if row.record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
+        if record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
             return Err(match merge {
                 MergeStrategy::Record => ReplicaRejection::RecordTooLarge,
                 MergeStrategy::Lww | MergeStrategy::Siblings => ReplicaRejection::TooManySiblings,
             });
         }
-        Ok(RowStatus::Accepted)
+        Ok(record)
     }
 
     /// Returns the current record of a key, including the changes of this commit.
@@ -224,7 +286,7 @@ impl<'s> BatchMerger<'s> {
         key: &Key,
     ) -> Result<Option<Record>, StoreError> {
         match self.rows.get(&(partition_key, key.clone())) {
-            Some(queued) => Ok(Some(queued.row.record.clone())),
+            Some(latest) => Ok(Some(latest.queued.row.record.clone())),
             None if self.dropped.contains(&partition_key) => Ok(None),
             None => self.store.read(partition_key, key),
         }
@@ -258,18 +320,16 @@ impl<'s> BatchMerger<'s> {
         Ok(NewRecord { record, adds_content: merged.adds_content })
     }
 
-    /// Applies a client's update to the stored record under a new dot, and saves the update's
+    /// Applies a client's update to the stored record under `dot`, and saves the update's
     /// results in `client`.
     fn apply_update(
         &self,
         merge: MergeStrategy,
         stored: Option<&Record>,
         client: &mut ClientCrdtUpdate,
+        dot: Version,
     ) -> Result<NewRecord, ReplicaRejection> {
         plant!(CrdtUpdateIgnoresContext, client.update.context = None);
-        // The dot must be later than every write in the stored row and in the update's contexts.
-        let stored_at = stored.map(|record| record.version.timestamp);
-        let dot = self.dot_generator.next_dot(client.update.latest_timestamp().max(stored_at));
         let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
         let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
         let applied = client.update.apply(stored, owner).map_err(to_rejection)?;

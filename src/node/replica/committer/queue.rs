@@ -29,12 +29,15 @@ pub(crate) enum ReplyTo {
     /// The outcome goes to the peer that sent this CRDT update request.
     PeerCrdtUpdate(NodeId, RequestId),
     /// A local task that waits for the row resulting from a CRDT update.
-    LocalCrdtUpdate(oneshot::Sender<Result<UpdatedRow, ReplicaRejection>>),
+    LocalCrdtUpdate(oneshot::Sender<Result<Vec<UpdatedRow>, ReplicaRejection>>),
     /// A local task that waits for the commit.
     Waiter(oneshot::Sender<Result<(), ReplicaRejection>>),
     /// The outcome is discarded, for example because the caller waits for another row of the same
     /// batch.
     Discard,
+    /// The row belongs to the same atomic batch as the next entry of the queue. The last row of the
+    /// batch reports the outcome. The field is the kind of the batch's request.
+    NextRow(Option<RequestKind>),
 }
 
 impl ReplyTo {
@@ -43,9 +46,14 @@ impl ReplyTo {
         self.request_kind() == Some(RequestKind::Write)
     }
 
-    fn request_kind(&self) -> Option<RequestKind> {
-        let (ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _)) = self else { return None };
-        RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
+    pub(crate) fn request_kind(&self) -> Option<RequestKind> {
+        match self {
+            ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _) => {
+                RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
+            }
+            ReplyTo::NextRow(request_kind) => *request_kind,
+            _ => None,
+        }
     }
 
     fn version_seen_by_client(&self) -> Option<Version> {
@@ -113,6 +121,8 @@ pub(super) struct QueuedRow {
     pub(super) may_add_values: bool,
     /// Until when the row may wait for the writes that precede it. Set when it first has to wait.
     pub(super) held_until: Option<Moment>,
+    /// In the last row of an atomic batch, the WAL record that holds all of its accepted rows.
+    pub(super) batch_record: Option<Box<WalRecord>>,
     pub(super) status: RowStatus,
     pub(super) ack: WriteAck,
     pub(super) reply_to: ReplyTo,
@@ -163,6 +173,7 @@ impl From<RowSubmission> for QueuedRow {
             origin,
             may_add_values: true,
             held_until: None,
+            batch_record: None,
             status,
             ack,
             reply_to,
@@ -219,6 +230,11 @@ impl QueueEntry {
         }
     }
 
+    /// Returns whether the next entry is another row of the same atomic batch.
+    pub(super) fn has_next_row(&self) -> bool {
+        self.as_row().is_some_and(|queued| matches!(queued.reply_to, ReplyTo::NextRow(_)))
+    }
+
     /// Returns the entry's Raft records. A row has none.
     pub(super) fn raft_records(&self) -> &[WalRecord] {
         match self {
@@ -229,8 +245,12 @@ impl QueueEntry {
 
     /// Returns the records that the entry adds to the WAL.
     pub(super) fn wal_records(&self) -> impl Iterator<Item = WalRecordRef<'_>> + Clone {
-        let accepted = self.as_row().filter(|queued| queued.is_accepted());
-        let row = accepted.map(|queued| WalRecordRef::Row(&queued.row));
+        let row = self.as_row().filter(|_| !self.has_next_row()).and_then(|queued| {
+            match &queued.batch_record {
+                Some(record) => Some(WalRecordRef::Record(record)),
+                None => queued.is_accepted().then_some(WalRecordRef::Row(&queued.row)),
+            }
+        });
         row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))
     }
 
@@ -264,17 +284,26 @@ impl QueueEntry {
         }
     }
 
-    /// Returns the entry's recipient and its outcome, given the result of its commit.
+    /// Returns the entry's recipient and its outcome, given the result of its commit. `updated`
+    /// collects the results of an atomic batch's updates until its last row reports them.
     pub(super) fn into_outcome(
         self,
         commit: Result<(), ReplicaRejection>,
+        updated: &mut Vec<UpdatedRow>,
     ) -> (ReplyTo, Result<CommittedWrite, ReplicaRejection>) {
         match self {
             QueueEntry::Row(QueuedRow {
                 status: RowStatus::Rejected(rejection), reply_to, ..
-            }) => (reply_to, commit.and(Err(rejection))),
+            }) => {
+                updated.clear();
+                (reply_to, commit.and(Err(rejection)))
+            }
             QueueEntry::Row(QueuedRow { update, ack, reply_to, .. }) => {
-                let updated = update.and_then(|client| client.result).map(Box::new);
+                updated.extend(update.and_then(|client| client.result));
+                let updated = match reply_to {
+                    ReplyTo::NextRow(_) => Vec::new(),
+                    _ => std::mem::take(updated),
+                };
                 (reply_to, commit.map(|()| CommittedWrite { stored: ack, updated }))
             }
             QueueEntry::Groups(_, reply_to) => {
@@ -305,6 +334,6 @@ pub(crate) struct CommittedWrite {
     /// The acknowledgment for the coordinator, which reports a conflicting or newer version, if
     /// there is one.
     pub(crate) stored: WriteAck,
-    /// The result of a client's CRDT update. It is boxed because most writes have none.
-    pub(crate) updated: Option<Box<UpdatedRow>>,
+    /// The results of a client's CRDT updates.
+    pub(crate) updated: Vec<UpdatedRow>,
 }

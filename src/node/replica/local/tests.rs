@@ -259,7 +259,8 @@ fn row_in_keyspace(keyspace: u32, number: u64) -> Row {
 impl LocalStorageFixture {
     fn write(&self, row: Row) -> Result<(), ReplicaRejection> {
         let time_left = Duration::from_secs(60);
-        self.replica.write(row, None, PARTITION, TrafficClass::Client, time_left, ReplyTo::Discard)
+        let class = TrafficClass::Client;
+        self.replica.write(row.into(), Vec::new(), PARTITION, class, time_left, ReplyTo::Discard)
     }
 
     fn read(&self, keyspace: u32) -> Result<ReplicaReadResult, ReplicaRejection> {

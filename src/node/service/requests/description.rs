@@ -94,10 +94,10 @@ impl Scope<'_> {
         let (reads, writes) = request.required_read_write_access();
         let reveals_data = match keyspace {
             // In a CRDT keyspace, the response to a write contains the merged state, unless the
-            // write only changes the TTL.
+            // write only changes the TTL or is a batch.
             Some(ResolvedKeyspace::Quorum(keyspace)) => {
                 keyspace.merge_strategy().is_crdt()
-                    && !matches!(request.operation, Operation::Expire(_))
+                    && !matches!(request.operation, Operation::Expire(_) | Operation::WriteBatch(_))
             }
             // The response to a delete reveals whether the key existed.
             Some(ResolvedKeyspace::Strong(_)) => matches!(request.operation, Operation::Delete),
@@ -133,6 +133,9 @@ impl Scope<'_> {
         match self {
             Scope::KeyValue(Request { operation: Operation::Transact(operations), .. }) => {
                 operations.iter().try_for_each(|(key, action)| check(key, !action.is_read_only()))
+            }
+            Scope::KeyValue(Request { operation: Operation::WriteBatch(batch), .. }) => {
+                batch.iter().try_for_each(|write| check(&write.key, true))
             }
             Scope::KeyValue(request) => check(&request.key, writes),
             Scope::Key { key, .. } => check(key, writes),

@@ -26,7 +26,7 @@ fn flushed_and_buffered_hints_are_read_in_order() {
 fn reading_hints_respects_byte_limit() {
     let (log, _) = open_hint_log(&disk_with_hints());
     let bytes = |batch: &[Hint]| -> usize {
-        batch.iter().map(|hint| entry::encoded_entry_size(&hint.row)).sum()
+        batch.iter().map(|hint| entry::encoded_entry_size(&hint.rows)).sum()
     };
     for max_bytes in [100, 200, 500, 1000] {
         let batch = log.read(A, 0, max_bytes).unwrap();
@@ -144,7 +144,7 @@ fn large_hints_are_read_across_read_buffer_boundaries() {
     }
     log.flush().unwrap();
     let found = read_all_hints(&log, A, 0).into_iter();
-    assert_eq!(found.map(|hint| hint.row.record.value_len()).collect::<Vec<_>>(), sizes);
+    assert_eq!(found.map(|hint| hint.rows.first.record.value_len()).collect::<Vec<_>>(), sizes);
 }
 
 #[test]

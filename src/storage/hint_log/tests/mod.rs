@@ -1,7 +1,7 @@
 //! Shared helpers for the hint log tests.
 
 use bytes::Bytes;
-use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 use super::*;
 use crate::files::testing::MemoryFiles;
@@ -26,7 +26,7 @@ fn numbered_row(number: u64) -> Row {
 }
 
 fn row_number_of_hint(hint: &Hint) -> u64 {
-    hint.row.record.version.timestamp.0
+    hint.rows.first.record.version.timestamp.0
 }
 
 fn open_hint_log(files: &MemoryFiles) -> (HintLog, HintRecoveryReport) {

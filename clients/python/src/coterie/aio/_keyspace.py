@@ -37,7 +37,7 @@ from coterie.aio._core import ClientCore, Response
 from coterie.aio._locks import Lease, Lock
 from coterie.aio._watch import Watch
 from coterie.op import Operation
-from coterie.v1 import collection_pb2, kv_pb2, watch_pb2
+from coterie.v1 import collection_pb2, kv_pb2, watch_pb2, write_batch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
@@ -303,6 +303,31 @@ class Keyspace:
         response = await self._write("Append", request, kv_pb2.AppendResponse, request.key_bytes)
         return response.value_bytes
 
+    async def write_batch(
+        self, operations: Iterable[Operation], *, level: Level | None = None
+    ) -> Receipt:
+        """Applies up to 1,000 writes from `coterie.op` atomically, in any keyspace.
+
+        All keys must have the same hash tag, and a key may appear only once. `level` overrides the
+        level of this handle. In a quorum keyspace, a reader can see a part of the batch until all
+        replicas have it, and the batch is never retried after an unknown outcome.
+        """
+        writes = [each.to_batch_message() for each in operations]
+        if not writes:
+            raise ValueError("an atomic batch must have at least one write")
+        options = dataclasses.replace(self._options, level=level or self._options.level)
+        request = write_batch_pb2.WriteBatchRequest(
+            keyspace=self.name, writes=writes, level=options.level_name()
+        )
+        response = await Keyspace(self._core, self.name, options)._call(
+            "WriteBatch",
+            request,
+            write_batch_pb2.WriteBatchResponse,
+            Idempotency.NON_IDEMPOTENT,
+            writes[0].key_bytes,
+        )
+        return response.receipt
+
     async def transact(self, *operations: Operation) -> TransactionResult:
         """Applies operations from `coterie.op` atomically and in order. Strong keyspaces only.
 
@@ -314,12 +339,13 @@ class Keyspace:
         """
         if not operations:
             raise ValueError("a transaction must have at least one operation")
-        request = kv_pb2.TransactRequest(keyspace=self.name, operations=operations)
+        messages = [each.to_transaction_message() for each in operations]
+        request = kv_pb2.TransactRequest(keyspace=self.name, operations=messages)
         # A transaction that only reads needs no session. A retry then reads again, instead of
         # receiving a cached response that may omit large values.
-        only_reads = all(each.WhichOneof("action") in ("read", "check") for each in operations)
+        only_reads = all(each.WhichOneof("action") in ("read", "check") for each in messages)
         idempotency = Idempotency.READ_ONLY if only_reads else Idempotency.NON_IDEMPOTENT
-        key = operations[0].key_bytes or operations[0].key.encode()
+        key = messages[0].key_bytes
         response = await self._call("Transact", request, kv_pb2.TransactResponse, idempotency, key)
         return transaction_result(response)
 

@@ -1,0 +1,273 @@
+//! Coordinates atomic batches: writes to several keys that share a hash tag.
+//!
+//! A batch is one write with several rows and one timestamp, which never changes. In a
+//! last-write-wins keyspace, the coordinator chooses it above the versions that a quorum has for
+//! the keys. In a siblings or record keyspace, one owner applies all updates under one dot.
+//!
+//! Repairs and transfers copy single rows. A batch is nevertheless atomic, because some owner has
+//! all of it before any part is visible, and anti-entropy spreads that owner's rows. During a move,
+//! this must be an owner that keeps the partition. Another one could pass on a part of the batch,
+//! and then drop the rest.
+
+use std::time::Duration;
+
+use coterie_core::kv::{
+    BatchWrite, Operation, Outcome, Receipt, Reply, RequestError, RequestOptions,
+};
+use coterie_core::plant;
+use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
+use coterie_core::quorum::write::{WriteParams, WriteSuccess};
+use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
+use coterie_core::types::{
+    Epoch, Key, KeyspaceId, NodeId, Record, ReplicaList, Row, Timestamp, Version, WriteRows,
+};
+use futures_util::future::{BoxFuture, try_join_all};
+
+use crate::quorum::crdt_write::Applied;
+use crate::quorum::read::MAX_CONCURRENT_READS;
+use crate::quorum::write::{RecordOrigin, staying_owners, with_unknown_outcome};
+use crate::quorum::{Coordinator, KeyRequest};
+use crate::topology::Topology;
+
+/// Where the rows of a batch come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchOrigin {
+    /// A client's batch in a last-write-wins keyspace. No node has stored it yet.
+    Client,
+    /// An owner that keeps the partition has applied the batch in this ring epoch.
+    Owner(Epoch),
+    /// A range delete, which does not promise atomicity.
+    RangeDelete,
+}
+
+impl Coordinator {
+    /// Executes a batch that has passed [`coterie_core::kv::batch::check_batch`], and waits for its
+    /// write quorum.
+    pub(super) fn write_batch<'a>(
+        &'a self,
+        key_request: &'a KeyRequest<'_>,
+        writes: &'a [BatchWrite],
+    ) -> BoxFuture<'a, Result<Reply, RequestError>> {
+        Box::pin(async move {
+            let mut writes: Vec<&BatchWrite> = writes.iter().collect();
+            writes.sort_by_key(|write| write.key.clone());
+            let options = RequestOptions { causal_token: None, ..key_request.options.clone() };
+            let key_request = KeyRequest { options: &options, ..*key_request };
+            let receipt = match key_request.keyspace.merge_strategy().is_crdt() {
+                true => self.write_crdt_batch(&key_request, &writes).await?,
+                false => self.write_lww_batch(&key_request, &writes).await?,
+            };
+            Ok(Reply { receipt, ..Reply::default() })
+        })
+    }
+
+    /// Deletes keys of a last-write-wins keyspace with one write. The keys must be sorted and share
+    /// a hash tag. Each comes with the version that a listing has just returned for it.
+    ///
+    /// # Errors
+    /// Returns a [`RequestError`], whose outcome reports whether keys may have been deleted.
+    pub(crate) async fn delete_listed_keys(
+        &self,
+        keyspace: KeyspaceId,
+        listed: Vec<(Key, Version)>,
+        options: &RequestOptions,
+        timeout: Duration,
+    ) -> Result<(), RequestError> {
+        let newest = listed.iter().map(|(_, version)| version.timestamp).max();
+        let tombstone = Record::new(self.new_version_after(newest), None);
+        let rows = to_write_rows(listed.into_iter().map(|(key, _)| Row {
+            keyspace,
+            key,
+            record: tombstone.clone(),
+        }))?;
+        let options = RequestOptions { causal_token: None, ..options.clone() };
+        let key_request = self.new_key_request(keyspace, &rows.first.key, &options, timeout);
+        self.replicate_batch(&key_request, &rows, BatchOrigin::RangeDelete).await.map(drop)
+    }
+
+    async fn write_crdt_batch(
+        &self,
+        key_request: &KeyRequest<'_>,
+        writes: &[&BatchWrite],
+    ) -> Result<Receipt, RequestError> {
+        let mut updates = Vec::new();
+        for write in writes {
+            let options = options_of_write(key_request, write);
+            let write_request = KeyRequest { key: &write.key, options: &options, ..*key_request };
+            let update = self.prepare_update(&write_request, &write.operation).await?;
+            updates.push((write.key.clone(), update));
+        }
+        let (updated, epoch) = match self.apply_on_any_owner(key_request, &updates).await? {
+            Applied::Rows(updated, epoch) => (updated, epoch),
+            Applied::KeyNotFound(receipt) => return Ok(receipt),
+        };
+        let mut rows = Vec::new();
+        for ((key, _), updated) in updates.into_iter().zip(updated) {
+            rows.push(Row { keyspace: key_request.keyspace, key, record: updated.record });
+        }
+        let rows = to_write_rows(rows)?;
+        self.replicate_batch(key_request, &rows, BatchOrigin::Owner(epoch)).await
+    }
+
+    async fn write_lww_batch(
+        &self,
+        key_request: &KeyRequest<'_>,
+        writes: &[&BatchWrite],
+    ) -> Result<Receipt, RequestError> {
+        let keyspace = key_request.keyspace;
+        let default_ttl = self.default_ttl(keyspace);
+        let ttl_start_ms = self.ownership.replica.clock.ttl_start_ms();
+        let mut rows = Vec::new();
+        let mut newest_seen = None;
+        for write in writes {
+            let options = options_of_write(key_request, write);
+            let write_request = KeyRequest { key: &write.key, options: &options, ..*key_request };
+            let (value, ttl) = match &write.operation {
+                Operation::Put { value, ttl } => {
+                    (Some(value.clone()), ttl.map_or(default_ttl, Ttl::duration))
+                }
+                Operation::Delete => (None, None),
+                // This fails with the error for an operation that needs a record keyspace.
+                operation => {
+                    self.prepare_update(&write_request, operation).await?;
+                    let problem = "a last-write-wins keyspace takes only puts and deletes";
+                    return Err(RequestError::invalid_field("writes", problem));
+                }
+            };
+            let expires_at = ttl.map(|ttl| expiry_from_ttl(ttl_start_ms, ttl)).transpose();
+            let expires_at =
+                expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+            let seen = options.last_seen_version()?.map(|version| version.timestamp);
+            self.verify_context(&write_request, seen, None).await?;
+            newest_seen = seen.max(newest_seen);
+            let record = Record::new(Version::NONE, value).with_expiry(expires_at);
+            rows.push(Row { keyspace, key: write.key.clone(), record });
+        }
+        let newest_stored = self.fetch_newest_timestamp(key_request, &rows).await?;
+        plant!(BatchSkipsVersionFetch, let newest_stored = None);
+        let version = self.new_version_after(newest_stored.max(newest_seen));
+        for row in &mut rows {
+            row.record.version = version;
+        }
+        let rows = to_write_rows(rows)?;
+        self.replicate_batch(key_request, &rows, BatchOrigin::Client).await
+    }
+
+    /// Returns the newest timestamp that a quorum has for the keys of `rows`. Retries if the ring
+    /// changes.
+    async fn fetch_newest_timestamp(
+        &self,
+        key_request: &KeyRequest<'_>,
+        rows: &[Row],
+    ) -> Result<Option<Timestamp>, RequestError> {
+        let KeyRequest { started, deadline, .. } = *key_request;
+        let mut newest = None;
+        for chunk in rows.chunks(MAX_CONCURRENT_READS) {
+            let requests: Vec<KeyRequest<'_>> =
+                chunk.iter().map(|row| KeyRequest { key: &row.key, ..*key_request }).collect();
+            let versions = loop {
+                let topology = self.ownership.topology.load();
+                let mut fetches = Vec::new();
+                for request in &requests {
+                    fetches.push(self.fetch_newest_version(&topology, request, deadline));
+                }
+                let error = match try_join_all(fetches).await {
+                    Ok(versions) => break versions,
+                    Err(error) => error.marked_as_having_no_effect(),
+                };
+                self.wait_for_newer_ring(error, topology.epoch, started, deadline).await?;
+            };
+            newest = versions.into_iter().flatten().max().max(newest);
+        }
+        Ok(newest.map(|version| version.timestamp))
+    }
+
+    /// Sends a batch to all owners and waits for the write quorum. Retries if the ring changes.
+    async fn replicate_batch(
+        &self,
+        key_request: &KeyRequest<'_>,
+        rows: &WriteRows,
+        origin: BatchOrigin,
+    ) -> Result<Receipt, RequestError> {
+        let KeyRequest { started, deadline, .. } = *key_request;
+        let mut may_exist = matches!(origin, BatchOrigin::Owner(_));
+        loop {
+            let topology = self.ownership.topology.load();
+            let attempt = self.attempt_batch(&topology, key_request, rows, origin, &mut may_exist);
+            let error = match attempt.await {
+                Ok(receipt) => return Ok(receipt),
+                Err(error) => error,
+            };
+            may_exist |= error.outcome() == Outcome::Unknown;
+            let error = if may_exist { with_unknown_outcome(error) } else { error };
+            self.wait_for_newer_ring(error, topology.epoch, started, deadline).await?;
+        }
+    }
+
+    /// Makes one attempt to write a batch under `topology`. Sets `may_exist` if the attempt has
+    /// stored the batch before it could fail.
+    async fn attempt_batch(
+        &self,
+        topology: &Topology,
+        key_request: &KeyRequest<'_>,
+        rows: &WriteRows,
+        origin: BatchOrigin,
+        may_exist: &mut bool,
+    ) -> Result<Receipt, RequestError> {
+        let mut plan = self.plan_write(topology, key_request)?;
+        // Any version that is newer than the batch's belongs to a concurrent write.
+        plan.setup.is_version_fetched = true;
+        let record_origin = match origin {
+            BatchOrigin::Client | BatchOrigin::RangeDelete => RecordOrigin::Client,
+            BatchOrigin::Owner(epoch) => RecordOrigin::Replica(epoch),
+        };
+        let start = |plan| {
+            self.start_attempt_with_rows(topology, plan, key_request, rows.clone(), record_origin)
+        };
+        if origin == BatchOrigin::Client
+            && !rows.rest.is_empty()
+            && let Some(staying) = staying_owners(topology, key_request.keyspace, plan.partition)
+        {
+            let mut first = self.plan_write(topology, key_request)?;
+            first.setup = write_to_any_of(&plan.setup, &staying);
+            start(first).await.map_err(|(error, _)| error)?;
+            *may_exist = true;
+        }
+        let summary = plan.summary;
+        let (success, _) = start(plan).await.map_err(|(error, _)| error)?;
+        let WriteSuccess { acknowledged, hinted, fallbacks, .. } = success.for_current_owners();
+        Ok(Receipt {
+            version: Some(rows.first.record.version),
+            acknowledged,
+            hinted,
+            fallbacks,
+            ..summary.to_receipt(topology, self.ownership.local_id)
+        })
+    }
+}
+
+/// Returns the parameters of a write that goes only to those of `nodes` that count toward the
+/// quorums of `setup`, and needs one acknowledgment.
+fn write_to_any_of(setup: &WriteParams, nodes: &[NodeId]) -> WriteParams {
+    let owners = setup.authoritative_primaries().positions().map(|at| setup.primaries[at]);
+    let primaries: ReplicaList<_> = owners.filter(|owner| nodes.contains(&owner.node)).collect();
+    let members = ReplicaSet::matching(&primaries, |_| true);
+    let quorum = OwnerQuorum::new(members, 1, OwnerRole::Authoritative);
+    WriteParams {
+        primaries,
+        fallbacks: Vec::new(),
+        quorums: OwnerQuorums::from_elem(quorum, 1),
+        sloppy: false,
+        is_version_fetched: true,
+        deadline: setup.deadline,
+    }
+}
+
+fn options_of_write(key_request: &KeyRequest<'_>, write: &BatchWrite) -> RequestOptions {
+    RequestOptions { causal_token: write.causal_token.clone(), ..key_request.options.clone() }
+}
+
+fn to_write_rows(rows: impl IntoIterator<Item = Row>) -> Result<WriteRows, RequestError> {
+    WriteRows::from_rows(rows)
+        .ok_or_else(|| RequestError::invalid_field("writes", "must not be empty"))
+}
