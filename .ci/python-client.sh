@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the Python client, checks its style and types, and runs its tests and those of the shop
-# against three nodes. Arguments are passed to pytest.
+# and the chat against real nodes. Arguments are passed to pytest.
 source "$(dirname "$0")/lib.sh"
 
 python3 -m venv "$dir/env"
@@ -11,10 +11,11 @@ export COTERIE_TEST_BINARY COTERIE_TEST_PORT="$port" PYTHONDONTWRITEBYTECODE=1 R
 cd clients/python
 # Installing also generates the protobuf modules and the synchronous client in this directory.
 pip install -q --no-compile '.[dev]'
-ruff check --config pyproject.toml . ../../examples/shop
-ruff format --config pyproject.toml --check . ../../examples/shop
+ruff check --config pyproject.toml . ../../examples/{chat,shop}
+ruff format --config pyproject.toml --check . ../../examples/{chat,shop}
 mypy --cache-dir "$dir/mypy"
 timeout --verbose 600 pytest -q -p no:cacheprovider --basetemp "$dir/tests" "$@" || {
-    tail -n 30 "$dir"/tests/*0/*.log
+    shopt -s nullglob
+    tail -n 30 "$dir"/tests/*0/*.log "$dir"/tests/*0/node-*/log </dev/null
     exit 1
 }

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::kv::{Guarantee, Operation, RequestOptions};
+use coterie_core::kv::{Guarantee, Operation, Reply, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::shard::collection::summary::ReportedValue;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::watch::{KeySelection, WatchEvent};
-use coterie_core::types::{Key, Version};
+use coterie_core::types::{Expiry, Key, RowVersion, Version};
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{BatchItem, execute_batch};
 use coterie_node::service::Node;
@@ -19,7 +19,8 @@ use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow}
 use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
 use coterie_node::service::requests::rejections::note_keyspace;
 use coterie_node::service::watch::{
-    LogEntryChanges, LostWatchPosition, SnapshotRow, Watch, WatchMessage, WatchRequest, WatchUpdate,
+    LogEntryChanges, LostWatchPosition, QuorumEvent, QuorumProgress, SnapshotRow, Watch,
+    WatchMessage, WatchRequest, WatchUpdate,
 };
 use coterie_proto::v1::kv_server::Kv;
 use coterie_proto::v1::watch_request::Selection;
@@ -285,10 +286,15 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
     let kind = match kind {
         WatchUpdate::Changes(changes) => changes_to_proto(FlatEvent::from_changes(changes)),
         WatchUpdate::Snapshot(rows) => changes_to_proto(FlatEvent::from_snapshot(rows)),
+        WatchUpdate::Rows(events) => changes_to_proto(FlatEvent::from_quorum(events)),
         WatchUpdate::SnapshotComplete => {
             WatchResponseKind::SnapshotComplete(v1::WatchSnapshotComplete {})
         }
-        WatchUpdate::Progress => WatchResponseKind::Progress(v1::WatchProgress {}),
+        WatchUpdate::Progress => WatchResponseKind::Progress(v1::WatchProgress::default()),
+        WatchUpdate::QuorumProgress(progress) => WatchResponseKind::Progress(v1::WatchProgress {
+            mark: format_mark(progress),
+            stalled_partitions: progress.stalled_partitions,
+        }),
         WatchUpdate::Lost(loss) => {
             let LostWatchPosition { partition, position, oldest } = loss.position();
             WatchResponseKind::Lost(v1::WatchLost {
@@ -303,6 +309,11 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
     Ok(v1::WatchResponse { kind: Some(kind), token, partial: is_partial })
 }
 
+/// Formats the mark as a version, so that a consumer can compare it with those of events.
+pub(crate) fn format_mark(progress: QuorumProgress) -> String {
+    Version { timestamp: progress.mark, ..Version::NONE }.to_string()
+}
+
 fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
     let to_proto = |event: FlatEvent| {
         let KeyFields { key, key_bytes } = KeyFields::new(event.key.as_bytes());
@@ -314,6 +325,11 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
             version: event.version.to_string(),
             expired: event.is_expired,
             snapshot: event.is_snapshot,
+            context: event.quorum.context.unwrap_or_default(),
+            expires_at_ms: event.quorum.expires_at.map_or(0, |expiry| expiry.0),
+            siblings: event.quorum.siblings.into_iter().map(Into::into).collect(),
+            elements: event.quorum.elements,
+            fields: record::fields_to_proto(event.value.fields),
         }
     };
     WatchResponseKind::Changes(v1::WatchChanges {
@@ -326,19 +342,30 @@ pub(crate) struct FlatEvent {
     pub(crate) key: Key,
     /// The new value, which does not exist after a deletion or an expiry.
     pub(crate) value: ReportedValue,
-    pub(crate) version: Version,
+    pub(crate) version: RowVersion,
     pub(crate) is_expired: bool,
     pub(crate) is_snapshot: bool,
+    pub(crate) quorum: QuorumEventDetails,
+}
+
+/// The parts of an event that only quorum keyspaces have.
+#[derive(Default)]
+pub(crate) struct QuorumEventDetails {
+    pub(crate) context: Option<String>,
+    pub(crate) expires_at: Option<Expiry>,
+    pub(crate) siblings: Vec<Bytes>,
+    pub(crate) elements: Vec<String>,
 }
 
 impl FlatEvent {
     pub(crate) fn from_changes(changes: Vec<LogEntryChanges>) -> Vec<FlatEvent> {
         let events = changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
-            let version = Version::from(entry.revision);
+            let version = RowVersion::from(Version::from(entry.revision));
             entry.events.into_iter().map(move |event| {
                 let value = event.reported_value();
                 let WatchEvent { key, is_expired, .. } = event;
-                FlatEvent { key, value, version, is_expired, is_snapshot: false }
+                let quorum = QuorumEventDetails::default();
+                FlatEvent { key, value, version, is_expired, is_snapshot: false, quorum }
             })
         });
         events.collect()
@@ -348,9 +375,25 @@ impl FlatEvent {
         let events = rows.into_iter().map(|SnapshotRow { key, value, version }| FlatEvent {
             key,
             value,
-            version,
+            version: version.into(),
             is_expired: false,
             is_snapshot: true,
+            quorum: QuorumEventDetails::default(),
+        });
+        events.collect()
+    }
+
+    pub(crate) fn from_quorum(events: Vec<QuorumEvent>) -> Vec<FlatEvent> {
+        let events = events.into_iter().map(|event| {
+            let QuorumEvent { key, version, reply, is_snapshot, .. } = event;
+            let value = reply.reported_value();
+            let elements = reply.elements();
+            let Reply { siblings, receipt, .. } = reply;
+            let expires_at = receipt.expires_at;
+            let is_expired = !value.exists() && expires_at.is_some();
+            let quorum =
+                QuorumEventDetails { context: receipt.context, expires_at, siblings, elements };
+            FlatEvent { key, value, version, is_expired, is_snapshot, quorum }
         });
         events.collect()
     }

@@ -16,11 +16,8 @@ const HEADINGS: &[(&str, &[&str])] = &[
         &["put", "get", "exists", "delete", "expire", "write-batch", "scan", "delete-range"],
     ),
     ("Records, counters and sets", &["update", "increment", "update-set"]),
-    (
-        "Strong keyspaces",
-        &["cas", "append", "get-and-set", "transact", "lock", "watch", "elements"],
-    ),
-    ("Observe", &["status", "top", "events", "ring", "inspect"]),
+    ("Strong keyspaces", &["cas", "append", "get-and-set", "transact", "lock", "elements"]),
+    ("Observe", &["watch", "status", "top", "events", "ring", "inspect"]),
     (
         "Administer",
         &["keyspace", "cluster", "node", "config", "repair", "raft", "leader", "engine"],

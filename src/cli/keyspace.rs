@@ -137,8 +137,8 @@ pub(crate) struct KeyspaceSettingArgs {
     /// Limit key and value bytes per second on each node, such as 10MiB. 0 means unlimited.
     #[arg(long = "limit-bytes", value_name = "SIZE", value_parser = parse_size)]
     bytes: Option<u64>,
-    /// Keep the changes of a strong keyspace on disk for this long, such as 24h, so that watches
-    /// can resume after restarts. 0s disables the change feed.
+    /// Keep the changes on disk for this long, such as 24h, so that watches can resume after
+    /// restarts. A quorum keyspace needs this to be watched. 0s disables the change feed.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     feed_retention: Option<Duration>,
     /// Limit the size of the change feed, such as 1GiB. Either flag enables the feed, with a

@@ -164,7 +164,7 @@ enum Command {
     Elements(elements::ElementsArgs),
     /// Delete a range of keys.
     DeleteRange(delete_range::DeleteRangeArgs),
-    /// Stream the changes to a strong keyspace, one per line.
+    /// Stream the changes to a keyspace, one per line.
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock in a strong keyspace, and exit with its exit code.
     Lock(lock::LockArgs),

@@ -1,4 +1,4 @@
-//! The `watch` command, which streams the changes to a strong keyspace, one line per change.
+//! The `watch` command, which streams the changes to a keyspace, one line per change.
 
 use coterie_client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
 use serde_json::{Value, json};
@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::key_arg::decode_key;
-use crate::cli::output::{self, OutputFormat};
-use crate::cli::row_format::{format_entry, key_value_json};
+use crate::cli::output::{self, OutputFormat, value_json_field};
+use crate::cli::row_format::{fields_json, format_entry, key_value_json};
 use crate::cli::signal::StopSignals;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchArgs {
-    /// The keyspace to watch. Must be a strong keyspace.
+    /// The keyspace to watch. A quorum keyspace must have a change feed.
     #[arg(short, long, value_name = "NAME")]
     keyspace: String,
     /// Watch only this key [default: all keys].
@@ -76,7 +76,10 @@ pub(crate) async fn run_watch(
             changes = stream.next() => changes,
         };
         lines = match changes {
-            Ok(changes) => format_change_batch(&changes, out),
+            Ok(changes) => {
+                warn_if_stalled(&changes);
+                format_change_batch(&changes, out)
+            }
             Err(error) => {
                 // Print the hint on how to resume the watch, unless the error is `WatchLost`. That
                 // error means that the changes after the watch's token are no longer retained, so
@@ -92,7 +95,19 @@ pub(crate) async fn run_watch(
 
 /// Prints the `--from` token with which an interrupted watch can be resumed.
 fn print_resume_hint(stream: &WatchStream) {
-    output::print_diagnostic(format_args!("interrupted; resume with --from {}", stream.token()));
+    match stream.token() {
+        "" => output::print_diagnostic("interrupted during the snapshot; run the command again"),
+        token => output::print_diagnostic(format_args!("interrupted; resume with --from {token}")),
+    }
+}
+
+fn warn_if_stalled(changes: &ChangeBatch) {
+    let count = changes.stalled_partitions;
+    if count > 0 {
+        output::print_diagnostic(format_args!(
+            "warning: {count} partitions are waiting for an unreachable replica; see `coterie status`"
+        ));
+    }
 }
 
 /// Formats one line per event. JSON output ends with a progress line that contains the resume
@@ -109,6 +124,10 @@ fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
             if *is_partial {
                 progress["partial"] = true.into();
             }
+            if let Some(mark) = &changes.mark {
+                progress["mark"] = mark.as_str().into();
+                progress["stalled_partitions"] = changes.stalled_partitions.into();
+            }
             let lines = events.iter().map(watch_event_to_json).chain([progress]);
             lines.map(|line| format!("{line}\n")).collect()
         }
@@ -121,16 +140,35 @@ fn event_kind(event: &WatchEvent) -> &'static str {
 
 fn format_watch_event(event: &WatchEvent) -> String {
     let kind = if event.is_expired { "expire" } else { event_kind(event) };
-    let entry = format_entry(&event.key_bytes, event.value.as_deref(), event.collection.as_ref());
+    let record = (!event.fields.is_empty()).then(|| fields_json(&event.fields).to_string());
+    let value = record.as_ref().map(String::as_bytes).or(event.value.as_deref());
+    let entry = format_entry(&event.key_bytes, value, event.collection.as_ref());
     format!("{kind}\t{entry}")
 }
 
 /// Converts a watch event to a JSON object with the same fields as the HTTP API uses.
 fn watch_event_to_json(event: &WatchEvent) -> Value {
-    let value = event.value.as_deref().filter(|_| event.collection.is_none());
+    let has_value = event.collection.is_none() && event.fields.is_empty();
+    let value = event.value.as_deref().filter(|_| has_value);
     let mut body = key_value_json(&event.key_bytes, &event.version, value);
     if let Some(collection) = &event.collection {
         body["collection"] = json!(collection);
+    }
+    if !event.fields.is_empty() {
+        body["fields"] = fields_json(&event.fields);
+    }
+    if !event.siblings.is_empty() {
+        let siblings = event.siblings.iter().map(|value| value_json_field(value));
+        body["siblings"] = siblings.map(|(name, text)| json!({ name: text })).collect();
+    }
+    if !event.elements.is_empty() {
+        body["elements"] = json!(event.elements);
+    }
+    if let Some(context) = &event.context {
+        body["context"] = context.as_str().into();
+    }
+    if let Some(expires_at_ms) = event.expires_at_ms {
+        body["expires_at_ms"] = expires_at_ms.into();
     }
     body["event"] = event_kind(event).into();
     for (name, is_set) in [("expired", event.is_expired), ("snapshot", event.is_snapshot)] {
@@ -144,6 +182,7 @@ fn watch_event_to_json(event: &WatchEvent) -> Value {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use coterie_client::Field;
 
     use super::*;
 
@@ -171,6 +210,18 @@ mod tests {
         expired.is_expired = true;
         assert_eq!(format_watch_event(&expired), "expire\ta\\tb");
         assert_eq!(watch_event_to_json(&expired)["expired"], true);
+    }
+
+    #[test]
+    fn record_event_shows_its_fields_instead_of_a_value() {
+        let mut event = sample_event(Some(b""));
+        event.fields.insert("n".to_owned(), Field::Counter(2));
+        event.context = Some("c".to_owned());
+        assert_eq!(format_watch_event(&event), "put\ta\\tb\t{\"n\":2}");
+        let expected = json!({
+            "event": "put", "key": "a\tb", "version": "01-02", "fields": { "n": 2 }, "context": "c",
+        });
+        assert_eq!(watch_event_to_json(&event), expected);
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Watches on strong keyspaces. A watch resumes automatically after a node or connection fails.
+//! Watches, which stream changes. A watch resumes automatically after a node or connection fails.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,18 +13,18 @@ use crate::Outcome;
 use crate::error::{ClientError, StatusCode};
 use crate::keyspace::{Keyspace, builders};
 use crate::messages::MessageStream;
+use crate::record::{Field, fields_from_proto};
 use crate::transport::calls;
 
 impl Keyspace {
-    /// Watches for changes. Strong keyspaces only.
+    /// Watches for changes in a strong keyspace, or in a quorum keyspace that has a change feed.
     ///
     /// The watch covers all keys unless [`Watch::key`] or [`Watch::prefix`] narrows it. Awaiting
     /// the builder returns a [`WatchStream`].
     ///
     /// # Errors
     /// Fails with [`ClientError::WatchLost`] if the changes after the resume token are no longer
-    /// retained, or with another [`ClientError`] if no node could start the watch in time. The code
-    /// is `not_available` in a quorum keyspace.
+    /// retained, or with another [`ClientError`] if no node could start the watch in time.
     ///
     /// # Examples
     ///
@@ -52,7 +53,11 @@ builders! {
 /// Delay before reopening a watch stream that has failed.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// An active watch, which delivers each change exactly once.
+/// An active watch.
+///
+/// In a strong keyspace, it delivers each change exactly once. In a quorum keyspace, it delivers the
+/// latest state of each changed key at least once. Those events can repeat or arrive out of order,
+/// so keep the highest [`WatchEvent::version`] of each key.
 #[derive(Debug)]
 pub struct WatchStream {
     watch: Watch,
@@ -66,10 +71,11 @@ pub struct WatchStream {
 #[non_exhaustive]
 pub struct ChangeBatch {
     /// The changes in this batch. Empty if the node only reports that the watch's position has
-    /// advanced. Changes to one key are in order. The changes of one transaction are adjacent and
-    /// share a version.
+    /// advanced. In a strong keyspace, changes to one key are in order, and the changes of one
+    /// transaction are adjacent and share a version.
     pub events: Vec<WatchEvent>,
-    /// A token for [`Watch::resume_from`], to resume after this batch.
+    /// A token for [`Watch::resume_from`], to resume after this batch. In a quorum keyspace, it is
+    /// empty until the [snapshot](Watch::snapshot) is complete.
     pub token: String,
     /// Whether this batch completes the [snapshot](Watch::snapshot): the events so far add up to
     /// the complete, current data.
@@ -78,6 +84,12 @@ pub struct ChangeBatch {
     /// because those changes exceed 1 MiB. To apply them atomically, collect events until this is
     /// false.
     pub is_partial: bool,
+    /// A version below which deleted keys can be forgotten. Set only in the progress reports of a
+    /// quorum keyspace.
+    pub mark: Option<String>,
+    /// The number of partitions for which the watch is waiting for an unreachable replica. Set only
+    /// together with `mark`.
+    pub stalled_partitions: u32,
 }
 
 /// A change to one key.
@@ -88,12 +100,24 @@ pub struct WatchEvent {
     pub key: String,
     /// The exact bytes of the key.
     pub key_bytes: Bytes,
-    /// The new value, or `None` if the key was deleted or has expired. It is empty for a collection.
+    /// The new value, or `None` if the key was deleted or has expired. It is empty for a collection
+    /// or a record with named fields. If there are siblings, it is the most recently written one.
     pub value: Option<Bytes>,
     /// The type and the new length, if the key holds a collection.
     pub collection: Option<v1::Collection>,
-    /// The version of the change.
+    /// The named fields, if the key holds a record.
+    pub fields: BTreeMap<String, Field>,
+    /// All values, if the key has several siblings. Otherwise empty.
+    pub siblings: Vec<Bytes>,
+    /// The elements, if the key holds a set in a record keyspace. `value` has them as a JSON array.
+    pub elements: Vec<String>,
+    /// The version of the change. The versions of one key are ordered as strings.
     pub version: String,
+    /// The causal context for a write that replaces this state, in a siblings or record keyspace.
+    pub context: Option<String>,
+    /// When the key expires, in Unix milliseconds. Set only in quorum keyspaces, where the expiry
+    /// itself causes no event.
+    pub expires_at_ms: Option<u64>,
     /// Whether the key was removed because its TTL expired.
     pub is_expired: bool,
     /// Whether the event is part of the initial [snapshot](Watch::snapshot).
@@ -117,7 +141,8 @@ impl Watch {
     }
 
     /// Delivers the current values of the keys first, and then their changes without a gap. Has no
-    /// effect together with a resume token, which records how much of the snapshot is left.
+    /// effect together with a resume token, which records how much of the snapshot is left. In a
+    /// quorum keyspace, an interrupted snapshot starts again, and can include deletes.
     ///
     /// # Examples
     ///
@@ -221,8 +246,14 @@ impl WatchStream {
     /// Converts a message from the watch stream to a batch of changes, and records its resume
     /// token.
     fn handle_response(&mut self, response: v1::WatchResponse) -> Result<ChangeBatch, ClientError> {
-        let v1::WatchResponse { kind, token, partial } = response;
+        let v1::WatchResponse { kind, token, partial: is_partial } = response;
         let completes_snapshot = matches!(kind, Some(Kind::SnapshotComplete(_)));
+        let (mark, stalled_partitions) = match &kind {
+            Some(Kind::Progress(progress)) if !progress.mark.is_empty() => {
+                (Some(progress.mark.clone()), progress.stalled_partitions)
+            }
+            _ => (None, 0),
+        };
         let events = match kind {
             Some(Kind::Lost(v1::WatchLost { reason, .. })) => {
                 self.stream = None;
@@ -240,19 +271,26 @@ impl WatchStream {
             }
         };
         self.watch.call.request.from.clone_from(&token);
-        Ok(ChangeBatch { events, token, completes_snapshot, is_partial: partial })
+        Ok(ChangeBatch { events, token, completes_snapshot, is_partial, mark, stalled_partitions })
     }
 }
 
 fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
-    let v1::WatchEvent { key, key_bytes, data, version, expired, snapshot, collection } = event;
+    let v1::WatchEvent { key, key_bytes, data, version, expired, snapshot, collection, .. } = event;
     let key_bytes = if key_bytes.is_empty() { Bytes::from(key) } else { key_bytes };
+    let has_parts = collection.is_some() || !event.fields.is_empty();
+    let sibling_value = |sibling: v1::Sibling| sibling.data.map(Bytes::from).unwrap_or_default();
     WatchEvent {
         key: String::from_utf8_lossy(&key_bytes).into_owned(),
         key_bytes,
-        value: data.map(Into::into).or_else(|| collection.is_some().then(Bytes::new)),
+        value: data.map(Into::into).or_else(|| has_parts.then(Bytes::new)),
         collection,
+        fields: fields_from_proto(event.fields),
+        siblings: event.siblings.into_iter().map(sibling_value).collect(),
+        elements: event.elements,
         version,
+        context: Some(event.context).filter(|context| !context.is_empty()),
+        expires_at_ms: Some(event.expires_at_ms).filter(|time| *time != 0),
         is_expired: expired,
         is_snapshot: snapshot,
     }

@@ -113,6 +113,11 @@ pub enum Message {
     Broadcast(Box<Broadcast>),
     /// The result of a broadcast operation on the sender.
     BroadcastReply(BroadcastReply),
+    /// A watch's request for the rows or changes of a quorum keyspace. See
+    /// [`crate::quorum::feed`].
+    Feed(OpaqueMessage),
+    /// A page of rows for a watch, or the reason why the request was rejected.
+    FeedReply(OpaqueMessage),
     /// A liveness probe, sent when another request to the receiver is slow.
     Ping(RequestId),
     /// The reply to a ping.
@@ -150,6 +155,7 @@ impl Message {
             | Message::AccessRevisionReply(OpaqueMessage { request, .. })
             | Message::SystemStateReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. })
+            | Message::FeedReply(OpaqueMessage { request, .. })
             | Message::Pong(request) => Some(*request),
             _ => None,
         }

@@ -399,6 +399,20 @@ pub enum PlantedBug {
     RemovedHeaderNotMarked,
     /// Bug: a collection is marked as garbage when it is renamed.
     RenamedCollectionMarked,
+    /// Bug: a commit without a client write adds nothing to the change logs.
+    RepairsNotLogged,
+    /// Bug: a watch of a quorum keyspace ignores the gaps that nodes report.
+    GapIgnored,
+    /// Bug: a watch raises its marks before it has read a node's change log to the end.
+    MarkRisesBeforeLogEnd,
+    /// Bug: a node with a gap covers a partition whose mark has only reached the node's horizon.
+    MarkEqualToHorizonCovers,
+    /// Bug: a new owner covers a partition although deletes were reaped before it copied the rows.
+    NewOwnerAlwaysCovers,
+    /// Bug: a node reports no gap for a position that a rollback has removed from its change log.
+    PositionSurvivesRollback,
+    /// Bug: a watch keeps its position in the log of a node that its snapshot failed to list.
+    SnapshotKeepsUnlistedPosition,
     /// Bug: a Raft snapshot omits the elements of collections.
     ElementsNotInSnapshot,
 }

@@ -545,6 +545,18 @@ impl RowVersion {
     }
 }
 
+/// Formats the version, followed by the change of the TTL if there is one. The strings are ordered
+/// like the versions.
+impl fmt::Display for RowVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.version)?;
+        match self.expiry_change() {
+            Some((timestamp, expiry)) => write!(f, "-{:016x}-{:016x}", timestamp.0, expiry.0),
+            None => Ok(()),
+        }
+    }
+}
+
 impl From<Version> for RowVersion {
     /// Returns the lowest row version of `version`, which is that of a record as it was written.
     fn from(version: Version) -> RowVersion {

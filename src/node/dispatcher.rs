@@ -36,6 +36,7 @@ use crate::peers::pending::RequestKind;
 use crate::quorum::Coordinator;
 use crate::quorum::anti_entropy::{AntiEntropy, serving};
 use crate::quorum::copying::PartitionCopier;
+use crate::quorum::feed::FeedService;
 use crate::quorum::hints::HintedHandoff;
 use crate::quorum::lists::ListService;
 use crate::quorum::scans::{self, ScanService};
@@ -84,6 +85,7 @@ pub struct ClusterComponents {
     pub(crate) deferred: DeferredRequests,
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) lists: Arc<ListService>,
+    pub(crate) feeds: Arc<FeedService>,
     pub(crate) handoff: Arc<HintedHandoff>,
     pub(crate) scans: Arc<ScanService>,
     /// Rebuilds this node's partitions after data loss by copying their rows from other replicas.
@@ -308,6 +310,7 @@ impl ClusterComponents {
             Message::TreeRequest(request) => self.anti_entropy.serve_tree_request(from, request),
             Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
             Message::List(list) => self.lists.serve_page_request(from, list),
+            Message::Feed(request) => self.feeds.on_request(from, request),
             Message::Group(message) => {
                 self.groups.gateway.push_event(DriverEvent::Message(from, message))
             }
@@ -350,6 +353,7 @@ impl ClusterComponents {
             | Message::TreeReply(_)
             | Message::ScanReply(_)
             | Message::ListReply(_)
+            | Message::FeedReply(_)
             | Message::ForwardReply(_)
             | Message::BackupTaskReply(_)
             | Message::BroadcastReply(_)
@@ -444,7 +448,8 @@ impl ClusterComponents {
                 check(AccessKind::Write, rows.first.keyspace, &rows.first.key, *epoch)
             }
             Message::CrdtUpdate(CrdtUpdate { keyspace, updates, epoch, .. }) => {
-                let check_key = |(key, _): &(Key, _)| check(AccessKind::Write, *keyspace, key, *epoch);
+                let check_key =
+                    |(key, _): &(Key, _)| check(AccessKind::Write, *keyspace, key, *epoch);
                 updates.first().map_or(Ok(()), check_key)
             }
             Message::Read(Read { keyspace, key, epoch, .. }) => {

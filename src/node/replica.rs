@@ -2,6 +2,7 @@
 //! node's store.
 
 pub(crate) mod admission;
+pub(crate) mod change_log;
 pub(crate) mod committer;
 pub mod encryption;
 pub(crate) mod fence;
@@ -26,7 +27,9 @@ use coterie_core::message::{
     TreeQuery, TreeResult,
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
-use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Timestamp, WriteRows};
+use coterie_core::types::{
+    Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Timestamp, WriteRows,
+};
 use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
@@ -306,7 +309,7 @@ impl LocalNode {
 
     /// Converts a store error into the rejection to send to the requester. Any error other than a
     /// corrupt row also marks the node as failed.
-    fn rejection_for_store_error(&self, error: &StoreError) -> ReplicaRejection {
+    pub(crate) fn rejection_for_store_error(&self, error: &StoreError) -> ReplicaRejection {
         if error.is_corruption() {
             tracing::warn!(%error, "a stored row is corrupt; it will be repaired from other replicas");
             return ReplicaRejection::Corrupt;
@@ -327,7 +330,8 @@ impl LocalNode {
                 Some(RecordOrVersion::Version(record.row_version()))
             }
             (Some(record), ReadMode::Clock) => {
-                let clock = Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
+                let clock =
+                    Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
                 Some(RecordOrVersion::Clock(record.row_version(), Box::new(clock)))
             }
             (Some(record), ReadMode::Value) => {

@@ -549,13 +549,14 @@ impl Topology {
         keyspace.number() < self.state.next_keyspace_number().number()
     }
 
-    /// Returns whether `state` has the same keyspaces as this topology, with the same modes and
-    /// replication settings.
+    /// Returns whether `state` has the same keyspaces as this topology, with the same modes,
+    /// replication settings and change feeds.
     pub(crate) fn has_same_keyspaces(&self, state: &SystemState) -> bool {
         let placement_key = |keyspace: &Keyspace| {
             let factors = keyspace.factor_by_layout();
             let replication = keyspace.replication_by_layout();
-            (keyspace.id, keyspace.mode, factors, replication, keyspace.regions.clone())
+            let regions = keyspace.regions.clone();
+            (keyspace.id, keyspace.mode, factors, replication, regions, keyspace.feed)
         };
         self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }

@@ -251,7 +251,8 @@ fn enable_authentication(admin: &CliUser<'_>, anonymous: &CliUser<'_>, ca: &str)
     let run_unauthenticated = |args: &str| anonymous.run(&format!("--ca {ca} {args}"));
     let strong = format!("{STRONG} --mode strong");
     let siblings = format!("{SIBLINGS} --merge siblings");
-    for keyspace in [QUORUM, "spare", &strong, &siblings] {
+    let quorum = format!("{QUORUM} --feed-retention 1h");
+    for keyspace in ["spare", &quorum, &strong, &siblings] {
         run_unauthenticated(&format!("keyspace create {keyspace}"));
     }
     assert_eq!(run_unauthenticated("user create root --role admin"), "root: admin");

@@ -75,7 +75,6 @@ fn check_unsupported_operation_errors(node: &NodeProcess) {
         ("lock k -- true", "a lock requires a strong keyspace", "--mode strong"),
         ("cas k --expect-value a b", "requires a strong keyspace", "--mode strong"),
         ("append k v", "append requires a strong keyspace", "--mode strong"),
-        ("watch -k default", "watch requires a strong keyspace", "--mode strong"),
     ];
     for (command, cause, flag) in cases {
         let remedy = format!("`coterie keyspace create NAME {flag}`");

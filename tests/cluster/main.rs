@@ -56,6 +56,7 @@ mod overview;
 mod page;
 mod pipeline;
 mod proxy;
+mod quorum_feed;
 mod rebinding;
 mod recovery;
 mod redis;

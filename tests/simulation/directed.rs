@@ -24,6 +24,7 @@ mod outages;
 mod outdated_state;
 mod procedures;
 mod quiet;
+mod quorum_feed;
 mod ranges;
 mod records;
 mod recovery;

@@ -23,6 +23,7 @@ mod crdt_workload;
 mod directed;
 mod disk;
 mod faults;
+mod feeds;
 mod geography;
 mod gossip;
 mod history;
@@ -89,9 +90,10 @@ fn recorded_seeds_pass() {
 
 /// Parses a line of `seeds.txt`.
 ///
-/// Security features, the lease workload and multiple Raft drivers are enabled only by the flags
-/// `secure`, `leases` and `threads` respectively. Lines that were recorded before those options
-/// existed have no flags, so they still reproduce the same run.
+/// Security features, the lease workload, multiple Raft drivers and the change feeds of quorum
+/// keyspaces are enabled only by the flags `secure`, `leases`, `threads` and `feeds` respectively.
+/// Lines that were recorded before those options existed have no flags, so they still reproduce the
+/// same run.
 fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut words = text.split_whitespace();
     let kind = RunKind::from_name(words.next()?)?;
@@ -99,11 +101,13 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut is_secure = false;
     let mut leases = false;
     let mut multiple_raft_drivers = false;
+    let mut feeds = false;
     for word in words {
         match word {
             "secure" => is_secure = true,
             "leases" => leases = true,
             "threads" => multiple_raft_drivers = true,
+            "feeds" => feeds = true,
             _ => return None,
         }
     }
@@ -113,6 +117,7 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
         security,
         leases,
         multiple_raft_drivers,
+        feeds,
         ..strong_keyspace_run_config(seed)
     })
 }
@@ -160,6 +165,7 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
             security,
             leases: true,
             multiple_raft_drivers,
+            feeds: seed == 3,
             ..strong_keyspace_run_config(seed)
         };
         let first = run_simulation_with_trace(setup, Trace::new(false));
@@ -193,8 +199,8 @@ fn every_planted_bug_is_caught() {
 }
 
 /// Returns the run configuration for a seed. The `COTERIE_SIM_*` environment variables can override
-/// the kind of run, and whether it uses security features, leases and multiple Raft drivers. They
-/// can also plant a bug.
+/// the kind of run, and whether it uses security features, leases, multiple Raft drivers and
+/// change feeds. They can also plant a bug.
 fn config_for_seed(seed: u64) -> RunConfig {
     let security =
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
@@ -209,8 +215,11 @@ fn config_for_seed(seed: u64) -> RunConfig {
         let mut bugs = planted::OPERATOR_BUGS.iter().map(|(bug, ..)| *bug);
         bugs.find(|bug| format!("{bug:?}") == name).expect("COTERIE_SIM_BUG is in OPERATOR_BUGS")
     });
+    let default_feeds = || node_bug.is_none() && SimRng::new(seed).fork("feeds").chance(250);
+    let feeds =
+        number_from_env_var("COTERIE_SIM_FEEDS").map_or_else(default_feeds, |value| value != 0);
     let base = strong_keyspace_run_config(seed);
-    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, ..base }
+    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, feeds, ..base }
 }
 
 #[test]
@@ -407,6 +416,7 @@ fn strong_keyspace_run_config(seed: u64) -> RunConfig {
         security,
         leases,
         multiple_raft_drivers,
+        feeds: false,
         print_trace,
     }
 }
@@ -489,6 +499,7 @@ fn failure_message(report: &RunReport) -> Option<String> {
     let secure = u8::from(security != SecurityFeatures::default());
     let leases = u8::from(leases);
     let threads = u8::from(multiple_raft_drivers);
+    let feeds = u8::from(report.config.feeds);
     if report.violations.is_empty() {
         return None;
     }
@@ -497,7 +508,7 @@ fn failure_message(report: &RunReport) -> Option<String> {
         shown.map(|violation| format!("  {}: {}", violation.invariant, violation.detail)).collect();
     Some(format!(
         "{kind} seed {seed}, {security:?}, {} violations:\n{}\n  replay: COTERIE_SIM_KIND={kind} \
-         COTERIE_SIM_SEED={seed} COTERIE_SIM_SECURE={secure} \
+         COTERIE_SIM_SEED={seed} COTERIE_SIM_SECURE={secure} COTERIE_SIM_FEEDS={feeds} \
          COTERIE_SIM_LEASES={leases} COTERIE_SIM_THREADS={threads} COTERIE_SIM_TRACE=1 \
          cargo test --test simulation replay -- --nocapture",
         report.violations.len(),

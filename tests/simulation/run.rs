@@ -21,6 +21,7 @@ use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
 use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
+use crate::feeds::Feeds;
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::operations::Operator;
@@ -116,6 +117,8 @@ pub(crate) struct RunConfig {
     /// Whether each node divides its Raft groups among several driver tasks. A real node does so
     /// when it has several worker threads. The simulation runs all of these tasks on one thread.
     pub(crate) multiple_raft_drivers: bool,
+    /// Whether the quorum keyspaces have change feeds and consumers.
+    pub(crate) feeds: bool,
     pub(crate) print_trace: bool,
 }
 
@@ -208,6 +211,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
     *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
+    let rewrites_history = operator.as_ref().is_some_and(|it| it.rewrites_history());
     let operator = operator.map(|scenario| Operator::new(cluster.clone(), scenario, &config));
     start_initial_nodes(&cluster).await;
     if let Some(strong) = strong {
@@ -237,6 +241,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
     if let Some(operator) = &operator {
         operator.create_keyspaces().await;
+    }
+    let mut feeds = None;
+    if config.feeds && config.kind != RunKind::Strong {
+        feeds = Some(Feeds::start(&cluster, rewrites_history, &rng).await);
     }
     cluster.plant_bug(config.planted);
     // Enable the deliberate node bug only now, so that it cannot disturb the setup above. The
@@ -284,6 +292,9 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     }
     if let Some(batches) = &batches {
         evidence.step_violations.extend(batches.check(&cluster).await);
+    }
+    if let Some(feeds) = feeds {
+        evidence.step_violations.extend(feeds.finish().await);
     }
     cluster.shut_down();
     let node_ids = cluster.node_ids().into_iter();

@@ -73,10 +73,22 @@ def test_watch_continues_after_a_timeout_and_ends_when_closed(strong: Keyspace) 
         assert rest.result(TIMEOUT) == []
 
 
-def test_watch_in_a_quorum_keyspace_is_rejected(quorum: Keyspace) -> None:
+def test_watch_in_a_quorum_keyspace_needs_a_change_feed(quorum: Keyspace) -> None:
     with pytest.raises(CoterieError) as raised, quorum.watch():
         pass
-    assert raised.value.code == "not_available"
+    assert "feed" in str(raised.value)
+
+
+def test_change_feed_delivers_records_and_deletes(client: Client) -> None:
+    records = client.create_keyspace("followed", merge="record", feed_retention=3600)
+    with records.watch(key="ada") as watch:
+        records.update("ada", set={"city": "London"}, increment={"logins": 2}, ttl=3600)
+        put = take(watch, 1)[0]
+        assert put.fields == {"city": b"London", "logins": 2}
+        assert not put.deleted and put.context and put.expires_at_ms
+        records.delete("ada")
+        delete = next(event for batch in watch for event in batch.events if event.deleted)
+        assert delete.version > put.version
 
 
 def test_lock_excludes_other_holders_and_its_token_increases(strong: Keyspace) -> None:

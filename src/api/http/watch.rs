@@ -2,6 +2,7 @@
 //!
 //! Changes are streamed as newline-delimited JSON until the client disconnects.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -25,9 +26,10 @@ use utoipa::ToSchema;
 use crate::auth;
 use crate::codec::ToProto;
 use crate::http::openapi::proto;
+use crate::http::record::{FieldBody, fields_to_json};
 use crate::http::reply::{HttpError, ValueBody};
 use crate::http::uri;
-use crate::kv::FlatEvent;
+use crate::kv::{FlatEvent, QuorumEventDetails, format_mark};
 
 /// Media type of newline-delimited JSON.
 const NDJSON: &str = "application/x-ndjson";
@@ -112,7 +114,15 @@ pub(crate) enum WatchLine {
     SnapshotComplete { token: String },
     /// No watched key has changed, but the token has advanced.
     #[schema(title = "WatchProgress")]
-    Progress { token: String },
+    Progress {
+        token: String,
+        /// Quorum keyspaces only. A consumer can forget a deleted key whose version is lower.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mark: Option<String>,
+        /// Quorum keyspaces only. The number of partitions that wait for an unreachable replica.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        stalled_partitions: Option<u32>,
+    },
     /// The last line: the changes of `shard` between `position` and `oldest` are no longer
     /// retained. Start a new watch with `snapshot=true`.
     #[schema(title = "WatchLost")]
@@ -140,7 +150,22 @@ pub(crate) struct EventBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     collection: Option<v1::Collection>,
-    /// The version of the change.
+    /// Present instead of a value if the key holds a record with named fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields: Option<BTreeMap<String, FieldBody>>,
+    /// The elements of a set in a record keyspace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    elements: Option<Vec<String>>,
+    /// All values of a key that has several siblings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    siblings: Option<Vec<ValueBody>>,
+    /// The causal context, in a siblings or record keyspace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
+    /// When the key expires, in Unix milliseconds. Quorum keyspaces only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
+    /// The version of the change. The versions of a key are ordered as strings.
     version: String,
     /// Present and true if the key was deleted because its TTL expired.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -152,7 +177,9 @@ pub(crate) struct EventBody {
 
 impl From<FlatEvent> for EventBody {
     fn from(event: FlatEvent) -> EventBody {
-        let FlatEvent { key, value, version, is_expired, is_snapshot } = event;
+        let FlatEvent { key, value, version, is_expired, is_snapshot, quorum } = event;
+        let QuorumEventDetails { context, expires_at, siblings, elements } = quorum;
+        let siblings: Vec<ValueBody> = siblings.into_iter().map(ValueBody::from).collect();
         let text = str::from_utf8(key.as_bytes()).ok();
         EventBody {
             event: if value.exists() { "put" } else { "delete" },
@@ -160,6 +187,11 @@ impl From<FlatEvent> for EventBody {
             key_hex: text.is_none().then(|| hex(key.as_bytes())),
             value: value.bytes.map(ValueBody::from),
             collection: value.collection.to_proto(),
+            fields: value.fields.map(fields_to_json),
+            elements: (!elements.is_empty()).then_some(elements),
+            siblings: (!siblings.is_empty()).then_some(siblings),
+            context,
+            expires_at_ms: expires_at.map(|expiry| expiry.0),
             version: version.to_string(),
             expired: is_expired.then_some(true),
             snapshot: is_snapshot.then_some(true),
@@ -187,7 +219,18 @@ impl WatchLine {
                 partial,
             },
             WatchUpdate::SnapshotComplete => WatchLine::SnapshotComplete { token },
-            WatchUpdate::Progress => WatchLine::Progress { token },
+            WatchUpdate::Rows(events) => {
+                let events = to_bodies(FlatEvent::from_quorum(events));
+                WatchLine::Changes { events, token, partial }
+            }
+            WatchUpdate::Progress => {
+                WatchLine::Progress { token, mark: None, stalled_partitions: None }
+            }
+            WatchUpdate::QuorumProgress(progress) => WatchLine::Progress {
+                token,
+                mark: Some(format_mark(progress)),
+                stalled_partitions: Some(progress.stalled_partitions),
+            },
             WatchUpdate::Lost(loss) => {
                 let LostWatchPosition { partition, position, oldest } = loss.position();
                 let shard = partition.0;

@@ -80,6 +80,8 @@ codec_enum! { Message {
     37 => (Message::Ping(request)) request;
     38 => (Message::Pong(request)) request;
     39 => (Message::WritePressure(pressure)) pressure;
+    48 => (Message::Feed(request)) request;
+    49 => (Message::FeedReply(reply)) reply;
 } }
 
 codec_structs! {

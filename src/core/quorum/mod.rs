@@ -9,9 +9,11 @@
 //!
 //! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
 //! compares [`merkle`] trees. [`crate::cluster::reaping`] decides when tombstones may be removed.
+//! Watches follow the change [`feed`].
 
 pub mod anti_entropy;
 pub mod fan_out;
+pub mod feed;
 pub mod hints;
 pub mod listing;
 pub mod merkle;

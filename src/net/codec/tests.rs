@@ -104,7 +104,8 @@ fn cross_region_message_strategy() -> impl Strategy<Value = Message> {
             2 => Message::FanOutFailure(FanOutFailure { request: write.request, targets }),
             _ => {
                 let partition = PartitionId(partition);
-                let pair = ReplicaPair { keyspace: write.rows.first.keyspace, partition, peer: node };
+                let pair =
+                    ReplicaPair { keyspace: write.rows.first.keyspace, partition, peer: node };
                 Message::MissedWrites(vec![MissedWrite { pair, since_ms }])
             }
         }
@@ -179,14 +180,15 @@ fn crdt_update_reply_strategy() -> impl Strategy<Value = Message> {
         changed,
         count,
     });
-    let row = (record_strategy(), any::<bool>(), prop::collection::vec(result, 0..3))
-        .prop_map(|(record, existed, results)| UpdatedRow {
+    let row = (record_strategy(), any::<bool>(), prop::collection::vec(result, 0..3)).prop_map(
+        |(record, existed, results)| UpdatedRow {
             record,
             context: CrdtRow::default().context(),
             is_empty: !existed,
             existed,
             results,
-        });
+        },
+    );
     let rows = prop::collection::vec(row, 1..3);
     let outcome = prop_oneof![rows.prop_map(Ok), rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
@@ -270,6 +272,8 @@ fn backup_or_report_message_strategy() -> impl Strategy<Value = Message> {
         Message::ReportReply,
         Message::SystemState,
         Message::SystemStateReply,
+        Message::Feed,
+        Message::FeedReply,
     ];
     (any::<u64>(), 0..kinds.len(), bytes_strategy()).prop_map(move |(request, kind, body)| {
         kinds[kind](OpaqueMessage { request: RequestId(request), body })

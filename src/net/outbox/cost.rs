@@ -88,6 +88,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::AccessRevisionReply(task)
         | Message::SystemState(task)
         | Message::SystemStateReply(task)
+        | Message::Feed(task)
+        | Message::FeedReply(task)
         | Message::Report(task)
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)

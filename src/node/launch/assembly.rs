@@ -30,6 +30,7 @@ use crate::peers::pending::PendingOperations;
 use crate::quorum::anti_entropy::AntiEntropy;
 use crate::quorum::copying::{CopyReason, PartitionCopier};
 use crate::quorum::deadlines::DeadlineTimer;
+use crate::quorum::feed::FeedService;
 use crate::quorum::hints::HintedHandoff;
 use crate::quorum::lists::ListService;
 use crate::quorum::scans::ScanService;
@@ -118,6 +119,7 @@ pub fn attach_to_cluster(
     if let Some(state) = groups.gateway.durable_system_state() {
         members.on_system_state(&state);
     }
+    node.local.committer.change_logs.attach(&topology, &node.local.identity);
     let attached =
         build_cluster_components(node, calls, Arc::new(members), topology, groups, start_mode);
     *node.close.lock() = Some(close);
@@ -179,6 +181,7 @@ fn build_cluster_components(
         leader_contact: LeaderContact::default(),
         deferred: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&node.clients.pending)),
         lists: Arc::clone(&backups.lists),
+        feeds: Arc::new(FeedService::new(&ownership, &calls)),
         scans: ScanService::new(&ownership, &calls, copy_rate()),
         coordinator: Arc::clone(&backups.coordinator),
         refill: Arc::new(copier(CopyReason::Refill)),

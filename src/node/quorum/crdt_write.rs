@@ -251,7 +251,8 @@ impl Coordinator {
                 let apply = || self.apply_on_owner(owner, partition, request.clone(), deadline);
                 let mut result = apply().await;
                 if matches!(result, Err(ReplicaRejection::ContextNotReached)) {
-                    result = match self.catch_up_owner(key_request, owner, partition, &reads).await {
+                    result = match self.catch_up_owner(key_request, owner, partition, &reads).await
+                    {
                         Ok(()) => apply().await,
                         Err(rejection) => Err(rejection),
                     };

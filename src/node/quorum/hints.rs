@@ -504,7 +504,11 @@ impl HintedHandoff {
                         let later = state.fetched.split_off(&(up_to + 1));
                         for hint in std::mem::replace(&mut state.fetched, later).into_values() {
                             self.ownership.replica.metrics.hints_expired.inc();
-                            self.record_row_missed_since(*target, &hint.rows.first, hint.created_wall_ms);
+                            self.record_row_missed_since(
+                                *target,
+                                &hint.rows.first,
+                                hint.created_wall_ms,
+                            );
                         }
                         work.push((*target, HintDiskOperation::Acknowledge { up_to }));
                     }
@@ -596,8 +600,16 @@ impl HintedHandoff {
         let time_left = HINT_TIMEOUT;
         // The row may have been read in any earlier epoch.
         let unverified = self.ownership.unverified_sender(Epoch::default());
-        let write =
-            Write { request, rows, epoch, hint_for: None, seen: None, class, time_left, unverified };
+        let write = Write {
+            request,
+            rows,
+            epoch,
+            hint_for: None,
+            seen: None,
+            class,
+            time_left,
+            unverified,
+        };
         self.transport.send(to, TrafficClass::Hint, Message::Write(write)).is_ok()
     }
 

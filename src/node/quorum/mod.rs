@@ -1,6 +1,7 @@
 //! Quorum keyspaces: drives the state machines in [`coterie_core::quorum`].
 //!
 //! * Requests: the [`Coordinator`] serves reads and writes, and [`lists`] serves listings.
+//! * Watches: [`feed`] serves the change logs.
 //! * Repair: [`hints`] and [`anti_entropy`] deliver the writes that a replica has missed.
 //! * Moving partitions: [`transfers`] and [`refill`] receive them by [`copying`] the rows that
 //!   [`scans`] serves. [`rebalance`] drives the moves, and [`cleanup`] drops the old copies.
@@ -28,6 +29,7 @@ mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;
 mod expire;
+pub(crate) mod feed;
 pub(crate) mod hints;
 pub(crate) mod list_stats;
 pub(crate) mod lists;

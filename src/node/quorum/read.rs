@@ -18,7 +18,7 @@ use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
-    MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
+    Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
 };
 use coterie_core::version::content::CrdtContent;
 use coterie_core::version::dvv::{Context, CrdtRow};
@@ -75,7 +75,8 @@ impl Coordinator {
         };
         let (record, receipt) = self.read_row(key_request, seen).await?;
         let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
-        let reply = build_reply(record, receipt, key_request, &BTreeSet::new(), wall_ms);
+        let KeyRequest { keyspace, key, .. } = *key_request;
+        let reply = build_reply(record, receipt, keyspace, key, &BTreeSet::new(), wall_ms);
         match reply.siblings.len() {
             siblings if one && siblings > 1 => Err(RequestError::SeveralSiblings { siblings }),
             _ => Ok(reply),
@@ -91,7 +92,8 @@ impl Coordinator {
         let seen = key_request.options.causal_context(key_request.keyspace, key_request.key)?;
         let (record, receipt) = self.read_row(key_request, seen).await?;
         let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
-        let reply = build_reply(record, receipt, key_request, selected, wall_ms);
+        let KeyRequest { keyspace, key, .. } = *key_request;
+        let reply = build_reply(record, receipt, keyspace, key, selected, wall_ms);
         if reply.value.is_some() && reply.kind != ValueKind::Fields {
             let problem = ValueError::NotARecord;
             return Err(RequestError::WrongValue { operation_index: None, problem });
@@ -608,14 +610,15 @@ fn apply_replica_response(
 /// Builds the client's reply. An expired record is returned like a tombstone, with a version and no
 /// value. `selected` names the fields to return, and is empty to return all. `wall_ms` returns the
 /// current time. In a last-write-wins keyspace, it is called only if the record has a TTL.
-fn build_reply(
+pub(super) fn build_reply(
     record: Option<Record>,
     receipt: Receipt,
-    key_request: &KeyRequest<'_>,
+    keyspace: KeyspaceId,
+    key: &Key,
     selected: &BTreeSet<Bytes>,
     wall_ms: impl FnOnce() -> u64,
 ) -> Reply {
-    let merge = key_request.keyspace.merge_strategy();
+    let merge = keyspace.merge_strategy();
     let crdt_row = record.as_ref().filter(|_| merge.is_crdt()).map(CrdtRow::from_record);
     // If a CRDT row cannot be decoded, skip this branch and return the row as a plain value. No
     // node is expected to write such a row.
@@ -625,7 +628,7 @@ fn build_reply(
             false => CrdtContent::from_selected_fields(&row, selected, wall_ms()),
         };
         let context = row.context_for(selected);
-        let context = Some(context.to_text(key_request.keyspace, key_request.key));
+        let context = Some(context.to_text(keyspace, key));
         let count = (merge == MergeStrategy::Siblings).then_some(siblings.len() as u32);
         let receipt = Receipt { siblings: count, context, expires_at, ..receipt };
         // A single sibling is already returned in `value`.

@@ -25,6 +25,7 @@ use coterie_core::load::admission::Utilization;
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::write_control::{WritePressure, projected_memtable_bytes};
 use coterie_core::message::ReplicaRejection;
+use coterie_core::plant;
 use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
@@ -38,6 +39,7 @@ use tokio::sync::Notify;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::tasks::StopSignal;
+use crate::replica::change_log::ChangeLogs;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
 use crate::replica::committer::held::HeldEntries;
@@ -99,6 +101,7 @@ pub(crate) struct Committer {
     /// The entries that have been compacted out of `group_logs`.
     pub(crate) archive: LogArchive,
     pub(super) store: Arc<Store>,
+    pub(crate) change_logs: ChangeLogs,
     dot_generator: DotGenerator,
     recent_versions: Mutex<RecentVersions>,
     pub(super) health: Arc<NodeHealth>,
@@ -135,6 +138,7 @@ impl Committer {
             group_logs: Arc::new(group_logs),
             archive,
             store: Arc::new(store),
+            change_logs: ChangeLogs::default(),
             dot_generator,
             recent_versions: Mutex::default(),
             health,
@@ -384,7 +388,9 @@ impl Committer {
         self: &Arc<Self>,
         batch: &mut Vec<QueueEntry>,
     ) -> Result<(), ReplicaRejection> {
-        if batch.iter().all(|entry| entry.wal_records().next().is_none()) {
+        if batch.iter().all(|entry| entry.wal_records().next().is_none())
+            && self.change_logs.unapplied_topology().is_none()
+        {
             return Ok(());
         }
         self.commit_sequence.fetch_add(1, Ordering::Relaxed);
@@ -394,6 +400,7 @@ impl Committer {
         if let Ok(Some(last_lsn)) = written {
             self.apply_to_store(last_lsn, batch).await;
         }
+        self.change_logs.finish_commit(written.is_ok());
         self.commit_sequence.fetch_add(1, Ordering::Relaxed);
         written.map(drop)
     }
@@ -402,7 +409,7 @@ impl Committer {
     async fn run_blocking_step<T: Send + 'static>(
         self: &Arc<Self>,
         batch: &mut Vec<QueueEntry>,
-        step: fn(&Committer, &mut [QueueEntry]) -> T,
+        step: fn(&Committer, &mut Vec<QueueEntry>) -> T,
     ) -> T {
         let committer = Arc::clone(self);
         let mut entries = std::mem::take(batch);
@@ -417,7 +424,7 @@ impl Committer {
     ///
     /// Returns the LSN of the last record, or `None` if nothing had to be written because all rows
     /// were CRDT rows that were unchanged or rejected.
-    fn write_to_wal(&self, batch: &mut [QueueEntry]) -> Result<Option<Lsn>, ReplicaRejection> {
+    fn write_to_wal(&self, batch: &mut Vec<QueueEntry>) -> Result<Option<Lsn>, ReplicaRejection> {
         // At this point the rows of all earlier commits are visible in the store, and the rows of
         // this commit are not. Conflict detection and CRDT merges therefore see exactly the state
         // before this commit.
@@ -426,6 +433,7 @@ impl Committer {
             self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
         atomic::build_batch_records(batch);
+        self.prepend_change_log_records(batch);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
         let record_count = records.clone().count();
         if record_count == 0 {
@@ -448,6 +456,22 @@ impl Committer {
         Ok(Some(last_lsn))
     }
 
+    /// Adds the change log's records for the rows that `batch` stores, ahead of those rows.
+    fn prepend_change_log_records(&self, batch: &mut Vec<QueueEntry>) {
+        let logged = batch.as_slice();
+        plant!(
+            RepairsNotLogged if logged.iter().filter_map(QueueEntry::as_row).all(|queued| {
+                queued.update.is_none() && !queued.reply_to.is_client_write()
+            }),
+            let logged = &logged[..0]
+        );
+        let rows = rows_to_publish(logged).map(|(_, row)| row);
+        let records = self.change_logs.prepare_commit(&self.store, rows, || self.env.wall_ms());
+        if !records.is_empty() {
+            batch.insert(0, QueueEntry::Groups(Arc::new(records), ReplyTo::Discard));
+        }
+    }
+
     /// Makes a durable batch visible to reads, and determines whether each of its rows is the newest
     /// version of its key.
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
@@ -462,7 +486,7 @@ impl Committer {
         // engine lookup, which may block.
         let now_ms = self.dot_generator.time_ms();
         if ranking::rank_versions_using_memtable(batch, superseded, now_ms) {
-            let lookup = |committer: &Committer, batch: &mut [QueueEntry]| {
+            let lookup = |committer: &Committer, batch: &mut Vec<QueueEntry>| {
                 ranking::rank_versions_using_store(&committer.store, batch);
             };
             self.run_blocking_step(batch, lookup).await;

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::KeyspacePartition;
 use coterie_file_watch::wait_for_next_check;
 use coterie_proto::v1::Activity;
@@ -113,6 +114,7 @@ impl LocalNode {
         let mut partition_keys: BTreeSet<KeyspacePartition> = partition_ids(partitions)
             .flat_map(|partition| keyspaces.iter().map(move |keyspace| (*keyspace, partition)))
             .collect();
+        partition_keys.extend(keyspaces.iter().copied().map(log_location));
         // A strong keyspace may have more shards than the ring has partitions, and each of its
         // groups also has sessions and state rows.
         let store = Arc::clone(&self.store);

@@ -94,15 +94,17 @@ impl OwnershipCheckedReplica {
             // A hint at or below the reap floor or the fence could resurrect a deleted key. It may
             // also be a restored row that this replica needs, so the sender must not count it as
             // delivered. It schedules an anti-entropy exchange instead.
-            let is_old =
-                |row: &Row| row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
+            let is_old = |row: &Row| {
+                row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp())
+            };
             let is_late_hint = class == TrafficClass::Hint && rows.iter().any(is_old);
             plant!(HintsIgnoreReapFloor, let is_late_hint = false);
             if is_late_hint {
                 self.replica.metrics.late_hints_dropped.inc();
                 return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
-            let queued = self.replica.write(rows, Vec::new(), partition, class, time_left, reply_to);
+            let queued =
+                self.replica.write(rows, Vec::new(), partition, class, time_left, reply_to);
             queued.map_err(RejectReason::Rejected)
         })
     }
@@ -130,7 +132,8 @@ impl OwnershipCheckedReplica {
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
         let CrdtUpdate { keyspace, updates, epoch, time_left, floor, unverified, .. } = request;
-        if !updates.iter().all(|(_, update)| update.change.is_valid_for(keyspace.merge_strategy())) {
+        if !updates.iter().all(|(_, update)| update.change.is_valid_for(keyspace.merge_strategy()))
+        {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
         // This node accepts no new writes with a timestamp at or below its reap fence, because

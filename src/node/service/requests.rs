@@ -588,7 +588,7 @@ impl<'r> Admitted<'r> {
     }
 }
 
-/// An admitted request that keeps reading a strong keyspace, such as a watch. Its owner must check
+/// An admitted request that keeps reading a keyspace, such as a watch. Its owner must check
 /// the caller's permissions again whenever they may have changed.
 pub(super) struct AdmittedStream {
     service: Arc<RequestService>,
@@ -598,7 +598,7 @@ pub(super) struct AdmittedStream {
 }
 
 impl AdmittedStream {
-    /// Returns the coordinator for the keyspace, unless the node has stopped serving.
+    /// Returns the coordinator for a strong keyspace, unless the node has stopped serving.
     pub(super) fn coordinator(&self) -> Result<StrongKeyspaceCoordinator<'_>, RequestError> {
         let attached = self.service.cluster.require_cluster_components()?;
         Ok(self.service.strong_coordinator(attached, &self.keyspace, self.user))

@@ -1,7 +1,7 @@
-//! Serves one client's watch on a strong keyspace.
+//! Serves one client's watch. The `quorum` module has the part for quorum keyspaces.
 //!
-//! The watch long-polls one replica of each shard for the changes after the watch's current
-//! position in that shard, and merges the responses into a single stream.
+//! In a strong keyspace, the watch long-polls one replica of each shard for the changes after the
+//! watch's current position in that shard, and merges the responses into a single stream.
 //!
 //! Each shard has at most one poll in flight, and the next poll starts only after the client
 //! has consumed the previous response. A slow client therefore blocks no other client, and the node
@@ -12,6 +12,7 @@
 //! changes that were made during the read, and then reports that the snapshot is complete and
 //! continues like any other watch.
 
+mod quorum;
 mod shard_reader;
 
 use std::future::ready;
@@ -22,10 +23,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::quorum::feed::tracker::{FeedOrigin, FeedTracker};
 use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::shard::watch::token::{
@@ -39,6 +42,8 @@ use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
+pub use self::quorum::{QuorumEvent, QuorumProgress};
+use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use crate::config::live::Live;
@@ -49,9 +54,7 @@ use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::DataAccess;
 use crate::service::cluster::DRAINED_REASON;
-use crate::service::requests::{
-    Admitted, DataRequest, KeyBounds, RequestService, ResolvedKeyspace, Scope,
-};
+use crate::service::requests::{Admitted, DataRequest, KeyBounds, RequestService, Scope};
 use crate::telemetry::OperationKind;
 
 /// How long a watch may be idle before the client is sent a progress message.
@@ -108,6 +111,10 @@ pub enum WatchUpdate {
     Changes(Vec<LogEntryChanges>),
     /// A page of the initial snapshot.
     Snapshot(Vec<SnapshotRow>),
+    /// Changes, or a page of the initial snapshot, in a quorum keyspace.
+    Rows(Vec<QuorumEvent>),
+    /// The progress of a watch in a quorum keyspace.
+    QuorumProgress(QuorumProgress),
     /// The snapshot and the changes so far add up to the complete, current data.
     SnapshotComplete,
     /// No watched key changed. The message only updates the client's resume token.
@@ -138,16 +145,28 @@ pub enum WatchLoss {
         .0.partition.0, .0.position.0, .0.oldest.0
     )]
     NotRetained(LostWatchPosition),
+    /// No owner of a partition of a quorum keyspace has all changes that the watch has not seen.
+    #[error(
+        "no replica retains all changes in partition {} after its position",
+        self.position().partition.0
+    )]
+    NotCovered(PartitionId),
     /// The watch's positions belong to another history of the keyspace.
-    #[error("its position is from another cluster, or from before the keyspace was restored")]
+    #[error(
+        "its position is from another cluster, or from before the keyspace was restored or its \
+         change feed was disabled"
+    )]
     OtherOrigin,
 }
 
 impl WatchLoss {
-    /// Returns where the watch fell behind. All fields are 0 if it was lost for another reason.
+    /// Returns where the watch fell behind. The fields that do not apply are 0.
     pub fn position(self) -> LostWatchPosition {
         match self {
             WatchLoss::NotRetained(position) => position,
+            WatchLoss::NotCovered(partition) => {
+                LostWatchPosition { partition, position: LogIndex(0), oldest: LogIndex(0) }
+            }
             WatchLoss::OtherOrigin => LostWatchPosition {
                 partition: PartitionId(0),
                 position: LogIndex(0),
@@ -200,15 +219,29 @@ impl WatchRegistry {
 
 /// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
 pub struct Watch {
+    source: WatchSource,
+    is_finished: bool,
+    local: Arc<LocalNode>,
+    _permit: Slot,
+}
+
+/// Where a watch gets its updates.
+enum WatchSource {
+    Strong(Box<StrongWatch>),
+    Quorum(Box<QuorumWatch>),
+    /// The client's resume token has another origin. The watch returns it unchanged, so that a
+    /// client that resumes again is also notified of the loss.
+    OtherOrigin(String),
+}
+
+/// An open watch on a strong keyspace.
+struct StrongWatch {
     context: Arc<WatchContext>,
     reader: ShardReader,
     point: ResumePoint,
     /// The positions of the shards after the last page of the snapshot was read. The snapshot is
     /// complete once the watch has reached them. Empty until they are known.
     snapshot_end: WatchPositions,
-    /// The client's resume token, if it has another origin. The watch returns it unchanged, so that
-    /// a client that resumes again is also notified of the loss.
-    foreign_token: Option<String>,
     /// One poll for each shard, except that of `undelivered`. Empty until the snapshot has been
     /// read.
     polls: FuturesUnordered<PollFuture>,
@@ -217,13 +250,11 @@ pub struct Watch {
     /// The update that ends the watch. It is held back until the changes that were collected before
     /// it have been sent to the client.
     final_update: Option<WatchUpdate>,
-    is_finished: bool,
     last_message_at: Moment,
     local: Arc<LocalNode>,
     closing: watch::Receiver<bool>,
     /// Notified when the system state changes, which may revoke the caller's permission.
     system_changes: watch::Receiver<Option<Arc<SystemState>>>,
-    _permit: Slot,
 }
 
 /// Opens watches and limits their number.
@@ -253,15 +284,16 @@ impl WatchService {
         &self.registry
     }
 
-    /// Opens a watch on keys of a strong keyspace.
+    /// Opens a watch on keys of a strong keyspace, or of a quorum keyspace with a change feed.
     ///
     /// With a resume token, the watch continues from that position. Without one, it reports every
     /// write that starts after this call returns.
     ///
     /// # Errors
-    /// [`RequestError::NotAvailable`] in a quorum keyspace. [`RequestError::Overloaded`] or
-    /// [`RequestError::ShareExceeded`] if `max_watches` is reached. [`RequestError::Invalid`] for a
-    /// bad `from` or `key`. Without a token, also any error of a linearizable read.
+    /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
+    /// [`RequestError::Invalid`] for a bad `from` or `key`, or a quorum keyspace without a change
+    /// feed. Without a token, also any error of a linearizable read or, in a quorum keyspace,
+    /// [`RequestError::NotServing`] if a partition has no reachable replica.
     pub async fn watch(
         &self,
         request: WatchRequest,
@@ -288,16 +320,16 @@ impl WatchService {
         let attached = admitted.attached;
         let options = admitted.options();
         let partitioning = admitted.keyspace.partitioning(attached);
-        let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
-            let name = options.keyspace_name();
-            let feature = KeyspaceFeature::StrongOnly("watch");
-            let merge = admitted.keyspace.keyspace_id().merge_strategy();
-            return Err(RequestError::feature_not_available(feature, name, merge));
+        let state = attached.groups.gateway.durable_system_state();
+        let state =
+            state.ok_or_else(|| RequestError::not_serving("the node is joining its cluster"))?;
+        let Some(keyspace) = state.keyspace(admitted.keyspace.keyspace_id()) else {
+            return Err(RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() });
         };
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
         let page_bytes = TOTAL_PAGE_BYTES / partitions.len().max(1);
-        let origin = current_origin(keyspace.system_state(), keyspace.id);
+        let origin = current_origin(&state, keyspace.id);
         let context = WatchContext {
             origin,
             client: Arc::clone(&attached.groups.client),
@@ -315,37 +347,74 @@ impl WatchService {
         let permit = permit.map_err(|error| {
             error.into_error("--max-watches", self.access.caller_name(options.caller.as_deref()))
         })?;
-        let mut reader = ShardReader {
-            stream: admitted.to_stream(keyspace),
-            options: RequestOptions { timeout: Some(admitted.timeout), ..options.clone() },
+        let context = Arc::new(context);
+        let stream = admitted.to_stream(keyspace);
+        let closing = self.registry.subscribe_closing();
+        let local = Arc::clone(&self.local);
+        let invalid_token = |error: CursorError| RequestError::invalid_field("from", error);
+        let source = if keyspace.mode == Mode::Quorum {
+            let origin = FeedOrigin { history: origin, disabled_in: keyspace.feed.disabled_in };
+            let tracker = match &request.from {
+                Some(text) => FeedTracker::from_token(text, &context.watched, origin, &partitions)
+                    .map_err(invalid_token)?,
+                None if keyspace.feed.retention.is_none() => {
+                    return Err(no_feed_error(&keyspace.name));
+                }
+                None => Some(FeedTracker::new(&partitions)),
+            };
+            let feeds = Arc::clone(&attached.feeds);
+            let options = options.clone();
+            let setup = QuorumWatchSetup {
+                context,
+                feeds,
+                origin,
+                stream,
+                options,
+                closing,
+                system_changes,
+            };
+            let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
+            if let Some(watch) = watch.as_mut().filter(|_| request.from.is_none()) {
+                watch.start(request.snapshot, admitted.deadline).await?;
+            }
+            watch.map(WatchSource::Quorum)
+        } else {
+            let options = RequestOptions { timeout: Some(admitted.timeout), ..options.clone() };
+            let mut reader = ShardReader { stream, options };
+            let point = match &request.from {
+                Some(text) => token::decode(text, &context.watched, origin, partitioning)
+                    .map_err(invalid_token)?,
+                None => Some(fetch_start_point(&reader, partitions, request.snapshot).await?),
+            };
+            // The client's timeout applies only to opening the watch.
+            reader.options.timeout = None;
+            point.map(|point| {
+                WatchSource::Strong(Box::new(StrongWatch {
+                    context,
+                    reader,
+                    point,
+                    snapshot_end: WatchPositions::new(),
+                    polls: FuturesUnordered::new(),
+                    undelivered: None,
+                    final_update: None,
+                    last_message_at: self.local.env.now(),
+                    local: Arc::clone(&self.local),
+                    closing,
+                    system_changes,
+                }))
+            })
         };
-        let point = match &request.from {
-            Some(text) => token::decode(text, &context.watched, origin, partitioning)
-                .map_err(|error| RequestError::invalid_field("from", error))?,
-            None => Some(fetch_start_point(&reader, partitions, request.snapshot).await?),
-        };
-        // The client's timeout applies only to opening the watch.
-        reader.options.timeout = None;
-        let foreign_token = request.from.filter(|_| point.is_none());
-        Ok(Watch {
-            context: Arc::new(context),
-            reader,
-            point: point.unwrap_or_default(),
-            snapshot_end: WatchPositions::new(),
-            polls: FuturesUnordered::new(),
-            undelivered: None,
-            final_update: foreign_token
-                .is_some()
-                .then_some(WatchUpdate::Lost(WatchLoss::OtherOrigin)),
-            foreign_token,
-            is_finished: false,
-            last_message_at: self.local.env.now(),
-            local: Arc::clone(&self.local),
-            closing: self.registry.subscribe_closing(),
-            system_changes,
-            _permit: permit,
-        })
+        let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
+        Ok(Watch { source, is_finished: false, local, _permit: permit })
     }
+}
+
+fn no_feed_error(keyspace: &str) -> RequestError {
+    let problem = format!(
+        "quorum keyspace {keyspace:?} cannot be watched because it has no change feed; enable one \
+         with `coterie keyspace alter {keyspace} --feed-retention 24h`"
+    );
+    RequestError::invalid_field("keyspace", problem)
 }
 
 /// Returns the state of a watch that starts at the current position of each shard.
@@ -366,20 +435,29 @@ async fn fetch_start_point(
 impl Watch {
     /// Returns the resume token for the current position.
     pub fn resume_token(&self) -> String {
-        let encode = || token::encode(&self.context.watched, self.context.origin, &self.point);
-        self.foreign_token.clone().unwrap_or_else(encode)
+        match &self.source {
+            WatchSource::Strong(watch) => {
+                token::encode(&watch.context.watched, watch.context.origin, &watch.point)
+            }
+            WatchSource::Quorum(watch) => watch.resume_token(),
+            WatchSource::OtherOrigin(token) => token.clone(),
+        }
     }
 
-    /// Returns, for each shard, the last log index that the watch has delivered or skipped as
-    /// irrelevant.
+    /// Returns, for each shard of a strong keyspace, the last log index that the watch has
+    /// delivered or skipped as irrelevant.
     pub fn positions(&self) -> &WatchPositions {
-        &self.point.positions
+        static NO_POSITIONS: WatchPositions = WatchPositions::new();
+        match &self.source {
+            WatchSource::Strong(watch) => &watch.point.positions,
+            WatchSource::Quorum(_) | WatchSource::OtherOrigin(_) => &NO_POSITIONS,
+        }
     }
 
     /// Returns whether the events so far include only a part of a log entry's changes, because they
     /// did not fit in one message.
     pub fn is_partial(&self) -> bool {
-        !self.point.delivered_events.is_empty()
+        matches!(&self.source, WatchSource::Strong(watch) if watch.is_partial())
     }
 
     /// Returns the next message, or `None` after the last one. A message arrives at least every ten
@@ -389,14 +467,11 @@ impl Watch {
             return None;
         }
         let disabled_reason = self.local.health.out_of_service_reason().map(str::to_owned);
-        let update = match (self.final_update.take(), disabled_reason) {
-            (Some(last), _) => last,
-            (None, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
-            (None, None) => match self.read_snapshot().await {
-                Ok(Some(update)) => update,
-                Ok(None) => self.wait_for_update().await,
-                Err(error) => WatchUpdate::Ended(error),
-            },
+        let update = match (&mut self.source, disabled_reason) {
+            (WatchSource::OtherOrigin(_), _) => WatchUpdate::Lost(WatchLoss::OtherOrigin),
+            (_, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
+            (WatchSource::Strong(watch), None) => watch.next_update().await,
+            (WatchSource::Quorum(watch), None) => watch.next_update().await,
         };
         self.is_finished = matches!(update, WatchUpdate::Lost(_) | WatchUpdate::Ended(_));
         match &update {
@@ -407,13 +482,37 @@ impl Watch {
             WatchUpdate::Snapshot(rows) => {
                 self.local.metrics.watch_events.inc_by(rows.len() as u64);
             }
+            WatchUpdate::Rows(events) => {
+                self.local.metrics.watch_events.inc_by(events.len() as u64);
+            }
             WatchUpdate::Lost(_) => {
                 self.local.metrics.watches_lost.inc();
             }
-            WatchUpdate::SnapshotComplete | WatchUpdate::Progress | WatchUpdate::Ended(_) => {}
+            WatchUpdate::SnapshotComplete
+            | WatchUpdate::Progress
+            | WatchUpdate::QuorumProgress(_)
+            | WatchUpdate::Ended(_) => {}
         }
-        self.last_message_at = self.local.env.now();
         Some(WatchMessage { update, token: self.resume_token(), is_partial: self.is_partial() })
+    }
+}
+
+impl StrongWatch {
+    fn is_partial(&self) -> bool {
+        !self.point.delivered_events.is_empty()
+    }
+
+    async fn next_update(&mut self) -> WatchUpdate {
+        let update = match self.final_update.take() {
+            Some(last) => last,
+            None => match self.read_snapshot().await {
+                Ok(Some(update)) => update,
+                Ok(None) => self.wait_for_update().await,
+                Err(error) => WatchUpdate::Ended(error),
+            },
+        };
+        self.last_message_at = self.local.env.now();
+        update
     }
 
     /// Returns the next update of the initial snapshot, or `None` if there is nothing left to read.

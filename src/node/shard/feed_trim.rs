@@ -3,7 +3,8 @@
 //!
 //! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
 //! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
-//! brings some rows back, they are deleted again.
+//! brings some rows back, they are deleted again. The [change
+//! logs](crate::replica::change_log) of quorum keyspaces are trimmed in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,8 +71,28 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
                 }
             }
         }
+        match trim_change_logs(&local).await {
+            Ok(bytes) => total_bytes += bytes,
+            Err(error) if error.is_corruption() => {
+                tracing::error!(%error, "cannot trim a change log; will retry");
+            }
+            Err(error) => {
+                return local.health.mark_failed(format!("the storage engine failed: {error}"));
+            }
+        }
         local.metrics.feed_bytes.set(total_bytes);
     }
+}
+
+/// Trims the change logs of quorum keyspaces, and returns their remaining size.
+async fn trim_change_logs(local: &LocalNode) -> Result<u64, StoreError> {
+    if local.committer.change_logs.is_empty() {
+        return Ok(0);
+    }
+    let now_ms = local.clock.confirmed_reached_ms();
+    let committer = Arc::clone(&local.committer);
+    let store = Arc::clone(&local.store);
+    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms)).await
 }
 
 /// Returns the local replicas that have or had a feed, each with the settings for its shard.

@@ -130,6 +130,8 @@ fn kv_calls() -> Vec<AccessCase> {
         }
         "Transact" READ STRONG TransactRequest { operations: operations(Action::Read(true)) }
         "Transact" READ_AND_WRITE STRONG TransactRequest { operations: operations(Action::Put("v".into())) }
+        "Watch" READ QUORUM WatchRequest { selection: Some(Selection::Prefix(prefix())) }
+        "Watch" READ_ALL QUORUM WatchRequest {}
         "Watch" READ STRONG WatchRequest { selection: Some(Selection::Prefix(prefix())) }
         "Watch" READ_ALL STRONG WatchRequest {}
     }

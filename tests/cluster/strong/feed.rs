@@ -48,11 +48,8 @@ fn feed_bytes(node: &NodeProcess) -> u64 {
 #[test]
 fn watch_resumes_after_whole_cluster_is_killed_and_is_lost_beyond_the_retention() {
     let mut cluster = Cluster::start_with(3, &["--partitions", "4", "--max-memtable-age", "1s"]);
-    let create = ["keyspace", "create", NAME, "--feed-retention", "1h", "--mode"];
-    let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &[&create[..], &["quorum"]].concat());
-    assert!(code != 0 && error.contains("only strong keyspaces have a change feed"), "{error}");
-    let (code, output, error) =
-        run_coterie_cli(&cluster.nodes[0], &[&create[..], &["strong"]].concat());
+    let create = ["keyspace", "create", NAME, "--feed-retention", "1h", "--mode", "strong"];
+    let (code, output, error) = run_coterie_cli(&cluster.nodes[0], &create);
     assert!(code == 0 && output.contains("change feed of 1h or 1GiB"), "{output} {error}");
     cluster.nodes.iter().for_each(wait_until_serving);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -380,10 +380,8 @@ fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
             grpc.block_on(grpc.kv().watch(request)).expect_err("the watch must be rejected");
         (status.code(), status.message().to_owned())
     };
-    let expected = "watch requires a strong keyspace; \"default\" is last-write-wins. Create one \
-                    with `coterie keyspace create NAME --mode strong`";
-    let quorum_error = rejection(v1::WatchRequest::default());
-    assert_eq!(quorum_error, (Code::FailedPrecondition, expected.to_owned()));
+    let (code, message) = rejection(v1::WatchRequest::default());
+    assert!(code == Code::InvalidArgument && message.contains("change feed"), "{message}");
     let keyspace = NAME.to_owned();
     let from = "abc".to_owned();
     let (code, message) =
@@ -394,12 +392,12 @@ fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
     let (code, _) = rejection(v1::WatchRequest { keyspace, ..v1::WatchRequest::default() });
     assert_eq!(code, Code::NotFound);
     let reply = node.get("/kv/k?watch=true").expect_status(400).json();
-    assert_eq!(reply["code"], "not_available");
+    assert!(reply["error"].to_string().contains("change feed"), "{reply}");
     let reply = node.get(&format!("/v1/{NAME}?watch=true&limit=1")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("query: unknown parameter \"limit\""), "{error}");
     let (code, _, error) = run_coterie_cli(node, &["watch", "-k", "default"]);
-    assert!(code == 2 && error.contains("requires a strong keyspace"), "{code} {error}");
+    assert!(code == 2 && error.contains("change feed"), "{code} {error}");
 }
 
 #[test]

@@ -442,9 +442,13 @@ fn departing_owner_is_not_the_first_to_store_a_batch() {
         cluster.network.set_link_blocked(JOINER, fixture.owner, true);
         cluster.network.set_link_blocked(fixture.owner, JOINER, true);
         cluster.start_node(JOINER);
-        assert!(fixture.wait_for_phase(fixture.owner, is_copying_phase).await, "move did not start");
+        assert!(
+            fixture.wait_for_phase(fixture.owner, is_copying_phase).await,
+            "move did not start"
+        );
         let node = fixture.node(fixture.owner);
-        let keys = |name: &str| [1, 2].map(|it| Key::from(format!("{{{}}}{name}{it}", fixture.key)));
+        let keys =
+            |name: &str| [1, 2].map(|it| Key::from(format!("{{{}}}{name}{it}", fixture.key)));
         let write = async |name: &str| {
             let writes = keys(name).map(|key| (key, Operation::Delete));
             let options = RequestOptions { level: Some(Level::One), ..short_timeout_options() };

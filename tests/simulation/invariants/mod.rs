@@ -8,6 +8,7 @@
 //! `replicas_apply_deterministically`) are checked during the run, each time a node has processed
 //! events for a Raft group. `permissions_are_enforced` is checked after every response.
 //! `permitted_stop_keeps_keyspaces_writable` is checked by a probe that stops a node.
+//! `feed_consumers_converge` is checked before the healed cluster is shut down.
 
 use crate::history::RecordedRun;
 
@@ -22,6 +23,7 @@ pub(crate) mod each_quorum_overlaps_every_region;
 pub(crate) mod elections_are_safe;
 pub(crate) mod errors_are_accurate;
 pub(crate) mod expiry_follows_the_log;
+pub(crate) mod feed_consumers_converge;
 pub(crate) mod groups_serve_after_healing;
 pub(crate) mod healthy_regions_serve_local_levels;
 pub(crate) mod healthy_replicas_pass_verification;

@@ -106,6 +106,13 @@ pub(crate) struct OperatorScenario {
     pub(super) fault_periods: Vec<Range<Duration>>,
 }
 
+impl OperatorScenario {
+    /// Returns whether the operator restores a backup or rolls back a disk.
+    pub(crate) fn rewrites_history(&self) -> bool {
+        self.actions.iter().any(|action| action.is_restore() || action.is_rollback())
+    }
+}
+
 /// Generates a scenario with operator actions.
 pub(crate) fn generate(rng: &SimRng) -> Scenario {
     let mut rng = rng.fork("operations scenario");

@@ -183,6 +183,14 @@ class WatchEvent(KeyValue):
     """Whether the key was removed because its TTL expired."""
     snapshot: bool
     """Whether the value was written before the watch started."""
+    expires_at_ms: int | None = None
+    """The expiry time in Unix milliseconds. Quorum keyspaces only, where expiry causes no event."""
+    siblings: tuple[bytes, ...] = ()
+    """All values, if the key has several concurrent ones in a siblings keyspace."""
+    context: str | None = None
+    """The causal context for a write that replaces this state, in a siblings or record keyspace."""
+    fields: dict[str, FieldValue] = field(default_factory=dict, hash=False)
+    """The named fields, if the key holds a record. `value` is then empty."""
 
 
 @dataclass(frozen=True)
@@ -192,11 +200,15 @@ class ChangeBatch:
     events: list[WatchEvent]
     """The changes. Empty if only the position of the watch has advanced."""
     token: str
-    """Pass this as `resume_from` to continue after this batch."""
+    """Pass this as `resume_from` to continue after this batch. Empty during a quorum snapshot."""
     snapshot_complete: bool
     """Whether the events so far add up to the current data. True once in a snapshot watch."""
     partial: bool
     """Whether the events so far include only a part of a transaction whose changes exceed 1 MiB."""
+    mark: str | None = None
+    """A version below which deleted keys can be forgotten. Only in quorum progress reports."""
+    stalled_partitions: int = 0
+    """The number of partitions that are waiting for an unreachable replica. Set with `mark`."""
 
 
 @dataclass(frozen=True)
@@ -248,7 +260,9 @@ def element_from_message(element: collection_pb2.Element) -> Element:
     )
 
 
-def fields_of(message: kv_pb2.GetResponse | kv_pb2.ListedRow) -> dict[str, FieldValue]:
+def fields_of(
+    message: kv_pb2.GetResponse | kv_pb2.ListedRow | watch_pb2.WatchEvent,
+) -> dict[str, FieldValue]:
     return {name: field_value(message.fields[name]) for name in sorted(message.fields)}
 
 
@@ -296,14 +310,25 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
             value=value_of(event),
             version=event.version,
             collection=collection_of(event),
-            deleted=not event.HasField("data") and not event.HasField("collection"),
+            deleted=not (event.HasField("data") or event.HasField("collection") or event.fields),
             expired=event.expired,
             snapshot=event.snapshot,
+            expires_at_ms=event.expires_at_ms or None,
+            siblings=tuple(value_of(sibling) for sibling in event.siblings),
+            context=event.context or None,
+            fields=fields_of(event),
         )
         for event in response.changes.events
     ]
     snapshot_complete = response.HasField("snapshot_complete")
-    return ChangeBatch(events, response.token, snapshot_complete, response.partial)
+    return ChangeBatch(
+        events,
+        response.token,
+        snapshot_complete,
+        response.partial,
+        response.progress.mark or None,
+        response.progress.stalled_partitions,
+    )
 
 
 def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:

@@ -149,7 +149,8 @@ export function createKeysPage(initialParameters, identity) {
     }
     const kind = ({ mode, merge }) => formatKeyspaceKind(mode === "strong" ? mode : merge);
     const ttl = ({ default_ttl_ms }) => (default_ttl_ms ? `, default TTL ${formatDuration(default_ttl_ms)}` : "");
-    setContent(select, keyspaces.map((keyspace) => h("option", { value: keyspace.name }, `${keyspace.name} (${kind(keyspace)}${ttl(keyspace)})`)));
+    const feed = ({ feed_retention_ms }) => (feed_retention_ms ? ", change feed" : "");
+    setContent(select, keyspaces.map((keyspace) => h("option", { value: keyspace.name }, `${keyspace.name} (${kind(keyspace)}${ttl(keyspace)}${feed(keyspace)})`)));
     body.replaceChildren(form, grants, h("div", { class: "columns browser" }, listCard, detailCard));
     draw();
   }

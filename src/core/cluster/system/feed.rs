@@ -1,11 +1,13 @@
 //! The settings of a keyspace's [change feed](crate::shard::feed).
 //!
 //! The system group stores the settings. The leader of each shard enables or disables the shard's
-//! feed to match them, and each replica enforces the retention on its own rows.
+//! feed to match them, and each replica enforces the retention on its own rows. In a
+//! [quorum keyspace](crate::quorum::feed), each node applies them to its own change log.
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::system::rejection::{SystemRejection, ensure};
+use crate::types::is_default;
 
 /// The retention of a feed that was enabled with only one of the two limits.
 const DEFAULT_RETENTION: FeedRetention =
@@ -16,7 +18,8 @@ const DEFAULT_RETENTION: FeedRetention =
 pub struct FeedRetention {
     /// The age at which a change is deleted, in milliseconds.
     pub max_age_ms: u64,
-    /// The size of one copy of the whole feed. Each shard gets an equal share.
+    /// The size of one copy of the whole feed. Each shard gets an equal share. In a quorum
+    /// keyspace, it is the size of each node's log.
     pub max_bytes: u64,
 }
 
@@ -27,6 +30,9 @@ pub struct FeedSettings {
     pub retention: Option<FeedRetention>,
     /// Increases with every change of the settings. It is 0 if they have never been set.
     pub generation: u64,
+    /// The generation that last disabled the feed, or 0 if none has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disabled_in: u64,
 }
 
 impl FeedSettings {
@@ -73,17 +79,11 @@ impl FeedOptions {
         };
         let retention = (retention.max_age_ms > 0).then_some(retention);
         let generation = current.generation + u64::from(retention != current.retention);
-        FeedSettings { retention, generation }
+        let disabled_in = if retention.is_none() { generation } else { current.disabled_in };
+        FeedSettings { retention, generation, disabled_in }
     }
 
-    /// Validates the options for a strong keyspace or, if `is_strong` is false, a quorum keyspace.
-    pub(super) fn validate(self, is_strong: bool) -> Result<(), SystemRejection> {
-        let reason = "only strong keyspaces have a change feed; omit it, or use mode strong";
-        for (field, value) in
-            [("feed_retention_ms", self.retention_ms), ("feed_max_bytes", self.max_bytes)]
-        {
-            ensure(is_strong || value.is_none(), field, value.unwrap_or(0), reason)?;
-        }
+    pub(super) fn validate(self) -> Result<(), SystemRejection> {
         let reason = "must be at least 1; to disable the feed, set its retention to 0";
         ensure(self.max_bytes != Some(0), "feed_max_bytes", 0, reason)
     }
@@ -108,5 +108,6 @@ mod tests {
         assert_eq!(apply(Some(5), None), (Some((5, 7)), 2));
         assert_eq!(apply(Some(0), None), (None, 3));
         assert_eq!(apply(None, Some(9)), (Some((86_400_000, 9)), 4));
+        assert_eq!(settings.disabled_in, 3);
     }
 }

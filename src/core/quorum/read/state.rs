@@ -76,8 +76,10 @@ impl ReadQuorum {
     /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
     pub(super) fn may_still_receive_value(&self) -> bool {
         self.replicas.iter().any(|replica| {
-            matches!(replica.pending_read_mode_unless_slow(), Some(ReadMode::Value | ReadMode::Clock))
-                && (replica.response == ResponseState::None || replica.version >= self.newest)
+            matches!(
+                replica.pending_read_mode_unless_slow(),
+                Some(ReadMode::Value | ReadMode::Clock)
+            ) && (replica.response == ResponseState::None || replica.version >= self.newest)
         })
     }
 

@@ -129,7 +129,7 @@ fn decode_snapshot(
     Ok(SnapshotProgress { pending, after })
 }
 
-fn header_for(target: &WatchTarget) -> CursorHeader {
+pub(crate) fn header_for(target: &WatchTarget) -> CursorHeader {
     let selection_checksum = selection_checksum(&target.selection);
     CursorHeader { keyspace: target.keyspace, selection_checksum }
 }

@@ -29,13 +29,6 @@ pub struct StrongKeyspace {
     id: KeyspaceId,
 }
 
-impl StrongKeyspace {
-    /// Returns the system state in which the keyspace was found.
-    pub(crate) fn system_state(&self) -> &SystemState {
-        &self.state
-    }
-}
-
 impl Deref for StrongKeyspace {
     type Target = Keyspace;
 

@@ -130,8 +130,8 @@ class Client:
         the preferred region of a strong keyspace's leaders.
 
         `default_ttl` is the TTL in seconds of a key that is created or replaced without one.
-        `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
-        many seconds. `force` allows more replicas than the cluster or a region has nodes.
+        `feed_retention` enables the change feed, and keeps changes for that many seconds.
+        `force` allows more replicas than the cluster or a region has nodes.
 
         With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
         strategy and, if given, number of shards.

@@ -454,7 +454,9 @@ class Keyspace:
         resume_from: str | None = None,
         snapshot: bool = False,
     ) -> Watch:
-        """Returns a watch on the keys with a prefix, or on one key. Strong keyspaces only.
+        """Returns a watch on the keys with a prefix, or on one key.
+
+        A quorum keyspace must have a change feed.
 
         Args:
             prefix: The prefix of the keys. By default, all keys are watched.

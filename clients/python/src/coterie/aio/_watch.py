@@ -1,4 +1,4 @@
-"""Watches on strong keyspaces, which resume after a node or connection fails."""
+"""Watches, which resume after a node or connection fails."""
 
 import math
 from typing import Self
@@ -18,9 +18,12 @@ class Watch:
     """An iterator over batches of changes, returned by `Keyspace.watch`.
 
     Entering its `with` block establishes the watch, so every write that starts inside the block is
-    reported. Each change is delivered once, and the changes to one shard are in order. If the
-    connection fails, the watch waits for the cluster indefinitely and then resumes. It raises
-    `WatchLostError` if the changes that it has missed are no longer retained.
+    reported. If the connection fails, the watch waits for the cluster indefinitely and then
+    resumes. It raises `WatchLostError` if the changes that it has missed are no longer retained.
+
+    In a strong keyspace, each change is delivered once, and the changes to one shard are in order.
+    In a quorum keyspace, the latest state of each changed key is delivered at least once. Those
+    events can repeat or arrive out of order, so keep the highest `version` of each key.
 
     Attributes:
         token: The position after the batches returned so far. Pass it as `resume_from`.

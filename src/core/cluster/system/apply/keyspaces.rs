@@ -77,7 +77,7 @@ impl SystemState {
             "strong keyspaces have no conflicts to merge; omit the merge type, or use mode quorum";
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
         let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
-        feed.validate(mode == Mode::Strong)?;
+        feed.validate()?;
         check_default_ttl(default_ttl_ms)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
@@ -200,7 +200,7 @@ impl SystemState {
         let mode = before.mode;
         regions.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
         let mut keyspace = with_altered_replication(&before, requested, regions)?;
-        feed.validate(mode == Mode::Strong)?;
+        feed.validate()?;
         check_default_ttl(default_ttl_ms)?;
         keyspace.limits = limits.apply_to(keyspace.limits);
         keyspace.feed = feed.apply_to(keyspace.feed);

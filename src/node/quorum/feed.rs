@@ -1,0 +1,384 @@
+//! Sends and serves the [requests](coterie_core::quorum::feed) of watches in quorum keyspaces.
+//!
+//! A node answers a poll with the current rows of the keys in its [change
+//! log](crate::replica::change_log). It keeps no state for a watch between requests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::codec::Reader;
+use coterie_core::kv::{Receipt, Reply};
+use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
+use coterie_core::plant;
+use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
+use coterie_core::quorum::feed::{
+    ChangedRow, FeedPage, FeedQuery, FeedRequest, Holding, MESSAGE_FORMAT,
+};
+use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
+use coterie_core::types::{
+    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, Record,
+};
+use coterie_storage::store::{Store, StoreError};
+use tokio::sync::Semaphore;
+
+use crate::context::env::run_blocking;
+use crate::context::slots::Slots;
+use crate::peers::calls::PeerCalls;
+use crate::quorum::read::build_reply;
+use crate::replica::change_log::ChangeLog;
+use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::topology::Topology;
+
+/// The maximum number of requests that are waiting or being read. Each user has a share.
+const MAX_PENDING_REQUESTS: usize = 16_384;
+
+/// The maximum number of pages that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 4;
+
+/// The size at which a page ends, regardless of the requested size.
+pub(crate) const MAX_PAGE_BYTES: u32 = 256 << 10;
+
+/// The maximum number of rows in a page of a listing.
+const MAX_LISTED_ROWS: u32 = 1024;
+
+/// The size of the log rows that are scanned for one page.
+const MAX_SCAN_BYTES: usize = 64 << 10;
+
+/// How long a poll collects changes before it reads them. A watch therefore reads at most 100 pages
+/// per second from a node, however many commits there are.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+
+/// How long a listing waits for this node to learn the floors that the watch knows.
+const LIST_WAIT: Duration = Duration::from_secs(1);
+
+/// A page, or the reason why a node did not return one.
+pub(crate) type FeedResult = Result<FeedPage, ReplicaRejection>;
+
+/// Sends the requests of this node's watches, and serves those of all watches.
+pub(crate) struct FeedService {
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
+    calls: Arc<PeerCalls>,
+    pending: Slots,
+    read_permits: Semaphore,
+}
+
+impl FeedService {
+    pub(crate) fn new(ownership: &Arc<OwnershipCheckedReplica>, calls: &Arc<PeerCalls>) -> Self {
+        FeedService {
+            ownership: Arc::clone(ownership),
+            calls: Arc::clone(calls),
+            pending: Slots::default(),
+            read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+        }
+    }
+
+    /// Sends a request to `node`, which may be this node, and waits up to `timeout` for the page.
+    pub(crate) async fn call(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: FeedRequest,
+        timeout: Duration,
+    ) -> FeedResult {
+        let body = MESSAGE_FORMAT.encode(&request);
+        let call = if node == self.ownership.local_id {
+            let (request, call) = self.calls.register_call(node);
+            self.on_request(node, OpaqueMessage { request, body });
+            call
+        } else {
+            let message = |request| Message::Feed(OpaqueMessage { request, body });
+            self.calls.send(node, TrafficClass::Client, message)?
+        };
+        let Message::FeedReply(reply) = self.calls.wait_for_reply(call, timeout).await? else {
+            return Err(ReplicaRejection::Corrupt);
+        };
+        let result = MESSAGE_FORMAT.decode::<FeedResult>(Reader::sharing(&reply.body));
+        result.unwrap_or(Err(ReplicaRejection::Corrupt))
+    }
+
+    /// Serves a request in a background task, so that a slow consumer holds no read permit.
+    pub(crate) fn on_request(self: &Arc<Self>, from: NodeId, message: OpaqueMessage) {
+        let OpaqueMessage { request: id, body } = message;
+        let service = Arc::clone(self);
+        let respond = move |result: FeedResult| {
+            let body = MESSAGE_FORMAT.encode(&result);
+            let reply = Message::FeedReply(OpaqueMessage { request: id, body });
+            match from == service.ownership.local_id {
+                true => service.calls.on_reply(from, reply),
+                false => service.calls.send_reply(from, TrafficClass::Client, reply),
+            }
+        };
+        let Ok(request) = MESSAGE_FORMAT.decode::<FeedRequest>(Reader::new(&body)) else {
+            return respond(Err(ReplicaRejection::Corrupt));
+        };
+        let Ok(slot) = self.pending.acquire(request.user, MAX_PENDING_REQUESTS) else {
+            return respond(Err(ReplicaRejection::Overloaded));
+        };
+        let service = Arc::clone(self);
+        self.ownership.tasks.spawn_until_stop(async move {
+            respond(service.serve(Arc::new(request)).await);
+            drop(slot);
+        });
+    }
+
+    /// Returns what a read of `row` returns to a client.
+    pub(crate) fn reply_for(&self, keyspace: KeyspaceId, row: &ChangedRow) -> Reply {
+        let receipt = Receipt { version: Some(row.version.version), ..Receipt::default() };
+        let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
+        build_reply(row.record.clone(), receipt, keyspace, &row.key, &Default::default(), wall_ms)
+    }
+
+    async fn serve(&self, request: Arc<FeedRequest>) -> FeedResult {
+        let OwnershipCheckedReplica { env, replica, topology, .. } = &*self.ownership;
+        let (mut after, known_epoch) = match request.query {
+            FeedQuery::Poll { after, epoch } => (after, epoch),
+            FeedQuery::Start | FeedQuery::List { .. } => (None, None),
+        };
+        if matches!(request.query, FeedQuery::List { .. }) {
+            tokio::select! { biased;
+                () = topology.wait_until(|topology| knows_marks(topology, &request)) => {}
+                () = env.sleep_until(env.now() + LIST_WAIT) => {}
+            }
+        }
+        let deadline = env.now() + WATCH_WAIT;
+        loop {
+            if known_epoch.is_some() {
+                env.sleep_until(env.now() + BATCH_DELAY).await;
+            }
+            let log_changed = replica.committer.change_logs.changed.notified();
+            let mut read = self.start_read(&request).await?;
+            let epoch = read.topology.epoch;
+            let incarnation = read.log.header.incarnation;
+            if let Some((_, position)) = after.filter(|(other, _)| *other == incarnation) {
+                read.position = position;
+            }
+            // A new epoch is reported at once, so that the marks keep up with the floors.
+            let may_wait = known_epoch == Some(epoch) && env.now() < deadline;
+            if may_wait && (read.position == read.log.end || !knows_marks(&read.topology, &request))
+            {
+                tokio::select! { biased;
+                    () = log_changed => {}
+                    _ = topology.wait_for_newer_epoch(epoch, &**env, deadline) => {}
+                }
+                continue;
+            }
+            let Some(page) = self.read_page(read, deadline).await? else { continue };
+            if !may_wait || !page.rows.is_empty() || page.gap.is_some() || page.position != page.end
+            {
+                return Ok(page);
+            }
+            after = Some((incarnation, page.position));
+        }
+    }
+
+    /// Checks that this node can serve the request, and captures the state of its log.
+    async fn start_read(&self, request: &Arc<FeedRequest>) -> Result<PageRead, ReplicaRejection> {
+        let replica = &self.ownership.replica;
+        let logs = &replica.committer.change_logs;
+        replica.check_not_rolled_back()?;
+        // This precedes the log's end, which then includes all rows of a finished refill.
+        let has_all_data = replica.has_all_data();
+        let current = self.ownership.topology.load();
+        if !logs.is_up_to_date_with(&current) {
+            replica.wait_for_queued_commits().await?;
+        }
+        let keyspace = request.target.keyspace;
+        let found = logs.get(keyspace);
+        let found = found.filter(|(log, _)| log.header.disabled_in == request.disabled_in);
+        let (log, topology) = found.ok_or(ReplicaRejection::NotServing)?;
+        let placement = topology.placement(keyspace).ok_or(ReplicaRejection::NotServing)?;
+        let mut holdings = BTreeMap::new();
+        for partition in request.marks.keys().copied() {
+            let Some(acquired) = log.header.acquired.get(&partition).copied() else { continue };
+            self.ownership
+                .check_rows_are_current(&topology, (keyspace, partition), request.floor)
+                .map_err(RejectReason::into_rejection)?;
+            let readers = placement.ring_for_reads(partition).primaries(partition);
+            let is_complete = has_all_data && readers.contains(&self.ownership.local_id);
+            let floor = topology.reap_floor(partition).at;
+            holdings.insert(partition, Holding { acquired, floor, is_complete });
+        }
+        if let FeedQuery::List { partitions, .. } = &request.query
+            && !(knows_marks(&topology, request)
+                && partitions.iter().all(|partition| holdings.contains_key(partition)))
+        {
+            return Err(ReplicaRejection::StaleRing);
+        }
+        let request = Arc::clone(request);
+        let position = LogPosition::ORIGIN;
+        Ok(PageRead { request, log, topology, holdings, position, has_gap: false })
+    }
+
+    /// Reads a page. Returns `None` if the ring has changed in the meantime, because rows may then
+    /// have been dropped or reaped.
+    async fn read_page(
+        &self,
+        mut read: PageRead,
+        deadline: Moment,
+    ) -> Result<Option<FeedPage>, ReplicaRejection> {
+        let OwnershipCheckedReplica { env, replica, topology, fence, .. } = &*self.ownership;
+        let permit = self.read_permits.acquire().await.map_err(|_| ReplicaRejection::NotServing)?;
+        if env.now() > deadline + WATCH_WAIT {
+            return Err(ReplicaRejection::Expired);
+        }
+        let store = Arc::clone(&replica.store);
+        let (rows, read) = run_blocking(&**env, move || (read.read_rows(&store), read)).await;
+        drop(permit);
+        let PageRows { rows, reached } =
+            rows.map_err(|error| replica.rejection_for_store_error(&error))?;
+        let page = FeedPage {
+            incarnation: read.log.header.incarnation,
+            epoch: read.topology.epoch,
+            holdings: read.holdings,
+            end: read.log.end,
+            position: read.position,
+            gap: read.has_gap.then(|| fence.fence_timestamp()),
+            rows,
+            reached,
+        };
+        Ok((topology.load().epoch == page.epoch).then_some(page))
+    }
+}
+
+/// Returns whether the floors in `topology` have reached the watch's marks. Otherwise this node may
+/// have rows whose deletion the consumer has already forgotten.
+fn knows_marks(topology: &Topology, request: &FeedRequest) -> bool {
+    request.marks.iter().all(|(partition, mark)| topology.reap_floor(*partition).at >= *mark)
+}
+
+/// The read of one page.
+struct PageRead {
+    request: Arc<FeedRequest>,
+    log: ChangeLog,
+    topology: Arc<Topology>,
+    holdings: BTreeMap<PartitionId, Holding>,
+    /// How far the log has been read.
+    position: LogPosition,
+    has_gap: bool,
+}
+
+/// The rows of a page.
+#[derive(Default)]
+struct PageRows {
+    rows: Vec<ChangedRow>,
+    /// See [`FeedPage::reached`].
+    reached: Option<Key>,
+}
+
+impl PageRead {
+    /// Executes the query. Blocks on the disk.
+    fn read_rows(&mut self, store: &Store) -> Result<PageRows, StoreError> {
+        let request = Arc::clone(&self.request);
+        match &request.query {
+            FeedQuery::Start => {
+                self.position = self.log.end;
+                Ok(PageRows::default())
+            }
+            FeedQuery::List { partitions, after } => self.list(store, partitions, after.as_ref()),
+            FeedQuery::Poll { .. } => {
+                Ok(PageRows { rows: self.read_changes(store)?, reached: None })
+            }
+        }
+    }
+
+    fn list(
+        &self,
+        store: &Store,
+        partitions: &[PartitionId],
+        after: Option<&Key>,
+    ) -> Result<PageRows, StoreError> {
+        let target = &self.request.target;
+        let keys = match &target.selection {
+            KeySelection::Key(key) => {
+                KeyRange::with_prefix(key.as_bytes()).through(key, Direction::Forward)
+            }
+            KeySelection::Prefix(prefix) => KeyRange::with_prefix(prefix),
+        };
+        let range = ListRange {
+            keys: keys.intersection(&KeyRange::above(after)),
+            direction: Direction::Forward,
+            max_rows: MAX_LISTED_ROWS,
+            max_bytes: self.request.max_bytes.min(MAX_PAGE_BYTES),
+            keys_only: false,
+        };
+        let page = store.list(target.keyspace, partitions, &range)?;
+        let rows = page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record));
+        Ok(PageRows { rows: rows.collect(), reached: page.reached })
+    }
+
+    /// Returns the rows for the next entries of the log, and advances the position past them.
+    fn read_changes(&mut self, store: &Store) -> Result<Vec<ChangedRow>, StoreError> {
+        let log_rows = self.next_log_rows(store)?;
+        if log_rows.is_empty() && self.position != self.log.end {
+            plant!(PositionSurvivesRollback if self.position > self.log.end, return Ok(Vec::new()));
+            self.has_gap = true;
+            self.position = self.log.end;
+        }
+        let max_bytes = self.request.max_bytes.clamp(1, MAX_PAGE_BYTES) as usize;
+        let may_return_rows = knows_marks(&self.topology, &self.request);
+        let mut rows: BTreeMap<Key, ChangedRow> = BTreeMap::new();
+        let mut bytes = 0;
+        'log: for log_row in &log_rows {
+            self.has_gap |= !log_row.continues_from(self.position);
+            for (position, (key, logged)) in log_row.entries_after(self.position) {
+                if bytes >= max_bytes || !may_return_rows {
+                    break 'log;
+                }
+                self.position = position;
+                let is_included =
+                    rows.get(key).is_some_and(|row| row.version >= logged.row_version());
+                if is_included || !self.request.target.selection.contains(key) {
+                    continue;
+                }
+                bytes += key.as_bytes().len() + ROW_OVERHEAD_BYTES;
+                match self.read_logged_key(store, key, logged) {
+                    Ok(Some(row)) => {
+                        bytes += row.record.as_ref().map_or(0, Record::value_len);
+                        rows.insert(key.clone(), row);
+                    }
+                    Ok(None) => {}
+                    Err(error) if error.is_corruption() => self.has_gap = true,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(rows.into_values().collect())
+    }
+
+    /// Returns the next intact rows of the log, up to its end.
+    fn next_log_rows(&self, store: &Store) -> Result<Vec<LogRow>, StoreError> {
+        if self.position >= self.log.end {
+            return Ok(Vec::new());
+        }
+        let location = log_location(self.request.target.keyspace);
+        let page = match store.scan(location, Some(&self.position.key()), MAX_SCAN_BYTES) {
+            Err(error) if error.is_corruption() => return Ok(Vec::new()),
+            scanned => scanned?,
+        };
+        let rows = page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
+        Ok(rows.take_while(|row| row.last <= self.log.end).collect())
+    }
+
+    /// Returns what to deliver for a log entry, if anything.
+    fn read_logged_key(
+        &self,
+        store: &Store,
+        key: &Key,
+        logged: &Record,
+    ) -> Result<Option<ChangedRow>, StoreError> {
+        let partition = self.topology.ring.partition_of(key);
+        let floor = self.topology.reap_floor(partition);
+        let Some(record) = store.read((self.request.target.keyspace, partition), key)? else {
+            // Any other missing row was dropped with its partition, or has a later entry.
+            let reaped =
+                ChangedRow { key: key.clone(), version: logged.row_version(), record: None };
+            return Ok(floor.can_purge_record(logged).then_some(reaped));
+        };
+        // A former owner may have missed a delete up to the floor.
+        let is_current =
+            self.holdings.contains_key(&partition) || record.latest_timestamp() > floor.at;
+        Ok(is_current.then(|| ChangedRow::stored(key.clone(), record)))
+    }
+}
