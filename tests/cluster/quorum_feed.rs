@@ -208,10 +208,21 @@ fn watch_is_lost_after_its_changes_are_trimmed_or_the_feed_is_disabled() {
     run_expecting_success(node, "keyspace alter lww --feed-retention 1h");
     let consumer = runtime.block_on(Consumer::start(&keyspace, None));
     assert_eq!(consumer.latest.keys().collect::<Vec<_>>(), ["first", "second"]);
+    wait_for_log(node, true);
     run_expecting_success(node, "keyspace alter lww --feed-retention 0s");
+    // The node applies the new settings although nothing writes to the keyspace or polls it.
+    wait_for_log(node, false);
     run_expecting_success(node, "keyspace alter lww --feed-retention 1h");
     let resume = format!("watch -k lww --from {}", consumer.token());
     run_expecting_failure(node, &resume, "cannot resume");
+}
+
+/// Waits until `node` reports a change log with entries, or until it reports none.
+fn wait_for_log(node: &NodeProcess, has_log: bool) {
+    wait_until("the log is measured or deleted", WAIT_TIMEOUT, || {
+        let is_empty = node.get("/metrics").text().contains("\ncoterie_feed_bytes 0\n");
+        if is_empty == has_log { Err(is_empty) } else { Ok(()) }
+    });
 }
 
 /// Resumes a watch, and reads until it delivers `key` or fails.

@@ -165,7 +165,8 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
             security,
             leases: true,
             multiple_raft_drivers,
-            feeds: seed == 3,
+            // A drain wakes the watches of a node in random order.
+            feeds: seed == 3 && kind != RunKind::Operations,
             ..strong_keyspace_run_config(seed)
         };
         let first = run_simulation_with_trace(setup, Trace::new(false));

@@ -106,6 +106,15 @@ impl ChangeLogs {
         committed.as_ref().is_some_and(|set| Arc::ptr_eq(&set.topology.state, &topology.state))
     }
 
+    /// Returns whether a keyspace has or had a change feed, and no commit has applied the current
+    /// topology to the logs.
+    pub(crate) fn needs_commit(&self) -> bool {
+        let Some(writer) = self.writer.get() else { return false };
+        let topology = writer.topology.load();
+        let has_feed_settings = keyspaces_with_feed_settings(&topology).next().is_some();
+        has_feed_settings && !self.is_up_to_date_with(&topology)
+    }
+
     /// Returns the current topology if the next commit must apply it to the logs. Only the commit
     /// task may call this.
     pub(super) fn unapplied_topology(&self) -> Option<Arc<Topology>> {
@@ -179,17 +188,27 @@ impl ChangeLogs {
     }
 
     /// Deletes the flushed rows that exceed their retention at the Unix time `now_ms`. Returns the
-    /// size of the remaining rows. Blocks on the disk.
+    /// size of the remaining rows. Skips a log that is too corrupt to scan. Blocks on the disk.
     pub(crate) fn trim(&self, store: &Store, now_ms: u64) -> Result<u64, StoreError> {
         let committed = self.committed.lock().clone();
-        let Some(LogSet { topology, logs }) = committed else { return Ok(0) };
+        let Some((LogSet { logs, .. }, writer)) = committed.zip(self.writer.get()) else {
+            return Ok(0);
+        };
+        // The retention must be current even if commits fail because the disk is full.
+        let topology = writer.topology.load();
         let mut cursors = self.trimmed_through.lock();
         cursors.retain(|keyspace, _| logs.contains_key(keyspace));
         let mut bytes = 0;
         for keyspace in topology.state.keyspaces() {
             if let Some((log, retention)) = logs.get(&keyspace.id).zip(keyspace.feed.retention) {
                 let cursor = cursors.entry(keyspace.id).or_insert(LogPosition::ORIGIN.key());
-                bytes += log.trim(store, keyspace.id, retention, now_ms, cursor)?;
+                match log.trim(store, keyspace.id, retention, now_ms, cursor) {
+                    Err(error) if error.is_corruption() => {
+                        let keyspace = &keyspace.name;
+                        tracing::error!(%keyspace, %error, "cannot trim the change log; will retry");
+                    }
+                    remaining => bytes += remaining?,
+                }
             }
         }
         Ok(bytes)

@@ -364,15 +364,7 @@ impl WatchService {
             };
             let feeds = Arc::clone(&attached.feeds);
             let options = options.clone();
-            let setup = QuorumWatchSetup {
-                context,
-                feeds,
-                origin,
-                stream,
-                options,
-                closing,
-                system_changes,
-            };
+            let setup = QuorumWatchSetup { context, feeds, origin, stream, options, closing };
             let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
             if let Some(watch) = watch.as_mut().filter(|_| request.from.is_none()) {
                 watch.start(request.snapshot, admitted.deadline).await?;

@@ -73,9 +73,6 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
         }
         match trim_change_logs(&local).await {
             Ok(bytes) => total_bytes += bytes,
-            Err(error) if error.is_corruption() => {
-                tracing::error!(%error, "cannot trim a change log; will retry");
-            }
             Err(error) => {
                 return local.health.mark_failed(format!("the storage engine failed: {error}"));
             }
@@ -86,6 +83,12 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
 
 /// Trims the change logs of quorum keyspaces, and returns their remaining size.
 async fn trim_change_logs(local: &LocalNode) -> Result<u64, StoreError> {
+    // Only a commit opens a log or deletes that of a disabled feed, and an idle node has none.
+    if local.committer.change_logs.needs_commit()
+        && let Err(rejection) = local.wait_for_queued_commits().await
+    {
+        tracing::debug!(%rejection, "cannot update the change logs; will retry");
+    }
     if local.committer.change_logs.is_empty() {
         return Ok(0);
     }

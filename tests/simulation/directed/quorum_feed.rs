@@ -1,7 +1,7 @@
 //! The change feed of quorum keyspaces: when a token stays valid, and when a watch must be lost.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,9 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(25);
 
 /// The time within which the nodes flush their memtables and then trim their logs.
 const TRIM_TIME: Duration = Duration::from_secs(15);
+
+/// The time within which nodes notice a partition, and give up on the writes that it has blocked.
+const DETECTION_TIME: Duration = Duration::from_secs(10);
 
 /// A change feed that is trimmed as soon as possible.
 const TINY: FeedOptions = FeedOptions { max_bytes: Some(1), ..UNTRIMMED };
@@ -106,11 +109,15 @@ impl Fixture {
         }
     }
 
-    /// Changes the keys while only machine 2 is running.
+    /// Changes the keys on machine 2 while it is cut off, and then reconnects it.
     async fn change_keys_on_one_replica(&self) {
-        (0..2).for_each(|machine| self.cluster.crash(machine, UnsyncedDataSurvival::Everything));
+        let side = BTreeSet::from([2]);
+        self.cluster.network.set_partitioned(&side, true);
+        self.cluster.scheduler.sleep(DETECTION_TIME).await;
         self.change_keys(2, Level::One).await;
-        self.start_nodes().await;
+        self.cluster.scheduler.sleep(DETECTION_TIME).await;
+        self.cluster.network.set_partitioned(&side, false);
+        self.wait_for("the heal", || self.cluster.is_settled()).await;
     }
 
     async fn start_nodes(&self) {
@@ -219,7 +226,7 @@ async fn resume_without_the_first_replica(repair_mode: RepairMode) -> Outcome {
     let fixture = Fixture::start(ClusterSpec { repair_mode, ..SPEC }, UNTRIMMED).await;
     fixture.change_keys_on_one_replica().await;
     let is_repaired =
-        |key| agreed_row(&fixture.cluster, DEFAULT_KEYSPACE_NAME, &Key::from(key)).is_some();
+        |key: &str| agreed_row(&fixture.cluster, DEFAULT_KEYSPACE_NAME, &Key::from(key)).is_some();
     fixture.wait_for("the repair", || ["a", "b", "c"].into_iter().all(is_repaired)).await;
     fixture.cluster.destroy_machine(2);
     fixture.finish(0).await
@@ -290,6 +297,7 @@ fn cut_off_region_follows_its_own_changes_and_gets_the_others_later() {
         fixture.write(EU, "d", Some("from the other side"), Level::LocalQuorum).await;
         assert_eq!(fixture.catch_up(US).await, Outcome::Missed);
         fixture.cluster.set_region_cut_off("us", false);
+        fixture.wait_for("the heal", || fixture.cluster.is_settled()).await;
         assert_eq!(fixture.finish(US).await, Outcome::CaughtUp);
     });
 }
@@ -353,13 +361,14 @@ fn undeclared_rollback_of_all_owners_loses_the_watch() {
         cluster.shut_down();
         let images = [0, 1, 2].map(|machine| cluster.copy_disks(machine));
         fixture.start_nodes().await;
-        fixture.write(0, "c", Some("discarded"), Level::All).await;
+        fixture.write(0, "d", Some("discarded"), Level::All).await;
         fixture.assert_catches_up(0).await;
-        // Get a token with the end of every log, and not just of the one that has delivered `c`.
+        // Get a token with the end of every log, and not just of the one that has delivered `d`.
         fixture.consumer.follow(0, CATCH_UP_TIME, || false).await;
         cluster.shut_down();
         (0..3).for_each(|machine| cluster.restore_disks(machine, &images[machine]));
         cluster.steps.suspend_checks();
+        fixture.expected.borrow_mut().remove(&Key::from("d"));
         fixture.start_nodes().await;
         fixture.change_keys(0, Level::All).await;
         fixture.finish(1).await == Outcome::Lost

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::{Reply, RequestError, RequestOptions};
 use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker};
 use coterie_core::quorum::feed::{ChangedRow, FeedQuery, FeedRequest};
@@ -71,7 +70,6 @@ pub(super) struct QuorumWatchSetup {
     pub(super) stream: AdmittedStream,
     pub(super) options: RequestOptions,
     pub(super) closing: watch::Receiver<bool>,
-    pub(super) system_changes: watch::Receiver<Option<Arc<SystemState>>>,
 }
 
 /// An open watch on a quorum keyspace.
@@ -259,17 +257,15 @@ impl QuorumWatch {
         if env.now() >= progress_deadline {
             return Some(self.report_progress(mark, stalled_partitions));
         }
-        let topologies = &feeds.ownership.topology;
+        let has_new_state = |current: &Topology| !Arc::ptr_eq(&current.state, &topology.state);
         let (node, result) = tokio::select! { biased;
             // `wait_for` also returns if the node has been dropped.
             _ = self.setup.closing.wait_for(|closing| *closing) => {
                 return Some(WatchUpdate::Ended(RequestError::not_serving(DRAINED_REASON)));
             }
-            Ok(()) = self.setup.system_changes.changed() => return None,
+            () = feeds.ownership.topology.wait_until(has_new_state) => return None,
             Some(polled) = self.polls.next() => polled,
-            _ = topologies.wait_for_newer_epoch(topology.epoch, &**env, progress_deadline) => {
-                return None;
-            }
+            () = env.sleep_until(progress_deadline) => return None,
         };
         self.polled.remove(&node);
         let Ok(page) = result else {
