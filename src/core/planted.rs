@@ -157,6 +157,8 @@ pub enum PlantedBug {
     ExpiryIgnoresSince,
     /// Bug: the delete of a record leaves no expiry entry, so the old TTL can expire its successor.
     DeleteLeavesNoExpiry,
+    /// Bug: an owner removes expired content or chooses an expiry without a prior quorum read.
+    ExpiryDecidedWithoutRead,
     /// Bug: a restore backdates the identities of writers, and counts their increments twice.
     WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.

@@ -398,11 +398,14 @@ pub enum ReplicaRejection {
     /// The rows that a batch changes are too large for one commit.
     #[error("the rows of the batch are too large")]
     BatchTooLarge = 33,
+    /// The coordinator must read the key's clock, and then send the update again.
+    #[error("the key must be read before this update")]
+    PriorReadRequired = 34,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 25] = [
+    pub const ALL: [ReplicaRejection; 26] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -428,6 +431,7 @@ impl ReplicaRejection {
         ReplicaRejection::StaleContext,
         ReplicaRejection::KeyNotFound,
         ReplicaRejection::BatchTooLarge,
+        ReplicaRejection::PriorReadRequired,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.

@@ -296,6 +296,47 @@ fn owner_must_have_the_prior_read_unless_it_is_below_the_floor() {
     assert!(try_apply(&empty, reaped, update).is_ok());
 }
 
+fn without_read(update: RowUpdate) -> RowUpdate {
+    RowUpdate { has_skipped_read: true, ..update }
+}
+
+#[test]
+fn update_that_depends_on_a_ttl_requires_a_prior_read() {
+    let empty = CrdtRow::default();
+    let plain = create(owner_at(A, 1), put("1"));
+    let expiring = create(owner_at(A, 1), until(50, put("1")));
+    let with_default = |update| RowUpdate { default_expiry: Some(Expiry(70)), ..update };
+    let cases = [
+        (&empty, owner_at(B, 2), increment("", 1), false),
+        (&plain, owner_at(B, 2), with_default(increment("", 1)), false),
+        (&empty, owner_at(B, 2), with_default(increment("", 1)), true),
+        (&expiring, owner_at(B, 2), increment("", 1), true),
+        (&expiring, owner_at(B, 50), increment("", 1), true),
+        (&empty, siblings_owner_at(B, 2), with_default(put("v")), false),
+        (&expiring, siblings_owner_at(B, 2), having_read(&expiring, put("v")), false),
+        (&expiring, siblings_owner_at(B, 2), until(20, put("v")), true),
+        (&expiring, siblings_owner_at(B, 50), put("v"), true),
+    ];
+    for (row, owner, update, needs_read) in cases {
+        assert!(try_apply(row, owner, update.clone()).is_ok());
+        let update = without_read(update);
+        assert_eq!(RowUpdate::decode(update.encode()).as_ref(), Ok(&update));
+        let error = try_apply(row, owner, update.clone()).err();
+        assert_eq!(error, needs_read.then_some(UpdateError::PriorReadRequired), "{update:?}");
+    }
+}
+
+#[test]
+fn owner_that_missed_an_extension_removes_nothing() {
+    assert_detects(PlantedBug::ExpiryDecidedWithoutRead, "old=v", "n=1", || {
+        let stale = create(owner_at(A, 1), until(10, set("old", "v")));
+        let extended = apply(&stale, owner_at(A, 2), expire(90));
+        let applied = try_apply(&stale, owner_at(C, 20), without_read(increment("n", 1)));
+        let row = applied.map_or(stale, |it| CrdtRow::from_record(&it.record).expect("valid"));
+        show(&row.merged_with(&extended), 20)
+    });
+}
+
 #[test]
 fn removal_with_context_keeps_later_increments() {
     let seen = create(owner_at(A, 1), increment("n", 5));

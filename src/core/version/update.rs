@@ -14,6 +14,7 @@ mod editor;
 
 use bytes::Bytes;
 
+use crate::plant;
 use crate::types::{Expiry, MergeStrategy, Record, Timestamp, Version};
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
@@ -45,6 +46,9 @@ pub struct RowUpdate {
     pub context: Option<Context>,
     /// The writes that the owner must have before it applies the update.
     pub observed: Context,
+    /// Whether the coordinator has not read the key. The owner may then lack acknowledged writes,
+    /// and returns [`UpdateError::PriorReadRequired`] if that could do harm.
+    pub has_skipped_read: bool,
     /// The requested expiry, which may be [`NEVER`].
     pub expiry: Option<Expiry>,
     /// The expiry under the keyspace's default TTL.
@@ -87,6 +91,9 @@ pub enum UpdateError {
     /// The owner's row lacks writes in [`RowUpdate::observed`].
     #[error("the replica has not received all writes that the update must supersede")]
     ContextNotReached,
+    /// The coordinator has skipped the prior read, but the owner's row shows that it is needed.
+    #[error("the key must be read before this update")]
+    PriorReadRequired,
     /// The write would exceed the limit on the number or total size of siblings.
     #[error("write would exceed the limit on the number or total size of siblings")]
     TooManySiblings,
@@ -145,12 +152,19 @@ impl CrdtChange {
 impl RowUpdate {
     /// Creates an update without a context or a TTL.
     pub fn new(change: CrdtChange) -> RowUpdate {
-        let observed = Context::default();
-        RowUpdate { change, context: None, observed, expiry: None, default_expiry: None }
+        RowUpdate {
+            change,
+            context: None,
+            observed: Context::default(),
+            has_skipped_read: false,
+            expiry: None,
+            default_expiry: None,
+        }
     }
 
     /// Returns true if the coordinator must read the key from a quorum and call
     /// [`RowUpdate::set_observed_clock`], so that the update supersedes all acknowledged writes.
+    /// The owner can still demand that read for any other update.
     pub fn requires_prior_read(&self, merge: MergeStrategy) -> bool {
         let is_record = merge == MergeStrategy::Record;
         let supersedes = |operation: &FieldOperation| match &operation.action {
@@ -181,11 +195,9 @@ impl RowUpdate {
             context.restrict_to(&read.clock);
         }
         if merge == MergeStrategy::Siblings && self.change == CrdtChange::Delete {
-            // An owner can remove siblings that it has not received, so it need not wait for them.
-            self.context.get_or_insert(read);
-        } else {
-            self.observed = read;
+            self.context.get_or_insert_with(|| read.clone());
         }
+        self.observed = read;
     }
 
     /// Returns the highest timestamp that the update refers to. Its dot must be later.
@@ -248,14 +260,23 @@ impl RowUpdate {
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
         let mut editor = RowEditor::new(row, owner.dot, context);
-        editor.remove_expired(owner.now_ms);
+        if editor.remove_expired(owner.now_ms) {
+            // This owner may have missed an extension, and the removal would be permanent.
+            self.require_prior_read()?;
+        }
         let previous_expiry = editor.row().expiry();
         let results = editor.apply_change(&self.change)?;
         // A key without a TTL needs no new expiry entry. If each update wrote "never", it would
         // override a concurrent request for a TTL.
         match self.choose_expiry(&editor, previous_expiry) {
             NEVER if has_no_ttl && self.expiry.is_none() => {}
-            at => editor.replace_expiry(at),
+            // Without other siblings, the expiry depends only on the request.
+            at if is_siblings && !editor.has_old_content() => editor.replace_expiry(at),
+            at => {
+                // This owner may have missed the record's creation, or a change of its TTL.
+                self.require_prior_read()?;
+                editor.replace_expiry(at);
+            }
         }
         editor.prune_offsets(owner.floor);
 
@@ -270,6 +291,11 @@ impl RowUpdate {
         }
         let record = row.to_record().ok_or(UpdateError::Corrupt)?;
         Ok(AppliedUpdate { record, existed: previous_expiry.is_some(), results, adds_content })
+    }
+
+    fn require_prior_read(&self) -> Result<(), UpdateError> {
+        plant!(ExpiryDecidedWithoutRead, return Ok(()));
+        if self.has_skipped_read { Err(UpdateError::PriorReadRequired) } else { Ok(()) }
     }
 
     /// Returns the key's expiry after the change. `previous` is `None` if the key did not exist.

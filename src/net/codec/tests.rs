@@ -445,7 +445,7 @@ fn enum_discriminants_are_unchanged() {
          HintNotAdmitted=7 Storage=8 NotServing=9 KeyspaceDropped=10 StaleRing=20 \
          TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24 RolledBack=25 \
          RecordTooLarge=26 NotAnInteger=27 IsCollection=28 NotASet=29 NotARecord=30 \
-         StaleContext=31 KeyNotFound=32"
+         StaleContext=31 KeyNotFound=32 BatchTooLarge=33 PriorReadRequired=34"
     );
 }
 

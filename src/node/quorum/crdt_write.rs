@@ -9,6 +9,9 @@
 //! a short wait is sent a row that has them. Later writes do not change what it must have, so one
 //! such transfer is enough even if the key is updated constantly.
 //!
+//! Other updates skip the read at first. If the owner finds that the result depends on a TTL, of
+//! which its copy may be stale, it rejects the update. The write then starts again with the read.
+//!
 //! If an owner definitely did not apply the update, the next owner is tried. If an owner's response
 //! is lost, the update is not retried: two owners could then apply it under different dots, and the
 //! value would appear twice. Drained nodes are tried last, since they are about to stop and may not
@@ -163,15 +166,17 @@ impl Coordinator {
         }
     }
 
-    /// Reads the key's clock at a read quorum if `update` sets or removes anything, and records in the
-    /// update which writes it must supersede.
+    /// Reads the key's clock at a read quorum if `update` sets or removes anything, or if
+    /// `must_read` is true. Records in the update which writes it must supersede.
     async fn read_before_update(
         &self,
         key_request: KeyRequest<'_>,
         update: &mut RowUpdate,
+        must_read: bool,
     ) -> Result<Option<PriorRead>, RequestError> {
         let merge = key_request.keyspace.merge_strategy();
-        if !update.requires_prior_read(merge) {
+        update.has_skipped_read = !must_read && !update.requires_prior_read(merge);
+        if update.has_skipped_read {
             return Ok(None);
         }
         let epoch = self.ownership.topology.load().epoch;
@@ -189,12 +194,14 @@ impl Coordinator {
         &self,
         key_request: &KeyRequest<'_>,
         updates: &mut [(Key, RowUpdate)],
+        must_read: bool,
     ) -> Result<Vec<PriorRead>, RequestError> {
         let mut reads = Vec::new();
         for chunk in updates.chunks_mut(MAX_CONCURRENT_READS) {
             let mut pending = Vec::new();
             for (key, update) in chunk {
-                pending.push(self.read_before_update(KeyRequest { key, ..*key_request }, update));
+                let key_request = KeyRequest { key, ..*key_request };
+                pending.push(self.read_before_update(key_request, update, must_read));
             }
             let finished = try_join_all(pending).await?;
             reads.extend(finished.into_iter().flatten());
@@ -204,15 +211,17 @@ impl Coordinator {
 
     /// Applies the updates of one key or one batch on one of the owners, and returns once that owner
     /// has stored them durably. Starts again, including the prior reads, if the ring changes.
+    /// Also starts again, at most once, if an owner demands a read that was skipped.
     pub(super) async fn apply_on_any_owner(
         &self,
         key_request: &KeyRequest<'_>,
         updates: &[(Key, RowUpdate)],
     ) -> Result<Applied, RequestError> {
         let KeyRequest { keyspace, started, deadline, .. } = *key_request;
-        loop {
+        let mut must_read = false;
+        'attempt: loop {
             let mut updates = updates.to_vec();
-            let reads = self.read_before_updates(key_request, &mut updates).await?;
+            let reads = self.read_before_updates(key_request, &mut updates, must_read).await?;
             if updates[0].1.change == CrdtChange::Expire
                 && let Some(PriorRead { clock: None, receipt, .. }) = reads.first()
             {
@@ -262,6 +271,10 @@ impl Coordinator {
                     Err(rejection) if rejection.is_in_doubt() => {
                         let lost = timeout_error(required, 0, Outcome::Unknown);
                         return Err(self.record_error(lost, started));
+                    }
+                    Err(ReplicaRejection::PriorReadRequired) if !must_read => {
+                        must_read = true;
+                        continue 'attempt;
                     }
                     Err(ReplicaRejection::KeyNotFound) => {
                         let receipt = reads.first().map(|read| read.receipt.clone());

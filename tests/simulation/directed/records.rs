@@ -215,6 +215,24 @@ fn ttl_of_a_deleted_record_does_not_expire_its_successor() {
     });
 }
 
+#[test]
+fn owner_that_missed_an_extension_does_not_remove_the_record() {
+    assert_detects_planted_bug(PlantedBug::ExpiryDecidedWithoutRead, async || {
+        let replication = Replication { factor: 3, read_quorum: 2, write_quorum: 2 };
+        let spec = ClusterSpec { replication, ..SPEC };
+        let fixture = Fixture::start(spec, MergeStrategy::Record).await;
+        fixture.update_all(0, add("old", seconds(10))).await;
+        fixture.cut_off_remote_node();
+        let persisted = fixture.send(0, Level::Quorum, KEY, Operation::Expire(Ttl::Never)).await;
+        assert!(persisted.existed);
+        fixture.sleep(15).await;
+        // The record has expired on this owner, which cannot reach a read quorum to confirm that.
+        let remote = fixture.node(REMOTE);
+        let added = remote.request(Key::from(KEY), add("new", None), options(Level::One)).await;
+        fixture.finish_with(if added.is_ok() { r#"["new","old"]"# } else { r#"["old"]"# }).await
+    });
+}
+
 /// A restore is the simplest way to bring back entries that their writer has reaped.
 #[test]
 fn update_after_reaping_does_not_cover_forgotten_entries() {

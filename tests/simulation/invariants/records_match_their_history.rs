@@ -173,7 +173,28 @@ impl<'a> RecordRead<'a> {
         let Some(Ttl::After(ttl)) = update.op.ttl() else { return false };
         // The latest expiry wins, so only a later update can shorten the item's own TTL.
         let may_apply = item.update.op.ttl().is_none() || may_follow(update, item.update);
-        may_apply && update.period_ms.start + to_ms(ttl) <= self.period_ms.end + self.margin_ms()
+        let end_ms = update.period_ms.start + to_ms(ttl);
+        may_apply
+            && end_ms <= self.period_ms.end + self.margin_ms()
+            && !self.is_ttl_replaced(update, end_ms, item)
+    }
+
+    /// Returns whether the item got another TTL before that of `update` ended at `end_ms`, and both
+    /// the read and every update that may have run after that time must have observed the change.
+    fn is_ttl_replaced(&self, update: &Call, end_ms: u64, item: &Item<'_>) -> bool {
+        let is_in_time = |call: &Call| {
+            matches!(call.result, CrdtResult::Changed(_))
+                && call.period_ms.end + self.margin_ms() < end_ms
+        };
+        self.updates.iter().copied().any(|change| {
+            let is_harmless = |other: &Call| is_in_time(other) || self.must_follow(other, change);
+            change.op.ttl().is_some()
+                && is_in_time(change)
+                && self.must_follow(change, update)
+                && self.must_follow(change, item.update)
+                && change.must_be_observed(self.check.span)
+                && self.updates.iter().copied().all(is_harmless)
+        })
     }
 
     /// Returns whether the item has a TTL that has ended, and no update may have extended it. An
@@ -328,5 +349,17 @@ mod tests {
         assert_allowed(&calls, &[("", true), ("counter:2", false)]);
         calls.push(call(9, RecordOp::Expire(Ttl::Never)));
         assert_allowed(&calls, &[("counter:1 counter:2", true)]);
+    }
+
+    #[test]
+    fn replaced_ttl_explains_a_loss_only_after_a_concurrent_update() {
+        let mut calls = [
+            increment_with_ttl(1, 0, 10),
+            call(3, RecordOp::Expire(Ttl::Never)),
+            call(20, RecordOp::Bare(Change::Increment(1), None)),
+        ];
+        assert_allowed(&calls, &[("counter:0 counter:1", true), ("counter:1", false)]);
+        calls[2].invoked = 2;
+        assert_allowed(&calls, &[("counter:1", true)]);
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn encode_update(update: &RowUpdate) -> Bytes {
     // An absent context is empty. An encoded one never is.
     put_bytes(&mut out, &update.context.as_ref().map(Context::encode).unwrap_or_default());
     put_bytes(&mut out, &update.observed.encode());
+    out.put_u8(u8::from(update.has_skipped_read));
     for expiry in [update.expiry, update.default_expiry] {
         out.put_u8(u8::from(expiry.is_some()));
         out.extend(expiry.into_iter().flat_map(|expiry| expiry.0.to_be_bytes()));
@@ -52,6 +53,11 @@ pub(super) fn decode_update(mut bytes: Bytes) -> Result<RowUpdate, CrdtDecodeErr
     let context = take_bytes(&mut bytes)?;
     let context = if context.is_empty() { None } else { Some(Context::decode(context)?) };
     let observed = Context::decode(take_bytes(&mut bytes)?)?;
+    let has_skipped_read = match bytes.try_get_u8()? {
+        0 => false,
+        1 => true,
+        _ => return Err(CrdtDecodeError::Malformed),
+    };
     let expiry = take_expiry(&mut bytes)?;
     let default_expiry = take_expiry(&mut bytes)?;
     let change = match bytes.try_get_u8()? {
@@ -66,7 +72,7 @@ pub(super) fn decode_update(mut bytes: Bytes) -> Result<RowUpdate, CrdtDecodeErr
         _ => return Err(CrdtDecodeError::Malformed),
     };
     require(bytes.is_empty())?;
-    Ok(RowUpdate { change, context, observed, expiry, default_expiry })
+    Ok(RowUpdate { change, context, observed, has_skipped_read, expiry, default_expiry })
 }
 
 fn take_expiry(bytes: &mut Bytes) -> Result<Option<Expiry>, CrdtDecodeError> {

@@ -59,12 +59,14 @@ impl<'a> RowEditor<'a> {
         self.row.content().any(|entry| entry.dot != self.dot)
     }
 
-    /// Removes the content that has expired at `now_ms`.
-    pub(super) fn remove_expired(&mut self, now_ms: u64) {
+    /// Removes the content that has expired at `now_ms`, and returns whether there was any.
+    pub(super) fn remove_expired(&mut self, now_ms: u64) -> bool {
         let expiry_entries = self.row.expiry_entries();
         let expired = self.row.content().filter(|entry| entry.expiry(&expiry_entries).0 <= now_ms);
-        let expired = expired.cloned().collect();
+        let expired: Vec<Entry> = expired.cloned().collect();
+        let has_expired = !expired.is_empty();
         self.remove_all(expired);
+        has_expired
     }
 
     /// Applies a change, and returns the results of its field operations.

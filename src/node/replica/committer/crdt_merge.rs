@@ -360,6 +360,7 @@ fn to_rejection(error: UpdateError) -> ReplicaRejection {
     match error {
         UpdateError::Corrupt => ReplicaRejection::Corrupt,
         UpdateError::ContextNotReached => ReplicaRejection::ContextNotReached,
+        UpdateError::PriorReadRequired => ReplicaRejection::PriorReadRequired,
         UpdateError::TooManySiblings => ReplicaRejection::TooManySiblings,
         UpdateError::RecordTooLarge => ReplicaRejection::RecordTooLarge,
         UpdateError::Overflow => ReplicaRejection::OutOfRange,
