@@ -238,6 +238,25 @@ fn operations_apply_in_order_and_report_their_results() {
 }
 
 #[test]
+fn repeated_removals_of_a_field_keep_only_unseen_entries() {
+    let seen = create(owner_at(A, 1), add("s", &["seen"]));
+    let row = apply(&seen, owner_at(A, 2), add("s", &["x", "y"]));
+    let update = operations([
+        ("s", FieldAction::Remove),
+        ("s", FieldAction::AddElements(texts(&["a", "x"]))),
+        ("s", FieldAction::AddElements(texts(&["a"]))),
+        ("s", FieldAction::Set("v".into())),
+        ("s", FieldAction::Remove),
+        ("s", FieldAction::AddElements(texts(&["b"]))),
+    ]);
+    let applied = try_apply(&row, owner_at(B, 3), having_read(&seen, update)).expect("valid");
+    let counts: Vec<i64> = applied.results.iter().map(|result| result.count).collect();
+    assert_eq!(counts, [0, 3, 3, 0, 0, 2]);
+    let row = CrdtRow::from_record(&applied.record).expect("the row decodes");
+    assert_eq!(show(&row, 3), r#"s=["b","y"]"#);
+}
+
+#[test]
 fn invalid_operations_are_rejected() {
     let cases = [
         (set("f", "01"), increment("f", 1), TypeMismatch::NotAnInteger),

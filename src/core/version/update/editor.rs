@@ -19,6 +19,9 @@ pub(super) struct RowEditor<'a> {
     context: Option<&'a Context>,
     /// The sizes of the sets that this update has changed, so that each is counted only once.
     set_sizes: BTreeMap<Bytes, usize>,
+    /// The content added to each field since this update last removed that field. Another removal
+    /// can affect nothing else, so each field is scanned only once.
+    added_since_removal: BTreeMap<Bytes, Vec<Entry>>,
 }
 
 impl<'a> RowEditor<'a> {
@@ -38,7 +41,13 @@ impl<'a> RowEditor<'a> {
         let dot = Dot { timestamp, writer };
         row.clock.add(dot);
         row.height = 0;
-        RowEditor { row, dot, context, set_sizes: BTreeMap::new() }
+        RowEditor {
+            row,
+            dot,
+            context,
+            set_sizes: BTreeMap::new(),
+            added_since_removal: BTreeMap::new(),
+        }
     }
 
     pub(super) fn row(&self) -> &CrdtRow {
@@ -154,7 +163,8 @@ impl<'a> RowEditor<'a> {
     }
 
     /// Rejects an operation that would mix bare and named fields. An operation on the bare field
-    /// removes the named fields that it hides.
+    /// removes the named fields that it hides. That scans the row, but clients cannot name the bare
+    /// field, so a request has at most two such operations.
     fn separate_bare_and_named_fields(
         &mut self,
         operation: &FieldOperation,
@@ -178,6 +188,18 @@ impl<'a> RowEditor<'a> {
     }
 
     fn remove_field(&mut self, field: &Bytes) -> Result<(), UpdateError> {
+        if let Some(added) = self.added_since_removal.insert(field.clone(), Vec::new()) {
+            for entry in added {
+                // An added element has replaced all other copies, so its removal shrinks the set.
+                if self.row.entries.remove(&entry)
+                    && matches!(entry.payload, Payload::Element(_))
+                    && let Some(size) = self.set_sizes.get_mut(field)
+                {
+                    *size -= 1;
+                }
+            }
+            return Ok(());
+        }
         self.set_sizes.remove(field);
         let content = self.row.field_entries(field).filter(|entry| entry.is_content());
         let content = content.cloned().collect();
@@ -292,7 +314,13 @@ impl<'a> RowEditor<'a> {
     }
 
     fn add(&mut self, field: &Bytes, payload: Payload) {
-        self.row.entries.insert(Entry { field: field.clone(), payload, dot: self.dot });
+        let entry = Entry { field: field.clone(), payload, dot: self.dot };
+        if entry.is_content()
+            && let Some(added) = self.added_since_removal.get_mut(field)
+        {
+            added.push(entry.clone());
+        }
+        self.row.entries.insert(entry);
     }
 
     fn is_seen(&self, entry: &Entry) -> bool {
