@@ -18,7 +18,8 @@ use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, de
 use crate::version::legacy::{LegacyKind, convert_legacy_record};
 use crate::version::merging::{is_valid_record, merge_incoming, merge_records};
 use crate::version::update::{
-    AppliedUpdate, CrdtChange, OwnerState, RowUpdate, TypeMismatch, UpdateError,
+    AppliedUpdate, CrdtChange, MAX_UNVERIFIED_WRITERS, OwnerState, RowUpdate, TypeMismatch,
+    UpdateError,
 };
 
 const RECORD: MergeStrategy = MergeStrategy::Record;
@@ -184,6 +185,21 @@ fn sibling_limits_reject_only_growth() {
     let huge = RowUpdate::new(CrdtChange::Put(vec![0; MAX_SIBLINGS_BYTES + 1].into()));
     let one = create(siblings_owner_at(A, 1), huge);
     assert_eq!(try_apply(&one, owner, put("v")), Err(UpdateError::TooManySiblings));
+}
+
+#[test]
+fn forged_context_cannot_grow_the_clock_beyond_a_limit() {
+    let forged = (1..=MAX_UNVERIFIED_WRITERS as u64)
+        .fold(CrdtRow::default(), |row, ms| apply(&row, siblings_owner_at(C + ms, ms), delete()));
+    let row = create(siblings_owner_at(A, 1), put("a"));
+    let owner = siblings_owner_at(A, 999);
+    let mut update = having_read(&forged, put("b"));
+    let rejected = try_apply(&row, owner, without_read(update.clone()));
+    assert_eq!(rejected, Err(UpdateError::PriorReadRequired));
+    let known = try_apply(&row.merged_with(&forged), owner, without_read(update.clone()));
+    assert!(known.is_ok(), "a context that adds no writer needs no read");
+    update.set_prior_read(SIBLINGS, row.to_record().as_ref());
+    assert_eq!(apply(&row, owner, update).clock.0.len(), 1);
 }
 
 #[test]

@@ -23,6 +23,10 @@ use crate::version::dvv::{
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 use editor::RowEditor;
 
+/// The number of writers up to which a context may grow the clock of a siblings row without a prior
+/// read. That read restricts the context to real writers, so forged ones cannot fill the row.
+pub(super) const MAX_UNVERIFIED_WRITERS: usize = 256;
+
 /// A client's change to a key in a siblings or record keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrdtChange {
@@ -284,7 +288,11 @@ impl RowUpdate {
         let mut row = editor.into_row();
         if is_siblings && let Some(context) = &self.context {
             // This also replaces the siblings that the client has read from other replicas.
+            let writers_before = row.clock.0.len();
             row.clock.add_all(&context.clock);
+            if row.clock.0.len() > writers_before.max(MAX_UNVERIFIED_WRITERS) {
+                self.require_prior_read()?;
+            }
         }
         if adds_content {
             self.check_limits(owner.merge, size_before, RowSize::of(&row))?;
