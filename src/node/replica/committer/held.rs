@@ -24,7 +24,7 @@ const MAX_HOLD_TIME: Duration = Duration::from_millis(100);
 const MAX_HELD_ROWS: usize = 4096;
 const MAX_HELD_BYTES: usize = 16 << 20;
 
-/// The entries that wait for earlier writes, in arrival order.
+/// The entries that wait for earlier writes.
 #[derive(Default)]
 pub(super) struct HeldEntries {
     entries: Vec<QueueEntry>,
@@ -57,7 +57,7 @@ impl HeldEntries {
             for queued in self.entries.iter_mut().filter_map(QueueEntry::as_row_mut) {
                 queued.status = RowStatus::Accepted;
             }
-            batch.splice(..0, self.entries.drain(..));
+            batch.splice(..0, in_causal_order(std::mem::take(&mut self.entries)));
             self.retry_at = None;
         }
     }
@@ -94,6 +94,23 @@ impl HeldEntries {
     }
 }
 
+/// Sorts deltas by their timestamps, so that one commit can apply a whole chain of them. Updates
+/// come last, and the rows of an atomic batch stay together.
+fn in_causal_order(entries: Vec<QueueEntry>) -> impl Iterator<Item = QueueEntry> {
+    let mut writes: Vec<Vec<QueueEntry>> = Vec::new();
+    let mut write = Vec::new();
+    for entry in entries {
+        let is_last_row = !entry.has_next_row();
+        write.push(entry);
+        if is_last_row {
+            writes.push(std::mem::take(&mut write));
+        }
+    }
+    let position = |queued: &QueuedRow| (queued.update.is_some(), queued.row.record.version);
+    writes.sort_by_key(|write| rows(write).next().map(position));
+    writes.into_iter().flatten()
+}
+
 fn rows(entries: &[QueueEntry]) -> impl Iterator<Item = &QueuedRow> {
     entries.iter().filter_map(QueueEntry::as_row)
 }
@@ -118,17 +135,29 @@ fn is_barrier(entry: &QueueEntry) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use coterie_core::types::{KeyspaceId, PartitionId, Record, Row, Version};
+    use coterie_core::types::{KeyspaceId, PartitionId, Record, Row, Timestamp, Version};
 
     use super::*;
     use crate::context::env::SystemEnv;
     use crate::replica::committer::queue::ReplyTo;
 
-    fn entry_with_gap() -> QueueEntry {
-        let record = Record::new(Version::NONE, None);
+    fn entry_with_gap(timestamp: u64) -> QueueEntry {
+        let version = Version { timestamp: Timestamp(timestamp), ..Version::NONE };
+        let record = Record::new(version, None);
         let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from("k"), record };
         let status = RowStatus::Rejected(ReplicaRejection::ContextNotReached);
         QueueEntry::Row(QueuedRow { status, ..QueuedRow::for_test(PartitionId(0), row, None) })
+    }
+
+    #[test]
+    fn deltas_are_retried_in_timestamp_order() {
+        let env = SystemEnv::new();
+        let mut held = HeldEntries::default();
+        let mut batch = Vec::from([3, 1, 2].map(entry_with_gap));
+        held.hold(&mut batch, &env);
+        held.release(&mut batch, &env, true);
+        let timestamps = rows(&batch).map(|queued| queued.row.record.version.timestamp.0);
+        assert_eq!(timestamps.collect::<Vec<_>>(), [1, 2, 3]);
     }
 
     #[test]
@@ -136,7 +165,7 @@ mod tests {
         let env = SystemEnv::new();
         let barrier = || QueueEntry::Groups(Arc::default(), ReplyTo::Discard);
         let mut held = HeldEntries::default();
-        let mut batch = vec![entry_with_gap()];
+        let mut batch = vec![entry_with_gap(1)];
         held.hold(&mut batch, &env);
         assert!(batch.is_empty());
 
@@ -144,7 +173,7 @@ mod tests {
         held.release(&mut batch, &env, false);
         assert!(held.is_empty() && batch[0].as_row().is_some_and(QueuedRow::is_accepted));
 
-        let mut batch = vec![entry_with_gap(), barrier()];
+        let mut batch = vec![entry_with_gap(1), barrier()];
         held.hold(&mut batch, &env);
         assert!(held.is_empty());
     }
