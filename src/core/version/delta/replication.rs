@@ -51,6 +51,12 @@ pub fn is_delta(merge: MergeStrategy, record: &Record) -> bool {
     merge == MergeStrategy::Record && first_byte() == Some(DELTA_MARKER)
 }
 
+/// Returns whether `incoming` is a delta whose update the row `stored` lacks.
+pub fn is_new_delta(merge: MergeStrategy, stored: Option<&Record>, incoming: &Record) -> bool {
+    let clock = || stored.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
+    is_delta(merge, incoming) && decode(incoming).is_some_and(|delta| !clock().covers(delta.dot))
+}
+
 /// Returns whether `record` is a well-formed row or delta.
 pub fn is_valid_row_or_delta(merge: MergeStrategy, record: &Record) -> bool {
     match is_delta(merge, record) {
@@ -145,6 +151,9 @@ mod tests {
         assert_eq!(merge(Some(&first)), Err(DeltaError::Gap));
         assert_eq!(merge(Some(&second)), Ok(third.clone()));
         assert_eq!(merge(Some(&third)), Ok(third.clone()));
+        assert!(is_new_delta(MERGE, Some(&second), &delta));
+        assert!(!is_new_delta(MERGE, Some(&third), &delta));
+        assert!(!is_new_delta(MERGE, Some(&second), &third));
         assert!(merge_delta(Some(&second), &delta, OWNER).unwrap().has_lost_writes);
 
         let disguised = Record { version: second.version, ..delta.clone() };

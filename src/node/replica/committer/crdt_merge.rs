@@ -24,7 +24,9 @@ use coterie_core::plant;
 use coterie_core::types::{
     Incarnation, Key, KeyspacePartition, MergeStrategy, Record, Timestamp, Version,
 };
-use coterie_core::version::delta::replication::{DeltaError, delta_record, is_delta, merge_delta};
+use coterie_core::version::delta::replication::{
+    DeltaError, delta_record, is_delta, is_new_delta, merge_delta,
+};
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::merging::merge_incoming;
 use coterie_core::version::update::{CrdtChange, OwnerState, TypeMismatch, UpdateError};
@@ -38,10 +40,10 @@ use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
 };
 
-/// The limit on the total size of the large rows that client updates rewrite in one commit.
+/// The limit on the total size of the large rows that updates and deltas rewrite in one commit.
 ///
-/// The commit queue counts only the size of an update, but each update copies its whole row, and
-/// all other writes wait for the commit.
+/// The commit queue counts only the size of an update or a delta, but each copies its whole row,
+/// and all other writes wait for the commit.
 const MAX_REWRITTEN_BYTES: usize = 16 << 20;
 
 /// Updates of rows up to this size are exempt from [`MAX_REWRITTEN_BYTES`].
@@ -102,7 +104,7 @@ struct BatchMerger<'s> {
     rows: BTreeMap<(KeyspacePartition, Key), LatestRow<'s>>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
-    /// The total size of the large rows that client updates have rewritten.
+    /// The total size of the large rows that updates and deltas have rewritten.
     rewritten_bytes: usize,
     /// Set when the storage engine failed.
     engine_error: Option<StoreError>,
@@ -196,9 +198,21 @@ impl<'s> BatchMerger<'s> {
             latest = stored_at.max(seen_at).max(latest);
             stored_records.push(stored);
         }
-        let rewrites_large_rows = is_update && stored_bytes > MAX_SMALL_ROW_BYTES;
+        let has_new_delta = || {
+            rows.iter().zip(&stored_records).any(|(queued, stored)| {
+                let row = &queued.row;
+                is_new_delta(row.keyspace.merge_strategy(), stored.as_ref(), &row.record)
+            })
+        };
+        let rewrites_large_rows =
+            stored_bytes > MAX_SMALL_ROW_BYTES && (is_update || has_new_delta());
         if rewrites_large_rows && self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
-            return Err(ReplicaRejection::Overloaded);
+            // Losing a delta would leave a gap. Like one that has a gap, it waits for a later
+            // commit, and is replaced by the full row if that takes too long.
+            return Err(match is_update {
+                true => ReplicaRejection::Overloaded,
+                false => ReplicaRejection::ContextNotReached,
+            });
         }
         let dot = is_update.then(|| self.dot_generator.next_dot(latest));
         let mut records = Vec::new();

@@ -172,6 +172,31 @@ fn one_commit_rewrites_a_limited_amount_of_large_rows() {
 }
 
 #[test]
+fn deltas_beyond_the_rewrite_limit_wait_for_a_later_commit() {
+    let mut owner = CrdtTestReplica::for_records();
+    let mut update = |field: &'static str, action: FieldAction| {
+        let change = CrdtChange::Fields(vec![FieldOperation { field: field.into(), action }]);
+        owner.commit_one(update_input(RowUpdate::new(change))).expect("taken")
+    };
+    let mut row = update("large", FieldAction::Set(Bytes::from(vec![b'x'; 60 << 10])));
+    let mut replica = CrdtTestReplica::for_records();
+    replica.commit_one(CommitInput::Row(row.clone())).expect("taken");
+    let mut deltas = Vec::new();
+    for _ in 0..300 {
+        let next = update("count", FieldAction::Increment(1));
+        let after = CrdtRow::from_record(&next).expect("a row");
+        deltas.push(delta_record(MergeStrategy::Record, Some(&row), &after, &next).expect("large"));
+        row = next;
+    }
+    let inputs = || deltas.iter().cloned().map(CommitInput::Row).collect::<Vec<_>>();
+    let (_, results) = replica.commit(inputs());
+    assert!(results[0].is_ok());
+    assert_eq!(results[299], Err(ReplicaRejection::ContextNotReached));
+    // Duplicates do not count toward the limit.
+    assert_eq!(replica.commit(inputs()).1[299], Ok(row));
+}
+
+#[test]
 fn delete_removes_only_the_values_in_its_context() {
     let mut replica = CrdtTestReplica::new();
     let first = replica.commit_one(put_input("a", None)).expect("taken");
