@@ -85,6 +85,7 @@ fn kv_calls() -> Vec<AccessCase> {
     };
     let put = |key| write(key, v1::batch_write::Action::Put("v".to_owned()));
     let increment = write("user:{t}n", v1::batch_write::Action::Increment(1));
+    let delete = |key| write(key, v1::batch_write::Action::Delete(true));
     let with_context = v1::BatchWrite { context: version.clone(), ..put("user:{t}2") };
     kv_calls! {
         "Put" WRITE QUORUM PutRequest { key: key(), data: data() }
@@ -103,6 +104,10 @@ fn kv_calls() -> Vec<AccessCase> {
         "WriteBatch" WRITE_ALL QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), put("users{t}")] }
         "WriteBatch" READ_AND_WRITE QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), with_context] }
         "WriteBatch" READ_AND_WRITE STRONG WriteBatchRequest { writes: vec![put("user:{t}1"), increment] }
+        "WriteBatch" WRITE QUORUM WriteBatchRequest { writes: vec![delete("user:{t}1")] }
+        "WriteBatch" WRITE STRONG WriteBatchRequest { writes: vec![put("user:{t}1")] }
+        "WriteBatch" READ_AND_WRITE STRONG WriteBatchRequest { writes: vec![delete("user:{t}1")] }
+        "WriteBatch" READ_AND_WRITE SIBLINGS WriteBatchRequest { writes: vec![put("user:{t}1")] }
         "List" READ QUORUM ListRequest { prefix: prefix() }
         "List" READ_ALL QUORUM ListRequest { prefix: "user".to_owned() }
         "List" READ QUORUM ListRequest { start: "user:1".to_owned(), end: "user;".to_owned() }

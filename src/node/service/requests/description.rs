@@ -94,13 +94,19 @@ impl Scope<'_> {
         let (reads, writes) = request.required_read_write_access();
         let reveals_data = match keyspace {
             // In a CRDT keyspace, the response to a write contains the merged state, unless the
-            // write only changes the TTL or is a batch.
+            // write only changes the TTL. The version of a batch is a digest of such state.
             Some(ResolvedKeyspace::Quorum(keyspace)) => {
                 keyspace.merge_strategy().is_crdt()
-                    && !matches!(request.operation, Operation::Expire(_) | Operation::WriteBatch(_))
+                    && !matches!(request.operation, Operation::Expire(_))
             }
-            // The response to a delete reveals whether the key existed.
-            Some(ResolvedKeyspace::Strong(_)) => matches!(request.operation, Operation::Delete),
+            // The response to a delete reveals whether the key existed. So does that to a batch of
+            // deletes, which has a version only if it has changed a key.
+            Some(ResolvedKeyspace::Strong(_)) => match &request.operation {
+                Operation::WriteBatch(batch) => {
+                    batch.iter().any(|write| matches!(write.operation, Operation::Delete))
+                }
+                operation => matches!(operation, Operation::Delete),
+            },
             None => true,
         };
         DataAccess { reads: reads || reveals_data, writes }
