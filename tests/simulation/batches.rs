@@ -54,6 +54,8 @@ pub(crate) struct BatchWorkload {
     rng: SimRng,
     /// The values of the batches that reported no effect.
     failed: Mutex<BTreeSet<Bytes>>,
+    /// The tags for which a majority of the owners has acknowledged a batch.
+    written: Mutex<BTreeSet<usize>>,
 }
 
 impl BatchWorkload {
@@ -78,7 +80,7 @@ impl BatchWorkload {
         }
         let merge = rng.pick(&[MergeStrategy::Lww, MergeStrategy::Record]);
         create_keyspace_with_merge_strategy(cluster, KEYSPACE, merge, timeout).await;
-        Some(BatchWorkload { rng, failed: Mutex::default() })
+        Some(BatchWorkload { rng, failed: Mutex::default(), written: Mutex::default() })
     }
 
     pub(crate) async fn run(&self, cluster: &Cluster) {
@@ -91,15 +93,22 @@ impl BatchWorkload {
             cluster.scheduler.sleep(Duration::from_millis(rng.between(0, 800))).await;
             let value = Bytes::from(format!("batch {client}.{number}"));
             let put = |key| (key, Operation::Put { value: value.clone(), ttl: None });
-            let writes = keys_of(rng.random_index(TAGS)).into_iter().map(put).collect();
+            let tag = rng.random_index(TAGS);
+            let writes = keys_of(tag).into_iter().map(put).collect();
             let level = rng.pick(&[Level::One, Level::Quorum, Level::LocalQuorum, Level::All]);
-            let options = RequestOptions { sloppy: Some(rng.chance(300)), ..options(level) };
+            let sloppy = rng.chance(300);
+            let needs_majority = !sloppy && matches!(level, Level::Quorum | Level::All);
+            let options = RequestOptions { sloppy: Some(sloppy), ..options(level) };
             let machine = rng.random_index(cluster.spec.machines);
             let send = async |node: &Node| write_batch(node, writes, options).await;
-            if let Some(Err(error)) = cluster.call(machine, send).await
-                && error.outcome() != Outcome::Unknown
-            {
-                self.failed.lock().insert(value);
+            match cluster.call(machine, send).await {
+                Some(Ok(())) if needs_majority => {
+                    self.written.lock().insert(tag);
+                }
+                Some(Err(error)) if error.outcome() != Outcome::Unknown => {
+                    self.failed.lock().insert(value);
+                }
+                _ => {}
             }
         }
     }
@@ -119,7 +128,9 @@ impl BatchWorkload {
                 }
                 cluster.scheduler.sleep(Duration::from_millis(500)).await;
             }
-            violations.extend(batches_are_atomic::check(tag, &values, &self.failed.lock()));
+            let is_written = self.written.lock().contains(&tag);
+            let failed = self.failed.lock();
+            violations.extend(batches_are_atomic::check(tag, &values, &failed, is_written));
         }
         violations
     }

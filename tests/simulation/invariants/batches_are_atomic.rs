@@ -1,5 +1,5 @@
 //! After healing, all writes of a batch have taken effect or none has, and a batch that failed has
-//! had no effect.
+//! had no effect. The keys of a batch that a majority acknowledged have a value.
 //!
 //! Each batch writes its own value to all keys of one tag, so those keys must end with equal values.
 //! A run that loses a disk has no batches, because that disk may hold the only complete copy of one.
@@ -13,16 +13,19 @@ use crate::invariants::Violation;
 pub(crate) const NAME: &str = "batches_are_atomic";
 
 /// Checks the final `values` of the keys of one tag. `failed` has the values of the batches that
-/// reported no effect.
+/// reported no effect. `is_written` is whether a majority has acknowledged a batch for the tag.
 pub(crate) fn check(
     tag: usize,
     values: &[Option<Bytes>],
     failed: &BTreeSet<Bytes>,
+    is_written: bool,
 ) -> Option<Violation> {
     let problem = if !are_equal(values) {
         "have the values of different batches"
     } else if values.iter().flatten().any(|value| failed.contains(value)) {
         "have the value of a failed batch"
+    } else if is_written && values.contains(&None) {
+        "have lost an acknowledged batch"
     } else {
         return None;
     };
@@ -35,10 +38,12 @@ pub(crate) fn are_equal(values: &[Option<Bytes>]) -> bool {
 }
 
 #[test]
-fn partial_and_failed_batches_are_violations() {
+fn partial_failed_and_lost_batches_are_violations() {
     let value = |text: &'static str| Some(Bytes::from(text));
     let failed = BTreeSet::from([Bytes::from("failed")]);
-    assert_eq!(check(0, &[value("a"), value("a")], &failed), None);
-    assert!(check(0, &[value("a"), None], &failed).is_some());
-    assert!(check(0, &[value("failed"), value("failed")], &failed).is_some());
+    assert_eq!(check(0, &[value("a"), value("a")], &failed, true), None);
+    assert_eq!(check(0, &[None, None], &failed, false), None);
+    assert!(check(0, &[value("a"), None], &failed, false).is_some());
+    assert!(check(0, &[value("failed"), value("failed")], &failed, false).is_some());
+    assert!(check(0, &[None, None], &failed, true).is_some());
 }
