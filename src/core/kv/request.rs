@@ -196,20 +196,21 @@ impl Request {
     /// write permission.
     ///
     /// A write also needs read permission if its result reveals stored state. This applies to
-    /// conditional writes, increments, updates of sets and fields, and transactions. It also
-    /// applies to a write with a causal context, because the receipt of such a write lists the
-    /// versions that the writer had not seen.
+    /// conditional writes, increments, updates of sets and fields, changes of a TTL, and
+    /// transactions. It also applies to a write with a causal context, because the receipt of such
+    /// a write lists the versions that the writer had not seen.
     pub fn required_read_write_access(&self) -> (bool, bool) {
         let is_conditional =
             matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
         match &self.operation {
             Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => (true, false),
-            Operation::Put { .. } | Operation::Delete | Operation::Expire(_) => {
+            Operation::Put { .. } | Operation::Delete => {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
             Operation::Increment { .. }
             | Operation::UpdateSet { .. }
-            | Operation::Update { .. } => (true, true),
+            | Operation::Update { .. }
+            | Operation::Expire(_) => (true, true),
             Operation::Transact(_) => (true, !self.operation.is_read_only()),
             Operation::WriteBatch(writes) => {
                 let reveals_state = |write: &BatchWrite| {

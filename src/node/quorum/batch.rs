@@ -99,7 +99,7 @@ impl Coordinator {
         }
         let (updated, epoch) = match self.apply_on_any_owner(key_request, &updates).await? {
             Applied::Rows(updated, epoch) => (updated, epoch),
-            Applied::KeyNotFound(receipt) => return Ok(receipt),
+            Applied::KeyNotFound(receipt) => return Ok(*receipt),
         };
         let mut rows = Vec::new();
         for ((key, _), updated) in updates.into_iter().zip(updated) {

@@ -63,7 +63,7 @@ pub(super) enum Applied {
     Rows(Vec<UpdatedRow>, Epoch),
     /// The update changes the TTL of a missing key, so nothing was written. The receipt is that of
     /// the prior read.
-    KeyNotFound(Receipt),
+    KeyNotFound(Box<Receipt>),
 }
 
 impl Coordinator {
@@ -79,7 +79,7 @@ impl Coordinator {
             let (updated, epoch) = match self.apply_on_any_owner(key_request, &updates).await? {
                 Applied::Rows(mut updated, epoch) => (updated.remove(0), epoch),
                 Applied::KeyNotFound(receipt) => {
-                    return Ok(Reply { receipt, ..Reply::default() });
+                    return Ok(Reply { receipt: *receipt, ..Reply::default() });
                 }
             };
             let receipt = self.replicate_update(key_request, &updated, epoch).await?;
@@ -130,7 +130,7 @@ impl Coordinator {
         // The expiry of an empty row only marks it for reaping.
         receipt.expires_at = record.expires_at.filter(|_| !is_empty);
         let returns_context = match (operation, keyspace.merge_strategy()) {
-            // The caller may lack the permission to read, and a context reveals counters.
+            // The client has read nothing, so it must not get a context that replaces the content.
             (Operation::Expire(_), _) => false,
             (_, MergeStrategy::Siblings) => {
                 let siblings = CrdtRow::from_record(&record).map_or(0, |row| row.values().len());
@@ -225,7 +225,7 @@ impl Coordinator {
             if updates[0].1.change == CrdtChange::Expire
                 && let Some(PriorRead { clock: None, receipt, .. }) = reads.first()
             {
-                return Ok(Applied::KeyNotFound(receipt.clone()));
+                return Ok(Applied::KeyNotFound(Box::new(receipt.clone())));
             }
             let topology = self.ownership.topology.load();
             let plan = self.plan_write(&topology, key_request)?;
@@ -278,7 +278,7 @@ impl Coordinator {
                     }
                     Err(ReplicaRejection::KeyNotFound) => {
                         let receipt = reads.first().map(|read| read.receipt.clone());
-                        return Ok(Applied::KeyNotFound(receipt.unwrap_or_default()));
+                        return Ok(Applied::KeyNotFound(Box::new(receipt.unwrap_or_default())));
                     }
                     Err(rejection) => match error_for_rejection(rejection) {
                         Some(error) => return Err(error),

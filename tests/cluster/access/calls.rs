@@ -125,8 +125,8 @@ fn kv_calls() -> Vec<AccessCase> {
         "UpdateSet" READ_AND_WRITE QUORUM UpdateSetRequest { key: key(), add: vec![key()] }
         "Get" READ QUORUM GetRequest { key: key(), fields: vec![key()] }
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
-        "Expire" WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
-        "Expire" WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
+        "Expire" READ_AND_WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
+        "Expire" READ_AND_WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
         "Append" READ_AND_WRITE STRONG AppendRequest { key: key(), data: data() }
         "CompareAndSet" READ_AND_WRITE STRONG CompareAndSetRequest { key: key(), expect: absent() }
         "GetAndSet" READ_AND_WRITE STRONG GetAndSetRequest { key: key(), data: data() }
@@ -217,7 +217,7 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}/{*key}", "PUT", "/v1/visits/user:1", VALUE, WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=increment", "", READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=update", UPDATE, READ_AND_WRITE),
-    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=expire&ttl=none", "", WRITE),
+    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=expire&ttl=none", "", READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/orders/user:1?op=append", VALUE, READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/orders/user:1?watch=true", "", READ),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/nowhere/user:1", "", USERS),

@@ -180,6 +180,9 @@ impl Watcher {
                 WatchUpdate::Snapshot(_) | WatchUpdate::SnapshotComplete => {
                     panic!("the watch did not request a snapshot")
                 }
+                WatchUpdate::Rows(_) | WatchUpdate::QuorumProgress(_) => {
+                    panic!("the watched keyspace is strong")
+                }
                 WatchUpdate::Ended(error) => {
                     return self.log_watch_event(machine, format_args!("ended: {error}"));
                 }

@@ -78,7 +78,7 @@ impl CrdtTestReplica {
             };
             let row = Row { keyspace: self.keyspace, key: Key::from("k"), record };
             let queued = QueuedRow::for_test(PARTITION, row, None);
-            batch.push(QueueEntry::Row(QueuedRow { update: update.map(Box::new), ..queued }));
+            batch.push(QueueEntry::Row(QueuedRow { update, ..queued }));
         }
         assert!(merge_batch(&self.store, &self.dot_generator, &mut batch).is_none());
         self.commits += 1;
@@ -116,13 +116,13 @@ impl CrdtTestReplica {
 }
 
 enum CommitInput {
-    Update(ClientCrdtUpdate),
+    Update(Box<ClientCrdtUpdate>),
     Row(Record),
     Drop,
 }
 
 fn update_input(update: RowUpdate) -> CommitInput {
-    CommitInput::Update(ClientCrdtUpdate::new(update, Timestamp(0), Timestamp(0)))
+    CommitInput::Update(Box::new(ClientCrdtUpdate::new(update, Timestamp(0), Timestamp(0))))
 }
 
 fn put_input(value: impl Into<Bytes>, context: Option<Context>) -> CommitInput {
@@ -256,7 +256,8 @@ fn ttl_change_writes_nothing_if_the_key_is_missing_or_expired_at_the_fence() {
     let increment = RowUpdate { expiry: Some(Expiry(expiry_ms)), ..increment };
     replica.commit_one(update_input(increment)).expect("taken");
     let fence = Timestamp::from_wall_ms(expiry_ms);
-    let fenced = CommitInput::Update(ClientCrdtUpdate::new(persist(), fence, Timestamp(0)));
+    let fenced =
+        CommitInput::Update(Box::new(ClientCrdtUpdate::new(persist(), fence, Timestamp(0))));
     assert_eq!(replica.commit(vec![fenced]), not_found);
     let persisted = replica.commit_one(update_input(persist())).expect("taken");
     assert_eq!(persisted.expires_at, None);
