@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::codec::Reader;
 use coterie_core::kv::{Receipt, Reply};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
@@ -19,7 +20,7 @@ use coterie_core::quorum::feed::{
 };
 use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
 use coterie_core::types::{
-    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, Record,
+    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, Record, Timestamp,
 };
 use coterie_storage::store::{Store, StoreError};
 use tokio::sync::Semaphore;
@@ -371,14 +372,41 @@ impl PageRead {
         let partition = self.topology.ring.partition_of(key);
         let floor = self.topology.reap_floor(partition);
         let Some(record) = store.read((self.request.target.keyspace, partition), key)? else {
-            // Any other missing row was dropped with its partition, or has a later entry.
+            let mark = self.request.marks.get(&partition).copied().unwrap_or_default();
             let reaped =
                 ChangedRow { key: key.clone(), version: logged.row_version(), record: None };
-            return Ok(floor.can_purge_record(logged).then_some(reaped));
+            return Ok(is_undelivered_delete(logged, floor, mark).then_some(reaped));
         };
         // A former owner may have missed a delete up to the floor.
         let is_current =
             self.holdings.contains_key(&partition) || record.latest_timestamp() > floor.at;
         Ok(is_current.then(|| ChangedRow::stored(key.clone(), record)))
+    }
+}
+
+/// Returns whether the entry of a missing row must be delivered as a delete.
+///
+/// A row that `floor` cannot purge was dropped with its partition, or has a later entry. A row that
+/// `mark` can purge has been delivered or superseded. A restore may since have brought its key back
+/// with a lower version, which the delete would hide from the consumer permanently.
+fn is_undelivered_delete(logged: &Record, floor: ReapFloor, mark: Timestamp) -> bool {
+    let floor_at_mark = ReapFloor { at: mark, ..floor };
+    floor.can_purge_record(logged) && !floor_at_mark.can_purge_record(logged)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::Version;
+
+    use super::*;
+
+    #[test]
+    fn reaped_delete_is_delivered_only_between_the_mark_and_the_floor() {
+        let floor = ReapFloor { at: Timestamp(20), ..ReapFloor::default() };
+        let is_delivered = |timestamp| {
+            let version = Version { timestamp: Timestamp(timestamp), ..Version::NONE };
+            is_undelivered_delete(&Record::new(version, None), floor, Timestamp(10))
+        };
+        assert_eq!([10, 11, 20, 21].map(is_delivered), [false, true, true, false]);
     }
 }
