@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
@@ -48,6 +48,7 @@ use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use crate::config::live::Live;
 use crate::context::slots::{Slot, Slots};
+use crate::dispatcher::ClusterComponents;
 use crate::raft::client::{GroupClient, GroupRoute};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -362,6 +363,9 @@ impl WatchService {
                 }
                 None => Some(FeedTracker::new(&partitions)),
             };
+            if request.from.is_some() && (tracker.is_none() || keyspace.feed.retention.is_none()) {
+                confirm_feed_is_current(attached, keyspace, origin.history).await?;
+            }
             let feeds = Arc::clone(&attached.feeds);
             let options = options.clone();
             let setup = QuorumWatchSetup { context, feeds, origin, stream, options, closing };
@@ -399,6 +403,28 @@ impl WatchService {
         let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
         Ok(Watch { source, is_finished: false, local, _permit: permit })
     }
+}
+
+/// Checks with the system group that a token which does not fit the local `keyspace` and `history`
+/// is really lost. The node that issued it may have known a later restore or later feed settings.
+async fn confirm_feed_is_current(
+    attached: &ClusterComponents,
+    keyspace: &Keyspace,
+    history: WatchOrigin,
+) -> Result<(), RequestError> {
+    let committed = attached.groups.system.read_committed_state().await;
+    let is_current = committed.is_some_and(|state| {
+        state.keyspace(keyspace.id).is_some_and(|latest| latest.feed == keyspace.feed)
+            && current_origin(&state, keyspace.id) == history
+    });
+    if is_current {
+        return Ok(());
+    }
+    Err(RequestError::not_serving(format!(
+        "the watch cannot resume because this node may have outdated settings for keyspace {:?}; \
+         retry, or use another node",
+        keyspace.name
+    )))
 }
 
 fn no_feed_error(keyspace: &str) -> RequestError {

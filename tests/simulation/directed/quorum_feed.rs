@@ -24,7 +24,7 @@ use crate::cluster::{Cluster, ClusterSpec, RepairMode};
 use crate::disk::UnsyncedDataSurvival;
 use crate::feeds::consumer::Consumer;
 use crate::feeds::replicas::agreed_row;
-use crate::feeds::{UNTRIMMED, enable_feed};
+use crate::feeds::{UNTRIMMED, alter_feed, enable_feed};
 use crate::invariants::feed_consumers_converge::{FeedFacts, find_differences};
 use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::planted::InfrastructureBug;
@@ -299,6 +299,28 @@ fn cut_off_region_follows_its_own_changes_and_gets_the_others_later() {
         fixture.cluster.set_region_cut_off("us", false);
         fixture.wait_for("the heal", || fixture.cluster.is_settled()).await;
         assert_eq!(fixture.finish(US).await, Outcome::CaughtUp);
+    });
+}
+
+#[test]
+fn token_is_not_lost_on_a_node_that_missed_the_enabling_of_the_feed() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(SPEC).await;
+        let consumer = Consumer::new(&cluster, DEFAULT_KEYSPACE_NAME);
+        let fixture = Fixture { cluster, consumer, expected: RefCell::default() };
+        let cluster = &fixture.cluster;
+        let side = BTreeSet::from([2]);
+        cluster.network.set_partitioned(&side, true);
+        cluster.scheduler.sleep(DETECTION_TIME).await;
+        alter_feed(cluster, DEFAULT_KEYSPACE_NAME, UNTRIMMED).await;
+        cluster.scheduler.sleep(DETECTION_TIME).await;
+        fixture.assert_catches_up(0).await;
+        fixture.write(0, "a", Some("new"), Level::One).await;
+        assert_eq!(fixture.catch_up(2).await, Outcome::Missed);
+        cluster.network.set_partitioned(&side, false);
+        fixture.wait_for("the heal", || cluster.is_settled()).await;
+        cluster.scheduler.sleep(DETECTION_TIME).await;
+        assert_eq!(fixture.finish(2).await, Outcome::CaughtUp);
     });
 }
 

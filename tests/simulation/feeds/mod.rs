@@ -42,6 +42,18 @@ const MAX_CHECKPOINTS: usize = 16;
 /// Enables the change feed of a quorum keyspace in a cluster without faults, and waits until all
 /// nodes know that.
 pub(crate) async fn enable_feed(cluster: &Cluster, name: &str, feed: FeedOptions) {
+    let nodes = cluster.running_nodes();
+    alter_feed(cluster, name, feed).await;
+    let has_feed = |node: &Arc<Node>| {
+        let state = node.cluster().system_state();
+        state.and_then(|state| state.keyspace_named(name)?.feed.retention).is_some()
+    };
+    let is_known = wait_until(cluster, HEAL_TIMEOUT, || nodes.iter().all(has_feed)).await;
+    assert!(is_known, "the change feed of {name} did not reach all nodes");
+}
+
+/// Changes the settings of a change feed through the first running node.
+pub(crate) async fn alter_feed(cluster: &Cluster, name: &str, feed: FeedOptions) {
     let alter = SystemCommand::AlterKeyspace {
         name: name.to_owned(),
         replication: ReplicationOptions::default(),
@@ -52,13 +64,7 @@ pub(crate) async fn enable_feed(cluster: &Cluster, name: &str, feed: FeedOptions
     };
     let nodes = cluster.running_nodes();
     let altered = nodes[0].cluster().propose(alter.forced_if(true)).await;
-    assert!(altered.is_ok(), "cannot enable the change feed of {name}: {altered:?}");
-    let has_feed = |node: &Arc<Node>| {
-        let state = node.cluster().system_state();
-        state.and_then(|state| state.keyspace_named(name)?.feed.retention).is_some()
-    };
-    let is_known = wait_until(cluster, HEAL_TIMEOUT, || nodes.iter().all(has_feed)).await;
-    assert!(is_known, "the change feed of {name} did not reach all nodes");
+    assert!(altered.is_ok(), "cannot alter the change feed of {name}: {altered:?}");
 }
 
 /// The consumers of a run. They stop when this is dropped.
