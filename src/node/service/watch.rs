@@ -38,12 +38,13 @@ use coterie_core::shard::watch::{
     KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
 };
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
+use coterie_net::budget::ByteReservation;
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
 pub use self::quorum::{QuorumEvent, QuorumProgress};
-use self::quorum::{QuorumWatch, QuorumWatchSetup};
+use self::quorum::{QuorumWatch, QuorumWatchSetup, WatchMemory};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use crate::config::live::Live;
@@ -224,6 +225,7 @@ pub struct Watch {
     is_finished: bool,
     local: Arc<LocalNode>,
     _permit: Slot,
+    _memory: Option<ByteReservation>,
 }
 
 /// Where a watch gets its updates.
@@ -264,6 +266,7 @@ pub struct WatchService {
     access: Arc<AccessService>,
     requests: Arc<RequestService>,
     registry: WatchRegistry,
+    quorum_memory: WatchMemory,
 }
 
 impl WatchService {
@@ -277,6 +280,7 @@ impl WatchService {
             access: Arc::clone(access),
             requests: Arc::clone(requests),
             registry: WatchRegistry::new(shared.local.live.max_watches.clone()),
+            quorum_memory: WatchMemory::new(shared.config.limits.effective_max_pending_bytes()),
         }
     }
 
@@ -291,7 +295,8 @@ impl WatchService {
     /// write that starts after this call returns.
     ///
     /// # Errors
-    /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
+    /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached,
+    /// or if the watches in quorum keyspaces have used up their memory.
     /// [`RequestError::Invalid`] for a bad `from` or `key`, or a quorum keyspace without a change
     /// feed. Without a token, also any error of a linearizable read or, in a quorum keyspace,
     /// [`RequestError::NotServing`] if a partition has no reachable replica.
@@ -348,6 +353,10 @@ impl WatchService {
         let permit = permit.map_err(|error| {
             error.into_error("--max-watches", self.access.caller_name(options.caller.as_deref()))
         })?;
+        let memory = match keyspace.mode {
+            Mode::Quorum => self.quorum_memory.reserve(admitted.user)?,
+            Mode::Strong => None,
+        };
         let context = Arc::new(context);
         let stream = admitted.to_stream(keyspace);
         let closing = self.registry.subscribe_closing();
@@ -401,7 +410,7 @@ impl WatchService {
             })
         };
         let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
-        Ok(Watch { source, is_finished: false, local, _permit: permit })
+        Ok(Watch { source, is_finished: false, local, _permit: permit, _memory: memory })
     }
 }
 

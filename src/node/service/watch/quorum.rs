@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::kv::{Reply, RequestError, RequestOptions};
+use coterie_core::load::shares::UserId;
 use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker};
 use coterie_core::quorum::feed::{ChangedRow, FeedQuery, FeedRequest};
 use coterie_core::shard::watch::WATCH_WAIT;
 use coterie_core::types::{Key, Moment, NodeId, PartitionId, Record, RowVersion, Timestamp};
+use coterie_net::budget::{ByteBudget, ByteReservation};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
@@ -22,12 +24,20 @@ use super::{
     WatchUpdate,
 };
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
+use crate::replica::value_budget::ValueBudget;
 use crate::service::cluster::DRAINED_REASON;
 use crate::service::requests::AdmittedStream;
 use crate::topology::{Topology, WriteRings};
 
 /// Target for the total size of the pages that one watch buffers. It is divided among the nodes.
 const TOTAL_PAGE_BYTES: usize = 1 << 20;
+
+/// The memory that a watch reserves, for its pages and its recently delivered versions.
+const WATCH_MEMORY_BYTES: usize = 2 << 20;
+
+/// The memory for all watches, as a multiple of `--max-pending-bytes`. Most watches use much less
+/// than they reserve.
+const MEMORY_FACTOR: usize = 2;
 
 /// How long a snapshot waits for a page before it continues without that node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +70,27 @@ pub struct QuorumProgress {
     pub mark: Timestamp,
     /// The number of watched partitions that no reachable owner is known to cover.
     pub stalled_partitions: u32,
+}
+
+/// The memory budget of a node's watches in quorum keyspaces. It is separate from the budget of
+/// requests, which idle watches would otherwise exhaust.
+pub(super) struct WatchMemory {
+    budget: ValueBudget,
+    max_pending_bytes: usize,
+}
+
+impl WatchMemory {
+    pub(super) fn new(max_pending_bytes: usize) -> WatchMemory {
+        let budget = ValueBudget(ByteBudget::new(max_pending_bytes.saturating_mul(MEMORY_FACTOR)));
+        WatchMemory { budget, max_pending_bytes }
+    }
+
+    /// Reserves the buffers of one watch from the share of `user`.
+    pub(super) fn reserve(&self, user: UserId) -> Result<Option<ByteReservation>, RequestError> {
+        let max = self.max_pending_bytes;
+        let reserved = self.budget.reserve_for_user(user, WATCH_MEMORY_BYTES, false);
+        reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
+    }
 }
 
 /// What a watch shares with the request that opened it.
@@ -360,4 +391,19 @@ fn no_replica_error(partition: PartitionId) -> RequestError {
          when a replica is available",
         partition.0
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watches_are_rejected_until_memory_is_released() {
+        let memory = WatchMemory::new(WATCH_MEMORY_BYTES);
+        let reserve = || memory.reserve(UserId::ANONYMOUS);
+        let open = [(); MEMORY_FACTOR].map(|()| reserve().unwrap());
+        assert!(matches!(reserve(), Err(RequestError::Overloaded { .. })));
+        drop(open);
+        assert!(reserve().is_ok());
+    }
 }
