@@ -272,7 +272,7 @@ impl Admin {
         Ok(self.send(request).await?.keyspace.unwrap_or_default())
     }
 
-    /// Enables the change feed of a keyspace, or changes its limits. The feed keeps changes
+    /// Enables the change feed of a keyspace, or changes its limits. The change feed keeps changes
     /// on disk, so that a watch can resume after any restart. It deletes a change that is older
     /// than `retention`, or that no longer fits in `max_bytes`. A `retention` of zero disables it.
     ///

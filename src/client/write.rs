@@ -58,7 +58,8 @@ impl Keyspace {
 
     /// Changes the TTL of a key, and keeps its value. Never creates a key or revives an expired one.
     ///
-    /// Pass a [`Duration`](std::time::Duration), or [`Ttl::Never`] to remove the expiry.
+    /// Pass a [`Duration`](std::time::Duration), or [`Ttl::Never`] to remove the expiry. Requires
+    /// both the `read` and the `write` permission.
     ///
     /// # Errors
     /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.

@@ -341,7 +341,7 @@ pub enum PlantedBug {
     WritesIgnoreLocks,
     /// Bug: a key that a prepared transaction has only read can be written.
     SharedLocksIgnored,
-    /// Bug: a home shard commits a transaction that it has reported as cancelled.
+    /// Bug: a home shard executes a commit that its fence should reject.
     TransactionFenceIgnored,
     /// Bug: a home shard reports a committed transaction as cancelled to a recovering participant.
     RecoveryIgnoresDecision,

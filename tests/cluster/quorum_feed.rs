@@ -204,7 +204,7 @@ fn watch_is_lost_after_its_changes_are_trimmed_or_the_feed_is_disabled() {
     });
     run_expecting_failure(node, &format!("watch -k lww --from {token}"), "cannot resume");
 
-    // A new snapshot has the trimmed changes. Its token does not outlive the feed.
+    // A new snapshot has the trimmed changes. Its token does not outlive the change feed.
     run_expecting_success(node, "keyspace alter lww --feed-retention 1h");
     let consumer = runtime.block_on(Consumer::start(&keyspace, None));
     assert_eq!(consumer.latest.keys().collect::<Vec<_>>(), ["first", "second"]);

@@ -64,8 +64,8 @@ impl ReapFloor {
     ///
     /// The record's timestamp must be at or below the reap floor. If the record is a value, it must
     /// also have expired by the floor's timestamp, so that no node's clock can still consider it
-    /// live. The same goes for its expiry version, because an owner that has missed a shortened TTL
-    /// would bring the value back.
+    /// live. The same applies to its expiry version, because an owner that has missed a shortened
+    /// TTL would bring the value back.
     pub fn can_purge_record(&self, record: &Record) -> bool {
         let had_expired = record.is_expired(self.at.wall_ms());
         let changed_at = record.latest_timestamp();

@@ -1,4 +1,4 @@
-//! The rules for the writes of an atomic batch ([`Operation::WriteBatch`]).
+//! Validation of the writes in an atomic batch ([`Operation::WriteBatch`]).
 
 use std::collections::BTreeSet;
 

@@ -113,7 +113,7 @@ pub struct MergedPage {
     pub complete_up_to: Option<Key>,
     /// The keys in `rows` for which a responding replica has an older record, or none.
     pub stale: BTreeSet<Key>,
-    /// The work that dead rows have caused.
+    /// The cost of the dead rows in the range.
     pub cost: DeadRowCost,
 }
 

@@ -9,7 +9,7 @@
 //!
 //! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
 //! compares [`merkle`] trees. [`crate::cluster::reaping`] decides when tombstones may be removed.
-//! Watches follow the change [`feed`].
+//! Watches follow the [change feed](feed).
 
 pub mod anti_entropy;
 pub mod fan_out;

@@ -657,7 +657,8 @@ struct KeyState<'a> {
     op_indexes: SmallVec<[usize; 2]>,
     /// The expiry time of the stored value, unless it has already expired.
     stored_expiry: Option<Expiry>,
-    /// The size of the stored value as long as the key's value starts with it, and otherwise 0.
+    /// The number of bytes of the stored value that the new value retains, as in an append. It is
+    /// reset to 0 when an operation replaces or deletes the value.
     kept_bytes: usize,
 }
 
@@ -793,8 +794,9 @@ impl<R: RowSource> TxnExecution<'_, R> {
         Ok(CommandReply::Written { revision, results })
     }
 
-    /// Reads the row of `self.keys[slot]` and executes all operations on that key, unless that has
-    /// been done already. Fails if storage cannot be read.
+    /// Reads the row of `self.keys[slot]` and executes all operations on that key.
+    ///
+    /// Does nothing if the operations have already been executed. Fails if storage cannot be read.
     fn execute_key(
         &mut self,
         slot: usize,

@@ -51,7 +51,7 @@ pub struct RowUpdate {
     /// The writes that the owner must have before it applies the update.
     pub observed: Context,
     /// Whether the coordinator has not read the key. The owner may then lack acknowledged writes,
-    /// and returns [`UpdateError::PriorReadRequired`] if that could do harm.
+    /// and returns [`UpdateError::PriorReadRequired`] if the result could depend on them.
     pub has_skipped_read: bool,
     /// The requested expiry, which may be [`NEVER`].
     pub expiry: Option<Expiry>,
@@ -168,7 +168,7 @@ impl RowUpdate {
 
     /// Returns true if the coordinator must read the key from a quorum and call
     /// [`RowUpdate::set_observed_clock`], so that the update supersedes all acknowledged writes.
-    /// The owner can still demand that read for any other update.
+    /// The owner can still require that read for any other update.
     pub fn requires_prior_read(&self, merge: MergeStrategy) -> bool {
         let is_record = merge == MergeStrategy::Record;
         let supersedes = |operation: &FieldOperation| match &operation.action {

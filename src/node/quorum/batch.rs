@@ -6,7 +6,7 @@
 //!
 //! Repairs and transfers copy single rows. A batch is nevertheless atomic, because some owner has
 //! all of it before any part is visible, and anti-entropy spreads that owner's rows. During a move,
-//! this must be an owner that keeps the partition. Another one could pass on a part of the batch,
+//! this must be an owner that keeps the partition. Another one could transfer a part of the batch,
 //! and then drop the rest.
 
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::quorum::write::{RecordOrigin, staying_owners, with_unknown_outcome};
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::topology::Topology;
 
-/// Where the rows of a batch come from.
+/// The origin of the rows of a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchOrigin {
     /// A client's batch in a last-write-wins keyspace. No node has stored it yet.
@@ -62,7 +62,7 @@ impl Coordinator {
     }
 
     /// Deletes keys of a last-write-wins keyspace with one write. The keys must be sorted and share
-    /// a hash tag. Each comes with the version that a listing has just returned for it.
+    /// a hash tag. Each is paired with the version that a listing has just returned for it.
     ///
     /// # Errors
     /// Returns a [`RequestError`], whose outcome reports whether keys may have been deleted.

@@ -44,7 +44,7 @@ use crate::quorum::write::{RecordOrigin, staying_owners};
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
-/// How many rows of a batch are sent at a time to an owner that lacks earlier writes.
+/// The maximum number of a batch's rows in flight to an owner that lacks earlier writes.
 const MAX_CONCURRENT_CATCH_UPS: usize = 16;
 
 /// The result of the quorum read that precedes an update.
@@ -211,7 +211,7 @@ impl Coordinator {
 
     /// Applies the updates of one key or one batch on one of the owners, and returns once that owner
     /// has stored them durably. Starts again, including the prior reads, if the ring changes.
-    /// Also starts again, at most once, if an owner demands a read that was skipped.
+    /// Also starts again, at most once, if an owner requires a read that was skipped.
     pub(super) async fn apply_on_any_owner(
         &self,
         key_request: &KeyRequest<'_>,
@@ -296,8 +296,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends `owner` the rows that it needs to cover the prior reads. A failure is never in doubt,
-    /// because the updates themselves have not been applied.
+    /// Sends `owner` the rows that it needs to cover the prior reads. A failure never has an
+    /// unknown outcome, because the updates themselves have not been applied.
     async fn catch_up_owner(
         &self,
         key_request: &KeyRequest<'_>,

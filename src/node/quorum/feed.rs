@@ -1,6 +1,6 @@
 //! Sends and serves the [requests](coterie_core::quorum::feed) of watches in quorum keyspaces.
 //!
-//! A node answers a poll with the current rows of the keys in its [change
+//! A node responds to a poll with the current rows of the keys in its [change
 //! log](crate::replica::change_log). It keeps no state for a watch between requests.
 
 use std::collections::BTreeMap;
@@ -124,7 +124,7 @@ impl FeedService {
         });
     }
 
-    /// Returns what a read of `row` returns to a client.
+    /// Returns the content of `row` as a client would read it.
     pub(crate) fn reply_for(&self, keyspace: KeyspaceId, row: &ChangedRow) -> Reply {
         let receipt = Receipt { version: Some(row.version.version), ..Receipt::default() };
         let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
@@ -249,7 +249,7 @@ fn knows_marks(topology: &Topology, request: &FeedRequest) -> bool {
     request.marks.iter().all(|(partition, mark)| topology.reap_floor(*partition).at >= *mark)
 }
 
-/// The read of one page.
+/// The state needed to read one page.
 struct PageRead {
     request: Arc<FeedRequest>,
     log: ChangeLog,
@@ -362,7 +362,7 @@ impl PageRead {
         Ok(rows.take_while(|row| row.last <= self.log.end).collect())
     }
 
-    /// Returns what to deliver for a log entry, if anything.
+    /// Returns the row to deliver for a log entry, or `None` if the entry is skipped.
     fn read_logged_key(
         &self,
         store: &Store,

@@ -720,7 +720,7 @@ impl HintedHandoff {
     }
 }
 
-/// Returns whether a replica would reject a hint again however often it is sent. That includes a
+/// Returns whether a replica would reject every retry of a hint. That includes a
 /// delta with a gap, because the missing updates may have no hints.
 fn is_permanent(rejection: ReplicaRejection) -> bool {
     matches!(

@@ -1,4 +1,4 @@
-//! Statistics of the dead rows that the listings coordinated by this node have met.
+//! Statistics on the dead rows read by the listings that this node coordinates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

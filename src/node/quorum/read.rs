@@ -36,7 +36,7 @@ use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
 use crate::topology::{AccessKind, Topology};
 
-/// For how many keys of a batch the versions or clocks are read at a time.
+/// The maximum number of concurrent version or clock reads for the keys of a batch.
 pub(super) const MAX_CONCURRENT_READS: usize = 256;
 
 /// The result of one attempt of a quorum read.

@@ -182,8 +182,10 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns the group's time when `entry` is applied next, if the entry executes operations on
-    /// keys. Other entries have no read limit.
+    /// Returns the group time at which `entry` would execute if it were the next entry applied.
+    ///
+    /// Returns `None` if the entry has no operations on keys, because the read limit does not apply
+    /// to such entries.
     pub(crate) fn transaction_time_ms(&self, entry: &Entry) -> Option<u64> {
         let (GroupStateMachine::Strong(machine), Payload::Command(command)) =
             (self, &entry.payload)

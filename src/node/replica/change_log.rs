@@ -177,7 +177,7 @@ impl ChangeLogs {
         records
     }
 
-    /// Shows the prepared changes to readers if the commit's rows have become visible, and
+    /// Publishes the prepared changes to readers if the commit's rows have become visible, and
     /// otherwise discards them.
     pub(super) fn finish_commit(&self, is_visible: bool) {
         let staged = self.staged.lock().take();
@@ -317,7 +317,7 @@ impl LogWriter {
         LogSet { topology, logs }
     }
 
-    /// Returns whether a log belongs to this incarnation and to the keyspace's current feed.
+    /// Returns whether a log belongs to this incarnation and to the keyspace's current change feed.
     fn is_current(&self, header: &LogHeader, keyspace: &Keyspace) -> bool {
         header.incarnation == self.incarnation && header.disabled_in == keyspace.feed.disabled_in
     }

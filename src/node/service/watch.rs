@@ -228,7 +228,7 @@ pub struct Watch {
     _memory: Option<ByteReservation>,
 }
 
-/// Where a watch gets its updates.
+/// The source of a watch's updates.
 enum WatchSource {
     Strong(Box<StrongWatch>),
     Quorum(Box<QuorumWatch>),

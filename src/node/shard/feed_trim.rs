@@ -83,7 +83,8 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
 
 /// Trims the change logs of quorum keyspaces, and returns their remaining size.
 async fn trim_change_logs(local: &LocalNode) -> Result<u64, StoreError> {
-    // Only a commit opens a log or deletes that of a disabled feed, and an idle node has none.
+    // Only a commit opens a log or deletes the log of a disabled change feed, and an idle node does
+    // not commit.
     if local.committer.change_logs.needs_commit()
         && let Err(rejection) = local.wait_for_queued_commits().await
     {

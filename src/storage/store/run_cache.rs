@@ -2,9 +2,9 @@
 //!
 //! Invariant: a cached run contains no visible row that is live after the run's time.
 //!
-//! A commit splits the cached runs *before* it makes its rows visible. That leaves the runs that
-//! scans are about to add. A scan registers before it reads, and a commit reports its keys to the
-//! registered scans *after* its rows are visible. A scan that ends in between stays registered
+//! A commit splits the cached runs *before* it makes its rows visible. This does not cover the runs
+//! that scans are about to add. A scan registers before it reads, and a commit reports its keys to
+//! the registered scans *after* its rows are visible. A scan that ends in between stays registered
 //! until then. Every write is therefore either seen by a scan, or split off from the scan's runs.
 //! The mutex is held neither while rows are inserted nor while they are read.
 
@@ -26,7 +26,7 @@ const MAX_SPLITS: usize = 1024;
 /// A scan caches nothing if more keys than this are written in its range while it runs.
 const MAX_CONCURRENT_WRITES: usize = 1024;
 
-/// The number of new tombstones in a partition from which they are worth a background scan.
+/// The number of new tombstones in a partition that triggers a background scan.
 const MIN_SPAN_TOMBSTONES: usize = 1024;
 
 /// The cached runs of all partitions.

@@ -53,7 +53,7 @@ const TINY: FeedOptions = FeedOptions { max_bytes: Some(1), ..UNTRIMMED };
 enum Outcome {
     CaughtUp,
     Lost,
-    /// The consumer lacks a change, and has not been told.
+    /// The consumer lacks a change, and has not been notified.
     Missed,
 }
 

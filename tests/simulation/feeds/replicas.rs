@@ -24,7 +24,7 @@ pub(crate) fn keyspace_id(node: &Node, name: &str) -> Option<KeyspaceId> {
     Some(node.cluster().system_state()?.keyspace_named(name)?.id)
 }
 
-/// Returns the primaries of all partitions according to `node`, or `None` if it cannot tell.
+/// Returns the primaries of all partitions according to `node`, or `None` if they are unknown.
 pub(super) fn owners_known_to(cluster: &Cluster, node: &Node, keyspace: &str) -> Option<Owners> {
     let options = RequestOptions { keyspace: Some(keyspace.into()), ..Default::default() };
     let mut owners = Owners::new();

@@ -125,8 +125,8 @@ pub enum SystemCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         default_ttl_ms: Option<u64>,
     },
-    /// Changes N, the region settings, the rate limits or the default TTL of a keyspace, R and W of
-    /// a quorum keyspace, or the change feed of a strong keyspace. Absent values are left unchanged.
+    /// Changes N, the region settings, the rate limits, the default TTL or the change feed of a
+    /// keyspace, or R and W of a quorum keyspace. Absent values are left unchanged.
     AlterKeyspace {
         name: String,
         replication: ReplicationOptions,

@@ -1,7 +1,7 @@
 //! The settings of a keyspace's [change feed](crate::shard::feed).
 //!
 //! The system group stores the settings. The leader of each shard enables or disables the shard's
-//! feed to match them, and each replica enforces the retention on its own rows. In a
+//! change feed to match them, and each replica enforces the retention on its own rows. In a
 //! [quorum keyspace](crate::quorum::feed), each node applies them to its own change log.
 
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::types::is_default;
 
-/// The retention of a feed that was enabled with only one of the two limits.
+/// The retention of a change feed that was enabled with only one of the two limits.
 const DEFAULT_RETENTION: FeedRetention =
     FeedRetention { max_age_ms: 24 * 3600 * 1000, max_bytes: 1 << 30 };
 
@@ -18,7 +18,7 @@ const DEFAULT_RETENTION: FeedRetention =
 pub struct FeedRetention {
     /// The age at which a change is deleted, in milliseconds.
     pub max_age_ms: u64,
-    /// The size of one copy of the whole feed. Each shard gets an equal share. In a quorum
+    /// The size of one copy of the whole change feed. Each shard gets an equal share. In a quorum
     /// keyspace, it is the size of each node's log.
     pub max_bytes: u64,
 }
@@ -26,11 +26,11 @@ pub struct FeedRetention {
 /// The change feed settings of a keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedSettings {
-    /// The retention, or `None` if the feed is disabled.
+    /// The retention, or `None` if the change feed is disabled.
     pub retention: Option<FeedRetention>,
     /// Increases with every change of the settings. It is 0 if they have never been set.
     pub generation: u64,
-    /// The generation that last disabled the feed, or 0 if none has.
+    /// The generation that last disabled the change feed, or 0 if none has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disabled_in: u64,
 }

@@ -107,7 +107,7 @@ pub struct Keyspace {
     /// The rate limits, per node.
     #[serde(default, skip_serializing_if = "KeyspaceLimits::is_none")]
     pub limits: KeyspaceLimits,
-    /// The settings of the change feed. Only a strong keyspace can have one.
+    /// The settings of the change feed.
     #[serde(default, skip_serializing_if = "FeedSettings::is_unset")]
     pub feed: FeedSettings,
     /// The [default TTL](Keyspace::default_ttl) in milliseconds.

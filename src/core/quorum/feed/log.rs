@@ -17,8 +17,8 @@ use crate::types::{
 const HEADER_FORMAT: Format = Format { name: "the header of a change log", version: 1 };
 const ROW_FORMAT: Format = Format { name: "a row of a change log", version: 1 };
 
-/// Returns where a keyspace's log is stored: outside the ring's partitions, where a strong keyspace
-/// has the feed of its first shard.
+/// Returns the location of a keyspace's log. It is outside the ring's partitions, in the partition
+/// that a strong keyspace uses for the change feed of its first shard.
 pub fn log_location(keyspace: KeyspaceId) -> KeyspacePartition {
     GroupId::new(keyspace, PartitionId(0)).feed_location()
 }
@@ -47,12 +47,12 @@ impl LogPosition {
 pub struct LogHeader {
     /// The node's incarnation. A new incarnation starts a new log.
     pub incarnation: Incarnation,
-    /// The generation of the settings that last disabled the feed.
+    /// The generation of the settings that last disabled the change feed.
     pub disabled_in: u64,
     /// The position before the first entry. It is [`LogPosition::ORIGIN`] only if the node had no
     /// rows when the log was started, so a reader without a position otherwise finds a gap.
     pub start: LogPosition,
-    /// The partitions that the node holds, each with the reap floor when it was given to the node.
+    /// The partitions that the node holds, each with the reap floor at which the node acquired it.
     pub acquired: PartitionFloors,
 }
 

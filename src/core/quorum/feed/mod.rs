@@ -24,7 +24,7 @@ use crate::types::{Epoch, Incarnation, Key, PartitionId, Record, RowVersion, Tim
 /// The format of a [`FeedRequest`] and of its result.
 pub const MESSAGE_FORMAT: Format = Format { name: "a change feed message", version: 1 };
 
-/// A timestamp for each of some partitions.
+/// Maps partitions to timestamps.
 pub type PartitionFloors = BTreeMap<PartitionId, Timestamp>;
 
 /// A watch's request to one node.
@@ -32,8 +32,8 @@ pub type PartitionFloors = BTreeMap<PartitionId, Timestamp>;
 pub struct FeedRequest {
     /// The keyspace and the watched keys.
     pub target: WatchTarget,
-    /// The generation of the settings that last disabled the feed. It distinguishes the feed from
-    /// earlier ones of the same keyspace.
+    /// The generation of the settings that last disabled the change feed. It distinguishes the
+    /// current change feed from the keyspace's earlier ones.
     pub disabled_in: u64,
     /// The watch's mark for each watched partition. The node returns no rows until it knows these
     /// floors. Clients can forge marks, so they are never evidence of a rollback.
@@ -44,11 +44,11 @@ pub struct FeedRequest {
     pub max_bytes: u32,
     /// The user whose share of the node's waiting polls the request uses.
     pub user: UserId,
-    /// What to read.
+    /// The rows to read.
     pub query: FeedQuery,
 }
 
-/// What a [`FeedRequest`] reads.
+/// Selects the rows that a [`FeedRequest`] reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedQuery {
     /// No rows. The page's position is the end of the log.
@@ -95,7 +95,7 @@ pub struct FeedPage {
 /// A node's copy of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// The reap floor when the node was given the partition. Its log lacks the deletes that had
+    /// The reap floor at which the node acquired the partition. Its log lacks the deletes that had
     /// been reaped by then.
     pub acquired: Timestamp,
     /// The current reap floor.

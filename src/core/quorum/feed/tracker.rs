@@ -4,7 +4,7 @@
 //! * A partition's *mark* is a reap floor. Every row that an owner had when the anti-entropy
 //!   exchanges for that floor started has been delivered or superseded.
 //! * A node's *horizon* is set by a gap in its log. The exchanges for any higher floor start after
-//!   the gap, so a mark above the horizon makes up for the entries that were missed.
+//!   the gap, so a mark above the horizon compensates for the entries that were missed.
 //!
 //! An owner *covers* a partition if its log has everything that the mark does not. The mark rises
 //! to the floor of a covering owner once that owner's log has been delivered. The watch is lost if
@@ -26,12 +26,12 @@ use crate::types::{
 /// The size of each of the two generations of [`DeliveredVersions`].
 const MAX_GENERATION_BYTES: usize = 512 << 10;
 
-/// Identifies the history of a keyspace, and the feed, to which a token refers.
+/// Identifies the keyspace history and the change feed that a token belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeedOrigin {
     /// The cluster and the keyspace's last restore.
     pub history: WatchOrigin,
-    /// The generation of the settings that last disabled the feed.
+    /// The generation of the settings that last disabled the change feed.
     pub disabled_in: u64,
 }
 
@@ -40,7 +40,7 @@ pub struct FeedOrigin {
 pub enum Coverage {
     /// A reachable owner covers the partition.
     Covered,
-    /// That depends on an owner that is unreachable, is still copying or has an outdated ring.
+    /// Coverage depends on an owner that is unreachable, is still copying or has an outdated ring.
     Stalled,
     /// No owner covers the partition, or will once it has finished copying.
     Lost,
@@ -63,7 +63,7 @@ struct LogCursor {
     horizon: Option<Timestamp>,
 }
 
-/// What a node has reported to this watch. It is not part of the token.
+/// The state that a node has reported to this watch. It is not part of the token.
 #[derive(Debug)]
 struct NodeReport {
     epoch: Epoch,
@@ -216,7 +216,7 @@ impl FeedTracker {
             && self.has_all_entries(node, partition)
     }
 
-    /// Returns whether the mark makes up for all changes that the watch cannot get from `node`.
+    /// Returns whether the mark compensates for all changes that the watch cannot get from `node`.
     fn has_all_entries(&self, node: NodeId, partition: PartitionId) -> bool {
         let Some(holding) = self.holding(node, partition) else { return false };
         let Some(mark) = self.marks.get(&partition).copied() else { return false };

@@ -13,7 +13,7 @@ use crate::quorum::listing::ListParams;
 use crate::ring::Partitioning;
 use crate::types::{Key, PartitionId};
 
-/// The work that dead rows have caused, summed over the replicas.
+/// The cost of the dead rows in a listing, summed over the replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeadRowCost {
     /// The dead rows that were read.

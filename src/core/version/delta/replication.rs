@@ -2,7 +2,7 @@
 //!
 //! A delta travels as a [`Record`] with the version and the expiry of the updated row. Messages,
 //! hints, fences and floors therefore treat it like that row. Its value starts with a byte that is
-//! no row's format version, so it is never [valid](is_valid_record) where a row is required.
+//! not a row format version, so it is never [valid](is_valid_record) where a row is required.
 
 use bytes::Bytes;
 
@@ -45,7 +45,7 @@ pub fn delta_record(
     is_smaller.then(|| Record { value: Some(Bytes::from(value)), ..after_record.clone() })
 }
 
-/// Returns whether `record` stands for a delta rather than a row.
+/// Returns whether `record` contains a delta rather than a row.
 pub fn is_delta(merge: MergeStrategy, record: &Record) -> bool {
     let first_byte = || record.value.as_ref()?.first().copied();
     merge == MergeStrategy::Record && first_byte() == Some(DELTA_MARKER)

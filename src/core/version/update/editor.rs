@@ -11,11 +11,11 @@ use crate::version::content::{counter_total, latest_value, parse_integer, satura
 use crate::version::dvv::{Context, CrdtRow, Dot, Entry, Offset, Payload, Writer};
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 
-/// A row while an update is applied to it.
+/// A row that an update is modifying.
 pub(super) struct RowEditor<'a> {
     row: CrdtRow,
     dot: Dot,
-    /// What the client has read, if its removals are restricted to that.
+    /// The client's context, which restricts removals to the entries that it covers.
     context: Option<&'a Context>,
     /// The sizes of the sets that this update has changed, so that each is counted only once.
     set_sizes: BTreeMap<Bytes, usize>,

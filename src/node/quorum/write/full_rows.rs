@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use super::{WriteAction, WriteOperation};
 use crate::quorum::Coordinator;
 
-/// How many rows of a batch are fetched at a time.
+/// The maximum number of a batch's rows that are fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 16;
 
 /// A node that needs the full row.

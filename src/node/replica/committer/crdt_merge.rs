@@ -3,8 +3,8 @@
 //!
 //! Commits are sequential and each is visible before the next starts, so merges of a key are
 //! serialized without a lock. If a merge leaves the stored row unchanged, nothing is written. If a
-//! commit changes a key several times, only the final row is written, and those of atomic batches.
-//! The rows of such a batch are accepted or rejected together, and its updates share one dot.
+//! commit changes a key several times, only the final row and the rows of atomic batches are
+//! written. The rows of a batch are accepted or rejected together, and its updates share one dot.
 //!
 //! Each write is identified by a dot, which consists of a timestamp and an incarnation. The
 //! incarnation is a random ID that identifies the writing node. Dotted version vectors

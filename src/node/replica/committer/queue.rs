@@ -119,7 +119,7 @@ pub(super) struct QueuedRow {
     pub(super) origin: RowOrigin,
     /// Whether a CRDT row may add values to the stored row. False on a full disk.
     pub(super) may_add_values: bool,
-    /// Until when the row may wait for the writes that precede it. Set when it first has to wait.
+    /// The deadline for the preceding writes to arrive. Set when the row is first held.
     pub(super) held_until: Option<Moment>,
     /// In the last row of an atomic batch, the WAL record that holds all of its accepted rows.
     pub(super) batch_record: Option<Box<WalRecord>>,

@@ -57,7 +57,7 @@ pub struct QuorumEvent {
     pub version: RowVersion,
     /// The replica's row, or `None` if the key was deleted or had expired, and has been reaped.
     pub record: Option<Record>,
-    /// What a read of the row returns.
+    /// The content of the row as a client would read it.
     pub reply: Reply,
     /// Whether the event is part of the initial snapshot.
     pub is_snapshot: bool,
@@ -93,7 +93,7 @@ impl WatchMemory {
     }
 }
 
-/// What a watch shares with the request that opened it.
+/// The state that a watch shares with the request that opened it.
 pub(super) struct QuorumWatchSetup {
     pub(super) context: Arc<WatchContext>,
     pub(super) feeds: Arc<FeedService>,

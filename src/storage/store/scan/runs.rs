@@ -8,14 +8,14 @@ use super::{MAX_SINGLE_BATCH_ROWS, MergeIter, MergedEntry};
 use crate::store::run_cache::RegisteredScan;
 use crate::store::{Store, StoreError};
 
-/// The weight of consecutive dead rows from which they form a run. See [`weight`].
+/// The minimum total weight of the consecutive dead rows in a run. See [`weight`].
 const MIN_RUN_WEIGHT: usize = 32;
 
 /// The weight of dead rows after which a page ends. Each partition can add another
 /// [`MIN_RUN_WEIGHT`], because all of them must be read.
 const MAX_PAGE_WEIGHT: usize = 4096;
 
-/// The size of a value that weighs as much as a row.
+/// The number of bytes of an expired value that count as one more row.
 const BYTES_PER_WEIGHT: usize = 4 << 10;
 
 /// Returns the cost of reading a dead row: 1, or more if it is a large expired value.
