@@ -163,8 +163,8 @@ pub enum PlantedBug {
     WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
     ContextLostInForwarding,
-    /// Bug: a node keeps its incarnation after losing its rows. The incarnation identifies the
-    /// node's data directory and is part of each version that the node assigns.
+    /// Bug: a replica keeps the incarnation of its dots after it finds that it has lost some of its
+    /// own writes.
     IncarnationReused,
     /// Bug: a leaving node exits as soon as it holds no data, although it is still a voter in the
     /// system Raft group.

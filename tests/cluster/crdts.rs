@@ -215,11 +215,14 @@ fn check_rejected_field_updates(node: &NodeProcess) {
     update_fields(node, "record", &create).expect_status(200);
     let change = json!({ "field": "text", "set": "b" });
     let elements: Vec<String> = (0..10_000).map(|number| number.to_string()).collect();
+    let add = |elements: &[String]| json!({ "field": "set", "add_elements": elements });
+    let additions: Vec<_> = elements.chunks(1000).map(add).collect();
     let cases = [
         (json!([change, { "field": "text", "increment": 1 }]), 409, "wrong_value"),
         (json!([change, { "field": "set", "increment": 1 }]), 409, "wrong_value"),
         (json!([change, { "field": "text", "add_elements": ["a"] }]), 409, "wrong_value"),
-        (json!([change, { "field": "set", "add_elements": elements }]), 409, "record_too_large"),
+        (json!(additions), 409, "record_too_large"),
+        (json!([change, add(&elements)]), 400, "invalid_argument"),
         (json!([change, { "field": "", "set": "a" }]), 400, "invalid_argument"),
         (json!([]), 400, "invalid_argument"),
         (json!(vec![&change; 1001]), 400, "invalid_argument"),

@@ -342,7 +342,7 @@ impl CrdtRow {
     }
 
     /// Returns whether both rows are equal except for their heights.
-    pub(crate) fn has_same_content(&self, other: &CrdtRow) -> bool {
+    pub fn has_same_content(&self, other: &CrdtRow) -> bool {
         self.clock == other.clock && self.entries == other.entries
     }
 

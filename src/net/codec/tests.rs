@@ -565,7 +565,7 @@ fn malformed_frame_error_names_the_field() {
 
     let write = |rest: &[u8]| decode_error(&[&[2], &ID, &[0, 1, b'k'], rest]);
     assert_eq!(write(&[]), "Version.timestamp is missing");
-    let with_class = [&ID[..], &ID[..], &[0, 0, 1, 0, 0, 9][..]].concat();
+    let with_class = [&ID[..], &ID[..], &[0, 0, 0, 1, 0, 0, 9][..]].concat();
     assert_eq!(write(&with_class), "Write.class has unknown value 9");
 
     let write_reply = |outcome: &[u8]| decode_error(&[&[4], &ID, outcome]);

@@ -12,6 +12,7 @@ use coterie_core::message::Message;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
+use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, decode_fields};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
@@ -83,6 +84,8 @@ impl Fixture {
     /// Starts a cluster in which all owners have a record with `elements` elements.
     async fn start(spec: ClusterSpec, elements: usize) -> Fixture {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        // Nodes reject writes while a row that is much larger than a memtable is being flushed.
+        *cluster.max_memtable_bytes.lock() = 8 << 20;
         start_initial_nodes(&cluster).await;
         create_keyspace_with_merge_strategy(&cluster, KEYSPACE, MergeStrategy::Record, TIMEOUT)
             .await;
@@ -112,11 +115,16 @@ impl Fixture {
         result.expect("the required replicas are reachable");
     }
 
+    /// Returns whether all owners have the same content. Their rows' heights depend on the order in
+    /// which concurrent updates arrived, and only a repair makes those equal.
     fn have_owners_converged(&self) -> bool {
         let row = |machine: usize| {
-            read_local_record(&self.node(machine), Some(KEYSPACE), &Key::from(KEY))
+            let stored = read_local_record(&self.node(machine), Some(KEYSPACE), &Key::from(KEY));
+            let record = stored.expect("the row is readable").expect("each owner has a row");
+            CrdtRow::from_record(&record).expect("the row is valid")
         };
-        self.owners.iter().all(|owner| row(*owner) == row(self.owners[0]))
+        let first = row(self.owners[0]);
+        self.owners[1..].iter().all(|owner| row(*owner).has_same_content(&first))
     }
 
     async fn wait_for_convergence(&self) {

@@ -10,9 +10,10 @@
 //! incarnation is a random ID that identifies the writing node. Dotted version vectors
 //! ([`coterie_core::version::dvv`]) assume that a node's stored row includes all of that node's
 //! earlier writes to the key. If this node may have lost one of its own writes, the assumption no
-//! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when
-//! rows are dropped or corrupt, and when an incoming row contains one of this node's writes that is
-//! missing from the stored row.
+//! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when a
+//! row is corrupt, and when an incoming row contains one of this node's writes that is missing from
+//! the stored row. Dropping or reaping a row needs no switch, because the first update of a missing
+//! row starts a new writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -146,12 +147,6 @@ impl<'s> BatchMerger<'s> {
             let partition_key = (*keyspace, *partition);
             self.rows.retain(|(row_partition, _), _| *row_partition != partition_key);
             self.dropped.insert(partition_key);
-            // The dropped rows may contain writes by this node. On other replicas, a later write
-            // under the same writer ID (incarnation) would wrongly supersede those writes, so
-            // switch to a new ID.
-            if keyspace.merge_strategy().is_crdt() {
-                self.dot_generator.start_new_incarnation();
-            }
         }
     }
 

@@ -356,9 +356,9 @@ fn repairs_of_corrupt_row_are_merged() {
 }
 
 /// One commit writes a key, drops its partition, and writes the key again. The two writes must use
-/// different writer IDs (incarnations), so that merging their rows keeps both values.
+/// different writers, so that merging their rows keeps both values.
 #[test]
-fn partition_drop_within_commit_switches_to_new_writer_id() {
+fn partition_drop_within_commit_starts_a_new_writer() {
     let mut replica = CrdtTestReplica::new();
     let (_, written) =
         replica.commit(vec![put_input("a", None), CommitInput::Drop, put_input("b", None)]);
@@ -368,49 +368,29 @@ fn partition_drop_within_commit_switches_to_new_writer_id() {
     assert_eq!(replica.stored_sibling_values(), ["b"]);
 }
 
-/// After losing a row, a replica must switch to a new writer ID (incarnation). Other replicas still
-/// have the values that it wrote earlier, and no client has overwritten those values. Under the old
-/// ID, the replica's new writes would wrongly supersede them.
+/// A replica that regains an older copy of a lost row must switch to a new writer ID (incarnation).
+/// Otherwise, its next write would continue the old writer, and wrongly supersede the later values
+/// that only other replicas still have.
 #[test]
 fn replica_switches_to_new_writer_id_after_losing_a_row() {
-    assert_eq!(count_siblings_across_partition_drop(), 2, "both blind writes must survive");
+    assert_eq!(count_siblings_after_stale_refill(), 2, "both concurrent writes must survive");
     PlantedBug::set(Some(PlantedBug::IncarnationReused));
-    assert_eq!(
-        count_siblings_across_partition_drop(),
-        1,
-        "the planted bug must lose the first value"
-    );
+    assert_eq!(count_siblings_after_stale_refill(), 1, "the planted bug must lose a value");
     PlantedBug::set(None);
-
-    // A replica can also lose rows without a partition drop. It must detect the loss when an
-    // incoming row contains one of the replica's own lost writes.
-    let mut original = CrdtTestReplica::new();
-    let first = original.commit_one(put_input("a", None)).expect("taken");
-    let second = original
-        .commit_one(put_input("b", Some(decode_siblings(&first).context())))
-        .expect("taken");
-    let incarnation = original.dot_generator.incarnation();
-    let mut restored =
-        CrdtTestReplica { dot_generator: original.dot_generator, ..CrdtTestReplica::new() };
-    restored.commit_one(CommitInput::Row(first)).expect("taken");
-    assert_ne!(
-        restored.dot_generator.incarnation(),
-        incarnation,
-        "an unknown local dot must start a new incarnation"
-    );
-    let third = restored.commit_one(put_input("c", None)).expect("taken");
-    assert_eq!(decode_siblings(&third).merged_with(&decode_siblings(&second)).values().len(), 2);
 }
 
-/// Writes a key before and after dropping its partition, and returns the number of siblings after
-/// merging both rows.
-fn count_siblings_across_partition_drop() -> usize {
+/// Writes a key twice, drops its partition, refills it with the first row, and writes the key again.
+/// Returns the number of siblings after merging the result with the second row.
+fn count_siblings_after_stale_refill() -> usize {
     let mut replica = CrdtTestReplica::new();
-    let before = replica.commit_one(put_input("a", None)).expect("taken");
+    let first = replica.commit_one(put_input("a", None)).expect("taken");
+    let context = decode_siblings(&first).context();
+    let second = replica.commit_one(put_input("b", Some(context))).expect("taken");
     replica.commit(vec![CommitInput::Drop]);
     assert!(replica.stored_sibling_values().is_empty());
-    let after = replica.commit_one(put_input("b", None)).expect("taken");
-    decode_siblings(&after).merged_with(&decode_siblings(&before)).values().len()
+    replica.commit_one(CommitInput::Row(first)).expect("taken");
+    let third = replica.commit_one(put_input("c", None)).expect("taken");
+    decode_siblings(&third).merged_with(&decode_siblings(&second)).values().len()
 }
 
 #[test]
