@@ -5,12 +5,21 @@ import itertools
 import json
 import subprocess
 from collections.abc import Iterator
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from cluster import BASE_PORT, BINARY, ENVIRONMENT, TIMEOUT
 
 REGIONS = ("eu", "us", "ap")
+
+
+def _down_members(address: str) -> set[str]:
+    """Returns the client addresses of the members that the node at `address` reports as down."""
+    with contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)) as connection:
+        connection.request("GET", "/status")
+        members = json.load(connection.getresponse())["members"]
+    return {member["client_address"] for member in members if member["state"] == "down"}
 
 
 class RegionalCluster:
@@ -27,6 +36,14 @@ class RegionalCluster:
             if (source["region"] == region) != (target["region"] == region):
                 port = target["peer_address"].rpartition(":")[2]
                 (self._firewall_rules / f"{source['pid']}-{port}").touch()
+
+    def has_detected_cut(self, region: str) -> bool:
+        """Returns whether every node reports exactly the nodes across the cut as down."""
+        inside = set(self.addresses(region))
+        outside = {node["client_address"] for node in self._nodes} - inside
+        return all(_down_members(address) == outside for address in inside) and all(
+            _down_members(address) == inside for address in outside
+        )
 
     def heal(self) -> None:
         for rule in self._firewall_rules.iterdir():

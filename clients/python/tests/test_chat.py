@@ -77,7 +77,10 @@ def test_chat_works_in_a_region_that_is_cut_off_and_converges(tmp_path: Path) ->
         chats["eu"].edit_profile("ada", city="London")
         chats["us"].edit_profile("ada", status="away")
         post_in_all_regions()
-        # This resets the count of the first round. The user has not seen the second one.
+        # Writes must also succeed once the failure detector has noticed the cut.
+        eventually(lambda: cluster.has_detected_cut("eu"))
+        post_in_all_regions()
+        # This resets the count of the first round. The user has not seen the later ones.
         chats["eu"].mark_read(ROOM, "eu")
         assert chats["eu"].unread(ROOM, "eu") == 0
         assert history("eu") == before_cut | posted["eu"]

@@ -32,6 +32,7 @@ use crate::codec::{Result, invalid, parse_bounds, parse_context};
 use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SINGLE_KEY_HEADERS};
 use crate::http::kv;
+use crate::http::openapi::schemas::schema_union;
 use crate::http::record::{FieldOperationBody, UpdateBody};
 use crate::http::reply::{
     CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResponse, KeyResult,
@@ -338,7 +339,7 @@ impl BatchEncoder for JsonEncoder {
     fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
         let body = kv::build_response_body(operation, key, &mut reply);
         let status = body.status().as_u16();
-        BatchResult::Executed { status, body: body.with_receipt(&reply.receipt).0 }.encode()
+        encode_result(&BatchSuccess { status, body: body.with_receipt(&reply.receipt).0 })
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> String {
@@ -355,8 +356,15 @@ impl BatchEncoder for JsonEncoder {
             _ => None,
         };
         let key = KeyBody::from(key);
-        let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key, condition };
-        BatchResult::Failed { status: status.as_u16(), body }.encode()
+        encode_result(&BatchFailure {
+            status: status.as_u16(),
+            error: message,
+            code,
+            outcome,
+            retry_after_ms,
+            key,
+            condition,
+        })
     }
 
     fn encoded_len(result: &String) -> usize {
@@ -367,43 +375,36 @@ impl BatchEncoder for JsonEncoder {
 /// The response to a batch.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "the response is assembled from results that are already encoded")]
-pub(crate) struct BatchResponse<'a> {
+pub(crate) struct BatchResponse {
     /// One result for each operation, in the order of the request.
-    results: Vec<BatchResult<'a>>,
+    results: Vec<BatchResult>,
 }
 
-/// The result of one operation of a batch: the status and the body of the equivalent request.
+// An enum would be derived with inline variants, and `openapi-python-client` rejects a map inside
+// an inline variant.
+schema_union!(
+    BatchResult = BatchSuccess | BatchFailure,
+    "The result of one operation of a batch: the status and the body of the equivalent request."
+);
+
+fn encode_result(result: &impl Serialize) -> String {
+    serde_json::to_string(result).expect("invariant: a result always serializes to JSON")
+}
+
+/// The result of a batch operation that was executed. A put does not return its value.
 #[derive(Serialize, ToSchema)]
-#[serde(untagged)]
-#[allow(clippy::large_enum_variant, reason = "a result is encoded at once, and never stored")]
-enum BatchResult<'a> {
-    /// The operation was executed. A put does not return its value.
-    #[schema(title = "BatchSuccess")]
-    Executed {
-        /// The HTTP status: 200, 300 or 404.
-        status: u16,
-        #[serde(flatten)]
-        body: KeyResult<'a>,
-    },
-    /// The operation failed.
-    #[schema(title = "BatchFailure")]
-    Failed {
-        /// The HTTP status of the error.
-        status: u16,
-        #[serde(flatten)]
-        body: ItemErrorBody<'a>,
-    },
+struct BatchSuccess<'a> {
+    /// The HTTP status: 200, 300 or 404.
+    status: u16,
+    #[serde(flatten)]
+    body: KeyResult<'a>,
 }
 
-impl BatchResult<'_> {
-    fn encode(&self) -> String {
-        serde_json::to_string(self).expect("invariant: a result always serializes to JSON")
-    }
-}
-
-/// The JSON body of a batch operation that failed.
+/// The result of a batch operation that failed.
 #[derive(Serialize, ToSchema)]
-struct ItemErrorBody<'a> {
+struct BatchFailure<'a> {
+    /// The HTTP status of the error.
+    status: u16,
     /// A message for humans. Its wording may change.
     error: String,
     /// The stable error code.

@@ -32,26 +32,32 @@ impl KvService {
 }
 
 /// Passes a request to the coordinator for its keyspace's mode.
-async fn execute(admitted: Admitted<'_>, request: &Request) -> Result<Reply, RequestError> {
-    let merge = admitted.keyspace.keyspace_id().merge_strategy();
-    request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
-    if let Operation::WriteBatch(writes) = &request.operation {
-        check_batch(writes)?;
+#[allow(clippy::manual_async_fn, reason = "an `async fn` would store `admitted` twice")]
+fn execute(
+    admitted: Admitted<'_>,
+    request: &Request,
+) -> impl Future<Output = Result<Reply, RequestError>> {
+    async move {
+        let merge = admitted.keyspace.keyspace_id().merge_strategy();
+        request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
+        if let Operation::WriteBatch(writes) = &request.operation {
+            check_batch(writes)?;
+        }
+        let reply = match &admitted.keyspace {
+            ResolvedKeyspace::Quorum(keyspace) => {
+                let coordinator = &admitted.attached.coordinator;
+                coordinator.serve_request(*keyspace, request, admitted.timeout).await?
+            }
+            ResolvedKeyspace::Strong(keyspace) => {
+                let strong = admitted.strong_coordinator(keyspace);
+                let mut request = request.clone();
+                request.options.timeout = Some(admitted.timeout);
+                strong.serve(request).await?
+            }
+        };
+        admitted.charge_reply(&reply);
+        Ok(reply)
     }
-    let reply = match &admitted.keyspace {
-        ResolvedKeyspace::Quorum(keyspace) => {
-            let coordinator = &admitted.attached.coordinator;
-            coordinator.serve_request(*keyspace, request, admitted.timeout).await?
-        }
-        ResolvedKeyspace::Strong(keyspace) => {
-            let strong = admitted.strong_coordinator(keyspace);
-            let mut request = request.clone();
-            request.options.timeout = Some(admitted.timeout);
-            strong.serve(request).await?
-        }
-    };
-    admitted.charge_reply(&reply);
-    Ok(reply)
 }
 
 #[cfg(test)]
@@ -70,6 +76,6 @@ mod tests {
         // before it is first polled. If this assertion fails, box rarely used branches to shrink
         // the future.
         let bytes = future_size(|kv, request| kv.call(request));
-        assert!(bytes <= 3_300, "{bytes}");
+        assert!(bytes <= 3_100, "{bytes}");
     }
 }

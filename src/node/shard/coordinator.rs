@@ -127,49 +127,58 @@ impl StrongKeyspaceCoordinator<'_> {
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
     /// effect.
-    pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
+    pub(crate) fn serve(
+        &self,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, RequestError>> {
+        // An `async fn` would store both the request and its parts. This future determines the size
+        // of the future of every key-value request, including those for quorum keyspaces.
         let Request { key, operation, options } = request;
-        let is_expire = matches!(operation, Operation::Expire(_));
-        let (action, ttl) = match operation {
-            Operation::Get { .. } | Operation::Exists => {
-                let needs_members = matches!(operation, Operation::Get { .. });
-                return self.read(&key, needs_members, &options).await;
+        async move {
+            let is_expire = matches!(operation, Operation::Expire(_));
+            let (action, ttl) = match operation {
+                Operation::Get { .. } | Operation::Exists => {
+                    let needs_members = matches!(operation, Operation::Get { .. });
+                    return self.read(&key, needs_members, &options).await;
+                }
+                Operation::Transact(operations) => {
+                    let write = self.prepare_write(operations, &options)?;
+                    return self.write(&write).await;
+                }
+                Operation::WriteBatch(writes) => {
+                    let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
+                    // The caller may lack the permission to read the results.
+                    let receipt = self.write(&write).await?.receipt;
+                    let receipt = Receipt { expires_at: None, ..receipt };
+                    return Ok(Reply { receipt, ..Reply::default() });
+                }
+                Operation::Update { .. } => {
+                    return Err(self.unsupported(KeyspaceFeature::UpdateFields));
+                }
+                Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
+                Operation::Put { value, ttl } => (Action::Put(value), ttl),
+                Operation::Delete => (Action::Delete, None),
+                Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
+                Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
+                Operation::Expire(ttl) => (ttl_action(ttl)?, None),
+            };
+            let is_set_update = matches!(action, Action::UpdateSet(_));
+            let has_ttl = ttl.is_some();
+            let set_ttl = ttl.map(ttl_action).transpose()?.map(|action| (key.clone(), action));
+            let operations = std::iter::once((key, action)).chain(set_ttl);
+            let mut write = self.prepare_write(operations, &options)?;
+            if has_ttl {
+                // The TTL is a second action, but not a second operation of the client.
+                write.is_single = true;
+                write.command.default_ttl_ms = None;
             }
-            Operation::Transact(operations) => {
-                let write = self.prepare_write(operations, &options)?;
-                return self.write(&write).await;
+            let mut reply = self.write(&write).await?;
+            if let Some(result) = reply.results.iter().nth_back(usize::from(has_ttl)) {
+                reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
+                reply.existed = is_expire && result.existed;
             }
-            Operation::WriteBatch(writes) => {
-                let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
-                // The caller may lack the permission to read the results.
-                let receipt = self.write(&write).await?.receipt;
-                let receipt = Receipt { expires_at: None, ..receipt };
-                return Ok(Reply { receipt, ..Reply::default() });
-            }
-            Operation::Update { .. } => return Err(self.unsupported(KeyspaceFeature::UpdateFields)),
-            Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
-            Operation::Put { value, ttl } => (Action::Put(value), ttl),
-            Operation::Delete => (Action::Delete, None),
-            Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
-            Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
-            Operation::Expire(ttl) => (ttl_action(ttl)?, None),
-        };
-        let is_set_update = matches!(action, Action::UpdateSet(_));
-        let has_ttl = ttl.is_some();
-        let set_ttl = ttl.map(ttl_action).transpose()?.map(|action| (key.clone(), action));
-        let operations = std::iter::once((key, action)).chain(set_ttl);
-        let mut write = self.prepare_write(operations, &options)?;
-        if has_ttl {
-            // The TTL is a second action, but not a second operation of the client.
-            write.is_single = true;
-            write.command.default_ttl_ms = None;
+            Ok(reply)
         }
-        let mut reply = self.write(&write).await?;
-        if let Some(result) = reply.results.iter().nth_back(usize::from(has_ttl)) {
-            reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
-            reply.existed = is_expire && result.existed;
-        }
-        Ok(reply)
     }
 
     /// Converts a batch to a transaction. The TTLs come last, so that an error reports the index of
