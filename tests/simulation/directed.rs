@@ -38,6 +38,7 @@ mod sessions;
 mod shards;
 mod stalled_disks;
 mod superseded_writes;
+mod tagged_writes;
 mod timeouts;
 mod tombstones;
 mod transactions;
