@@ -209,6 +209,9 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("nightly", "sim-operations-long", "Simulate many more operator actions", || {
         simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))?;
+        cargo_test("--test simulation tagged_writes_match")
+            .env("COTERIE_SIM_TAG_SEEDS", "50")
+            .run_tests()?;
         cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
     }),
     Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
