@@ -19,6 +19,7 @@ mod engine;
 mod events;
 mod export;
 mod failure;
+mod field_args;
 mod groups;
 mod help;
 mod import;
@@ -47,6 +48,7 @@ mod status;
 mod stopping;
 mod transact;
 mod watch;
+mod write_batch;
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -154,13 +156,15 @@ enum Command {
     Data(data::DataCommand),
     /// Apply several operations atomically. Requires a strong keyspace.
     Transact(transact::TransactArgs),
+    /// Write several keys with the same hash tag atomically, in any keyspace.
+    WriteBatch(write_batch::WriteBatchArgs),
     /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
     /// Print the elements of a hash, list, set or sorted set, one per line.
     Elements(elements::ElementsArgs),
     /// Delete a range of keys.
     DeleteRange(delete_range::DeleteRangeArgs),
-    /// Stream the changes to a strong keyspace, one per line.
+    /// Stream the changes to a keyspace, one per line.
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock in a strong keyspace, and exit with its exit code.
     Lock(lock::LockArgs),
@@ -263,6 +267,7 @@ impl Command {
             self,
             Command::Data(_)
                 | Command::Transact(_)
+                | Command::WriteBatch(_)
                 | Command::Scan(_)
                 | Command::Elements(_)
                 | Command::DeleteRange(_)
@@ -522,6 +527,7 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
         let result = match command {
             Command::Data(command) => data::run(&cluster, command, out).await,
             Command::Transact(args) => transact::run(&cluster, args, out).await,
+            Command::WriteBatch(args) => write_batch::run(&cluster, args, out).await,
             Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
             Command::Elements(args) => elements::run(&cluster, args, out).await,
             Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,
@@ -675,6 +681,11 @@ mod tests {
         "incr k -5 -k hits --w 2",
         "update-set k --add a --add b -k tags",
         "update-set k -a a -r b --context 01 -k tags",
+        "update k --set a=1 --incr n=-1 --remove b --ttl none -k users",
+        "expire k 30m --level all",
+        "expire k none",
+        "get k --field a --field b -k users",
+        "increment k --ttl 1h -k hits",
         "append k v -k orders",
         "cas k --expect-absent v -k orders",
         "watch -k orders",
@@ -745,6 +756,10 @@ mod tests {
             "cas k v",
             "increment k x",
             "update-set k",
+            "update k",
+            "expire k",
+            "expire k 0s",
+            "put k v --ttl never",
             "keyspace create k --mode weak",
             "watch",
             "watch orders",

@@ -33,7 +33,8 @@ pub use replica::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
     ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
     ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery,
-    TreeReply, TreeRequest, TreeResult, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck,
+    WriteReply,
 };
 
 /// A message between two nodes.
@@ -57,7 +58,7 @@ pub enum Message {
     /// Asks an owner of the listed partitions to repair replicas that have missed writes. The sender
     /// coordinated those writes, but has no replica from which it could repair them.
     MissedWrites(Vec<MissedWrite>),
-    /// Asks a replica to apply an update to a key in a siblings, counter or set keyspace, and to
+    /// Asks a replica to apply an update to a key in a siblings or record keyspace, and to
     /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),
     /// The durable record after a CRDT update, or the reason why it was rejected.
@@ -112,6 +113,11 @@ pub enum Message {
     Broadcast(Box<Broadcast>),
     /// The result of a broadcast operation on the sender.
     BroadcastReply(BroadcastReply),
+    /// A watch's request for the rows or changes of a quorum keyspace. See
+    /// [`crate::quorum::feed`].
+    Feed(OpaqueMessage),
+    /// A page of rows for a watch, or the reason why the request was rejected.
+    FeedReply(OpaqueMessage),
     /// A liveness probe, sent when another request to the receiver is slow.
     Ping(RequestId),
     /// The reply to a ping.
@@ -149,6 +155,7 @@ impl Message {
             | Message::AccessRevisionReply(OpaqueMessage { request, .. })
             | Message::SystemStateReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. })
+            | Message::FeedReply(OpaqueMessage { request, .. })
             | Message::Pong(request) => Some(*request),
             _ => None,
         }

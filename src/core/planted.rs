@@ -79,6 +79,14 @@ pub enum PlantedBug {
     /// Bug: old hints are delivered even if the tombstones superseding them may already have been
     /// purged.
     HintsIgnoreReapFloor,
+    /// Bug: a change of a last-write-wins value's TTL gives the value a new version.
+    ExpireAssignsNewVersion,
+    /// Bug: Merkle trees ignore the changes of a value's TTL.
+    ExpiryVersionNotHashed,
+    /// Bug: an expired value is purged before the reap floor has passed the change of its TTL.
+    ReapIgnoresExpiryVersion,
+    /// Bug: a change of a TTL is accepted although the value was read before the reap floor rose.
+    ExpireBypassesFloor,
     /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
     ReapedBeforeSync,
     /// Bug: a node keeps the rows of a partition that it has given up, and still has them when it
@@ -109,6 +117,14 @@ pub enum PlantedBug {
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
     /// these keys instead of the lowest, and can skip rows.
     ListedBeyondComplete,
+    /// Bug: a listing omits a live key because it is inside another replica's run of dead rows.
+    RunHidesLiveRow,
+    /// Bug: a listing returns a live row without requesting the row that another replica's run omits.
+    RunNotResolved,
+    /// Bug: a write does not split the cached run that contains its key.
+    RunSurvivesWrite,
+    /// Bug: a scan caches a run although a key in it was written during the scan.
+    RunIgnoresConcurrentWrite,
     /// Bug: a range delete in one shard first lists its keys, and deletes only up to the last of
     /// them. It can then delete half of a transaction that commits in between.
     RangeDeleteEndsAtListedKey,
@@ -121,10 +137,34 @@ pub enum PlantedBug {
     /// Bug: a counter increment keeps the node's previous subtotal next to the new one, instead of
     /// replacing it.
     OldTallyKept,
+    /// Bug: the removal of a counter records no offset, so a concurrent increment restores it.
+    OffsetNotRecorded,
+    /// Bug: an offset is subtracted from the subtotals of a counter that was created again.
+    OffsetIgnoresRun,
+    /// Bug: an offset is pruned before all owners have the removal.
+    OffsetPrunedEarly,
+    /// Bug: a replica applies a delta although it lacks earlier updates of the record.
+    DeltaAppliedAcrossGap,
+    /// Bug: an owner applies the other updates of a batch although one of them fails.
+    BatchPartlyRejected,
+    /// Bug: a last-write-wins batch gets a version without regard to the versions of its keys.
+    BatchSkipsVersionFetch,
+    /// Bug: during a move, an owner that gives up the partition may be the first to store a batch.
+    DepartingOwnerStoresBatchFirst,
+    /// Bug: an owner that has reaped a row updates it again as the same writer.
+    WriterReusedAfterReap,
+    /// Bug: the TTL of a record also applies to the entries of its expired predecessor.
+    ExpiryIgnoresSince,
+    /// Bug: the delete of a record leaves no expiry entry, so the old TTL can expire its successor.
+    DeleteLeavesNoExpiry,
+    /// Bug: an owner removes expired content or chooses an expiry without a prior quorum read.
+    ExpiryDecidedWithoutRead,
+    /// Bug: a restore backdates the identities of writers, and counts their increments twice.
+    WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
     ContextLostInForwarding,
-    /// Bug: a node keeps its incarnation after losing its rows. The incarnation identifies the
-    /// node's data directory and is part of each version that the node assigns.
+    /// Bug: a replica keeps the incarnation of its dots after it finds that it has lost some of its
+    /// own writes.
     IncarnationReused,
     /// Bug: a leaving node exits as soon as it holds no data, although it is still a voter in the
     /// system Raft group.
@@ -301,7 +341,7 @@ pub enum PlantedBug {
     WritesIgnoreLocks,
     /// Bug: a key that a prepared transaction has only read can be written.
     SharedLocksIgnored,
-    /// Bug: a home shard commits a transaction that it has reported as cancelled.
+    /// Bug: a home shard executes a commit that its fence should reject.
     TransactionFenceIgnored,
     /// Bug: a home shard reports a committed transaction as cancelled to a recovering participant.
     RecoveryIgnoresDecision,
@@ -361,6 +401,20 @@ pub enum PlantedBug {
     RemovedHeaderNotMarked,
     /// Bug: a collection is marked as garbage when it is renamed.
     RenamedCollectionMarked,
+    /// Bug: a commit without a client write adds nothing to the change logs.
+    RepairsNotLogged,
+    /// Bug: a watch of a quorum keyspace ignores the gaps that nodes report.
+    GapIgnored,
+    /// Bug: a watch raises its marks before it has read a node's change log to the end.
+    MarkRisesBeforeLogEnd,
+    /// Bug: a node with a gap covers a partition whose mark has only reached the node's horizon.
+    MarkEqualToHorizonCovers,
+    /// Bug: a new owner covers a partition although deletes were reaped before it copied the rows.
+    NewOwnerAlwaysCovers,
+    /// Bug: a node reports no gap for a position that a rollback has removed from its change log.
+    PositionSurvivesRollback,
+    /// Bug: a watch keeps its position in the log of a node that its snapshot failed to list.
+    SnapshotKeepsUnlistedPosition,
     /// Bug: a Raft snapshot omits the elements of collections.
     ElementsNotInSnapshot,
 }

@@ -2,6 +2,7 @@
 //! node's store.
 
 pub(crate) mod admission;
+pub(crate) mod change_log;
 pub(crate) mod committer;
 pub mod encryption;
 pub(crate) mod fence;
@@ -12,19 +13,24 @@ pub(crate) mod ownership_check;
 pub(crate) mod rollback;
 pub(crate) mod sizes;
 pub(crate) mod value_budget;
+pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
+    List, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
     TreeQuery, TreeResult,
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
-use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
+use coterie_core::types::{
+    Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Timestamp, WriteRows,
+};
+use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
 use coterie_storage::hint_log::HintLog;
@@ -111,43 +117,52 @@ pub(crate) struct KeyLookup {
 }
 
 impl LocalNode {
-    /// Queues a row or a CRDT update for commit. `reply_to` is notified when the write is durable
-    /// or has been rejected.
+    /// Queues the rows of one write for commit. `reply_to` is notified when the write is durable or
+    /// has been rejected. `updates` is either empty, or has one CRDT update for each row.
     ///
     /// # Errors
     /// Returns a [`ReplicaRejection`] if the write could not be queued. `reply_to` is not notified
     /// in that case.
     pub(crate) fn write(
         &self,
-        row: Row,
-        update: Option<ClientCrdtUpdate>,
+        rows: WriteRows,
+        updates: Vec<ClientCrdtUpdate>,
         partition: PartitionId,
         class: TrafficClass,
         time_left: Duration,
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
-        self.check_keyspace_is_known(row.keyspace)?;
+        self.check_keyspace_is_known(rows.first.keyspace)?;
         self.check_not_rolled_back()?;
         if !self.admission.may_start_work(class) {
             return Err(ReplicaRejection::Overloaded);
         }
-        if update.is_none() {
-            self.advance_clock_past_row(&row)?;
+        if updates.is_empty() {
+            self.advance_clock_past_rows(&rows)?;
         }
         let deadline = self.env.now() + time_left;
-        let submission = RowSubmission { row, update, partition, deadline, reply_to };
-        self.committer.submit([submission]).inspect_err(|_| {
+        let last = rows.rest.len();
+        let request_kind = reply_to.request_kind();
+        let mut reply_to = Some(reply_to);
+        let mut updates = updates.into_iter().map(Box::new);
+        let submissions = rows.into_rows().enumerate().map(|(index, row)| {
+            let reply_to = reply_to.take_if(|_| index == last);
+            let reply_to = reply_to.unwrap_or(ReplyTo::NextRow(request_kind));
+            RowSubmission { row, update: updates.next(), partition, deadline, reply_to }
+        });
+        self.committer.submit(submissions).inspect_err(|_| {
             self.metrics.writes_rejected.inc();
         })
     }
 
-    /// Advances this node's hybrid logical clock past a row's timestamp, so that later writes get
+    /// Advances this node's hybrid logical clock past a write's timestamp, so that later writes get
     /// newer timestamps.
     ///
-    /// Rejects the row only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
+    /// Rejects the write only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
     /// timestamp is accepted, even if it is ahead of the local clock.
-    pub(crate) fn advance_clock_past_row(&self, row: &Row) -> Result<(), ReplicaRejection> {
-        let timestamp = row.record.version.timestamp;
+    pub(crate) fn advance_clock_past_rows(&self, rows: &WriteRows) -> Result<(), ReplicaRejection> {
+        let timestamps = rows.iter().map(|row| row.record.latest_timestamp());
+        let timestamp = timestamps.max().unwrap_or_default();
         self.clock.observe_remote_timestamp(timestamp);
         match timestamp < Timestamp::MAX_PLAUSIBLE {
             true => Ok(()),
@@ -265,11 +280,19 @@ impl LocalNode {
     }
 
     /// Returns one page of some partitions for a client listing. May block on the disk.
-    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ListPage, ReplicaRejection> {
+    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ReplicaPage, ReplicaRejection> {
         self.check_keyspace_is_known(list.keyspace)?;
-        self.store
-            .list(list.keyspace, &list.partitions, &list.range)
-            .map_err(|error| self.rejection_for_store_error(&error))
+        let List { keyspace, partitions, range, mode, .. } = list;
+        let page = match mode {
+            ListMode::AllRows => self.store.list(*keyspace, partitions, range).map(Into::into),
+            ListMode::SkipRuns { now_ms } => {
+                // A coordinator whose clock is ahead must not cache runs that others cannot use.
+                let now_ms = self.clock.expiry_check_ms().min(*now_ms);
+                self.store.list_skipping_runs(*keyspace, partitions, range, now_ms)
+            }
+            ListMode::Keys(keys) => self.store.list_keys(*keyspace, keys, range).map(Into::into),
+        };
+        page.map_err(|error| self.rejection_for_store_error(&error))
     }
 
     /// Rejects requests for unknown and dropped keyspaces. Without a keyspace's definition, the
@@ -286,7 +309,7 @@ impl LocalNode {
 
     /// Converts a store error into the rejection to send to the requester. Any error other than a
     /// corrupt row also marks the node as failed.
-    fn rejection_for_store_error(&self, error: &StoreError) -> ReplicaRejection {
+    pub(crate) fn rejection_for_store_error(&self, error: &StoreError) -> ReplicaRejection {
         if error.is_corruption() {
             tracing::warn!(%error, "a stored row is corrupt; it will be repaired from other replicas");
             return ReplicaRejection::Corrupt;
@@ -303,7 +326,14 @@ impl LocalNode {
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
         let stored = match (record, want) {
             (None, _) => None,
-            (Some(record), ReadMode::Version) => Some(RecordOrVersion::Version(record.version)),
+            (Some(record), ReadMode::Version) => {
+                Some(RecordOrVersion::Version(record.row_version()))
+            }
+            (Some(record), ReadMode::Clock) => {
+                let clock =
+                    Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
+                Some(RecordOrVersion::Clock(record.row_version(), Box::new(clock)))
+            }
             (Some(record), ReadMode::Value) => {
                 let tracked = self.admission.values.track_record(record);
                 Some(RecordOrVersion::Record(tracked.map_err(|_| ReplicaRejection::Overloaded)?))

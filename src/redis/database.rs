@@ -200,6 +200,7 @@ async fn propose_keyspace(node: &Node, name: &str) -> Result<(), RequestError> {
         limits: Default::default(),
         regions: Default::default(),
         feed: Default::default(),
+        default_ttl_ms: None,
     };
     let timeout = Some(CREATION_TIMEOUT);
     let cluster = node.cluster();

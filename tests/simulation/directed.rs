@@ -1,12 +1,15 @@
 //! Hand-written simulation scenarios for situations that random runs would rarely produce.
 
 mod abandonment;
+mod batches;
 mod catch_up;
 mod confinement;
 mod corruption;
 mod cross_region;
+mod deltas;
 mod draining;
 mod drivers;
+mod expire;
 mod expiry;
 mod failover;
 mod fairness;
@@ -21,17 +24,21 @@ mod outages;
 mod outdated_state;
 mod procedures;
 mod quiet;
+mod quorum_feed;
 mod ranges;
+mod records;
 mod recovery;
 mod regions;
 mod restores;
 mod rewrites;
 mod rollbacks;
+mod runs;
 mod scale;
 mod sessions;
 mod shards;
 mod stalled_disks;
 mod superseded_writes;
+mod tagged_writes;
 mod timeouts;
 mod tombstones;
 mod transactions;
@@ -350,6 +357,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
             feed: FeedOptions::default(),
+            default_ttl_ms: None,
         };
         assert!(
             node.cluster().propose(command).await.is_err(),

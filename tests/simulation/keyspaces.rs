@@ -150,6 +150,7 @@ pub(crate) async fn create_quorum_keyspace(
         limits: LimitOptions::default(),
         regions,
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
     let created = node.cluster().propose(command.forced_if(true)).await;
@@ -186,6 +187,7 @@ pub(crate) fn alter_command(
         limits: LimitOptions::default(),
         regions,
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -335,6 +337,7 @@ mod tests {
                 limits: LimitOptions::default(),
                 regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
+                default_ttl_ms: None,
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
@@ -366,6 +369,7 @@ mod tests {
                     limits,
                     regions: RegionOptions::default(),
                     feed: FeedOptions::default(),
+                    default_ttl_ms: None,
                 },
             )
             .await;

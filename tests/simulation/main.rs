@@ -13,16 +13,17 @@
 
 mod anti_entropy;
 mod backups;
+mod batches;
 mod budgets;
 mod clocks;
 mod cluster;
 mod convergence;
-mod counters_and_sets;
 mod crdt_checker;
 mod crdt_workload;
 mod directed;
 mod disk;
 mod faults;
+mod feeds;
 mod geography;
 mod gossip;
 mod history;
@@ -35,6 +36,7 @@ mod operations;
 mod planted;
 mod raft_observer;
 mod reaping;
+mod records;
 mod regions;
 mod requests;
 mod run;
@@ -88,9 +90,10 @@ fn recorded_seeds_pass() {
 
 /// Parses a line of `seeds.txt`.
 ///
-/// Security features, the lease workload and multiple Raft drivers are enabled only by the flags
-/// `secure`, `leases` and `threads` respectively. Lines that were recorded before those options
-/// existed have no flags, so they still reproduce the same run.
+/// Security features, the lease workload, multiple Raft drivers and the change feeds of quorum
+/// keyspaces are enabled only by the flags `secure`, `leases`, `threads` and `feeds` respectively.
+/// Lines that were recorded before those options existed have no flags, so they still reproduce the
+/// same run.
 fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut words = text.split_whitespace();
     let kind = RunKind::from_name(words.next()?)?;
@@ -98,11 +101,13 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut is_secure = false;
     let mut leases = false;
     let mut multiple_raft_drivers = false;
+    let mut feeds = false;
     for word in words {
         match word {
             "secure" => is_secure = true,
             "leases" => leases = true,
             "threads" => multiple_raft_drivers = true,
+            "feeds" => feeds = true,
             _ => return None,
         }
     }
@@ -112,6 +117,7 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
         security,
         leases,
         multiple_raft_drivers,
+        feeds,
         ..strong_keyspace_run_config(seed)
     })
 }
@@ -159,6 +165,8 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
             security,
             leases: true,
             multiple_raft_drivers,
+            // A drain wakes the watches of a node in random order.
+            feeds: seed == 3 && kind != RunKind::Operations,
             ..strong_keyspace_run_config(seed)
         };
         let first = run_simulation_with_trace(setup, Trace::new(false));
@@ -192,8 +200,8 @@ fn every_planted_bug_is_caught() {
 }
 
 /// Returns the run configuration for a seed. The `COTERIE_SIM_*` environment variables can override
-/// the kind of run, and whether it uses security features, leases and multiple Raft drivers. They
-/// can also plant a bug.
+/// the kind of run, and whether it uses security features, leases, multiple Raft drivers and
+/// change feeds. They can also plant a bug.
 fn config_for_seed(seed: u64) -> RunConfig {
     let security =
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
@@ -208,8 +216,11 @@ fn config_for_seed(seed: u64) -> RunConfig {
         let mut bugs = planted::OPERATOR_BUGS.iter().map(|(bug, ..)| *bug);
         bugs.find(|bug| format!("{bug:?}") == name).expect("COTERIE_SIM_BUG is in OPERATOR_BUGS")
     });
+    let default_feeds = || node_bug.is_none() && SimRng::new(seed).fork("feeds").chance(250);
+    let feeds =
+        number_from_env_var("COTERIE_SIM_FEEDS").map_or_else(default_feeds, |value| value != 0);
     let base = strong_keyspace_run_config(seed);
-    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, ..base }
+    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, feeds, ..base }
 }
 
 #[test]
@@ -363,8 +374,8 @@ fn planted_sibling_bugs_are_caught() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
-fn planted_counter_and_set_bugs_are_caught() {
-    for (bug, expected) in planted::COUNTER_AND_SET_BUGS {
+fn planted_record_bugs_are_caught() {
+    for (bug, expected) in planted::RECORD_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
             kind: RunKind::Quorum,
             node_bug: Some(bug),
@@ -406,6 +417,7 @@ fn strong_keyspace_run_config(seed: u64) -> RunConfig {
         security,
         leases,
         multiple_raft_drivers,
+        feeds: false,
         print_trace,
     }
 }
@@ -488,6 +500,7 @@ fn failure_message(report: &RunReport) -> Option<String> {
     let secure = u8::from(security != SecurityFeatures::default());
     let leases = u8::from(leases);
     let threads = u8::from(multiple_raft_drivers);
+    let feeds = u8::from(report.config.feeds);
     if report.violations.is_empty() {
         return None;
     }
@@ -496,7 +509,7 @@ fn failure_message(report: &RunReport) -> Option<String> {
         shown.map(|violation| format!("  {}: {}", violation.invariant, violation.detail)).collect();
     Some(format!(
         "{kind} seed {seed}, {security:?}, {} violations:\n{}\n  replay: COTERIE_SIM_KIND={kind} \
-         COTERIE_SIM_SEED={seed} COTERIE_SIM_SECURE={secure} \
+         COTERIE_SIM_SEED={seed} COTERIE_SIM_SECURE={secure} COTERIE_SIM_FEEDS={feeds} \
          COTERIE_SIM_LEASES={leases} COTERIE_SIM_THREADS={threads} COTERIE_SIM_TRACE=1 \
          cargo test --test simulation replay -- --nocapture",
         report.violations.len(),

@@ -16,15 +16,17 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::{Trace, TraceCounts};
 use futures_util::future::{OptionFuture, join};
 
+use crate::batches::BatchWorkload;
 use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
-use crate::counters_and_sets::CounterOrSetOp;
 use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
+use crate::feeds::Feeds;
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::operations::Operator;
 use crate::planted::InfrastructureBug;
+use crate::records::RecordOp;
 use crate::regions::RegionalFacts;
 use crate::regions::scenario::healthy_periods;
 use crate::requests::RequestOptions;
@@ -32,7 +34,7 @@ use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
 use crate::siblings::SiblingOp;
 use crate::strong::{self, StrongObservations, StrongRecorders};
 use crate::workload::{self, LastWriteWinsClient, Request, Workload};
-use crate::{counters_and_sets, crdt_workload, keyspaces, listing, siblings};
+use crate::{crdt_workload, keyspaces, listing, records, siblings};
 
 /// The interval at which conditions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -115,6 +117,8 @@ pub(crate) struct RunConfig {
     /// Whether each node divides its Raft groups among several driver tasks. A real node does so
     /// when it has several worker threads. The simulation runs all of these tasks on one thread.
     pub(crate) multiple_raft_drivers: bool,
+    /// Whether the quorum keyspaces have change feeds and consumers.
+    pub(crate) feeds: bool,
     pub(crate) print_trace: bool,
 }
 
@@ -207,6 +211,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
     *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
+    let rewrites_history = operator.as_ref().is_some_and(|it| it.rewrites_history());
     let operator = operator.map(|scenario| Operator::new(cluster.clone(), scenario, &config));
     start_initial_nodes(&cluster).await;
     if let Some(strong) = strong {
@@ -223,15 +228,23 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_siblings {
         siblings::create_siblings_keyspace(&cluster, START_TIMEOUT).await;
     }
-    let has_counters = has_quorum_clients
-        && crdt_workload::is_workload_enabled::<CounterOrSetOp>(duplicates_messages, &rng);
-    if has_counters {
-        counters_and_sets::create_keyspaces(&cluster, START_TIMEOUT).await;
+    let has_records = has_quorum_clients
+        && crdt_workload::is_workload_enabled::<RecordOp>(duplicates_messages, &rng);
+    if has_records {
+        records::create_record_keyspace(&cluster, START_TIMEOUT).await;
     }
+    let batches = match has_quorum_clients && operator.is_none() {
+        true => BatchWorkload::maybe_create(&cluster, &plan, &rng, START_TIMEOUT).await,
+        false => None,
+    };
     let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
     if let Some(operator) = &operator {
         operator.create_keyspaces().await;
+    }
+    let mut feeds = None;
+    if config.feeds && config.kind != RunKind::Strong {
+        feeds = Some(Feeds::start(&cluster, rewrites_history, &rng).await);
     }
     cluster.plant_bug(config.planted);
     // Enable the deliberate node bug only now, so that it cannot disturb the setup above. The
@@ -240,8 +253,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     let history = Arc::new(History::default());
     let sibling_history = Arc::new(CrdtHistory::<SiblingOp>::default());
     let siblings = if has_siblings { Some(&sibling_history) } else { None };
-    let counter_history = Arc::new(CrdtHistory::<CounterOrSetOp>::default());
-    let counters_and_sets = if has_counters { Some(&counter_history) } else { None };
+    let record_history = Arc::new(CrdtHistory::<RecordOp>::default());
+    let records = if has_records { Some(&record_history) } else { None };
     let workloads = Workloads {
         history: &history,
         workload,
@@ -249,13 +262,16 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         strong,
         lists,
         siblings,
-        counters_and_sets,
+        records,
     };
     let healthy_until_ms = healthy_until_ms(&cluster, &plan);
     // Run the clients under faults, then let the cluster heal.
     let (monitors, _) = join(
         run_fault_phase(&cluster, workloads, plan, &rng),
-        OptionFuture::from(operator.as_ref().map(Operator::run)),
+        join(
+            OptionFuture::from(operator.as_ref().map(Operator::run)),
+            OptionFuture::from(batches.as_ref().map(|batches| batches.run(&cluster))),
+        ),
     )
     .await;
     let operator_violations = OptionFuture::from(operator.as_ref().map(Operator::finish)).await;
@@ -271,9 +287,14 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_siblings {
         evidence.siblings = sibling_history.final_history(&cluster, rng.fork("shop judge")).await;
     }
-    if has_counters {
-        evidence.crdts =
-            counter_history.history_with_final_reads(&cluster, rng.fork("office judge")).await;
+    if has_records {
+        evidence.records = record_history.final_history(&cluster, rng.fork("office judge")).await;
+    }
+    if let Some(batches) = &batches {
+        evidence.step_violations.extend(batches.check(&cluster).await);
+    }
+    if let Some(feeds) = feeds {
+        evidence.step_violations.extend(feeds.finish().await);
     }
     cluster.shut_down();
     let node_ids = cluster.node_ids().into_iter();
@@ -395,8 +416,8 @@ struct Workloads<'a> {
     lists: bool,
     /// The history of the siblings workload, if it runs.
     siblings: Option<&'a Arc<CrdtHistory<SiblingOp>>>,
-    /// The history of the counter and set workload, if it runs.
-    counters_and_sets: Option<&'a Arc<CrdtHistory<CounterOrSetOp>>>,
+    /// The history of the record workload, if it runs.
+    records: Option<&'a Arc<CrdtHistory<RecordOp>>>,
 }
 
 /// Runs the client workloads while injecting the planned faults, until the workloads have finished
@@ -431,8 +452,8 @@ async fn run_fault_phase(
             tasks.spawn(permissions_are_enforced::CLIENT.scope(1, client));
         }
     }
-    if let Some(counter_history) = workloads.counters_and_sets {
-        for client in counter_history.client_futures(cluster, rng, workloads.workload) {
+    if let Some(record_history) = workloads.records {
+        for client in record_history.client_futures(cluster, rng, workloads.workload) {
             tasks.spawn(permissions_are_enforced::CLIENT.scope(2, client));
         }
     }

@@ -1,7 +1,9 @@
-//! Handler for batches: `POST /v1/{keyspace}?op=batch`.
+//! Handlers for batches: `POST /v1/{keyspace}?op=batch` and `?op=write-batch`.
 //!
-//! Each operation gets the result that it would have as a separate request. Operations on the same
-//! key run in order, and operations on different keys run concurrently.
+//! With `op=batch`, each operation gets the result that it would have as a separate request.
+//! Operations on the same key run in order, and operations on different keys run concurrently.
+//!
+//! With `op=write-batch`, the same body is one atomic write.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::kv::request::BatchWrite;
 use coterie_core::kv::{Operation, Reply, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::types::{Key, from_hex};
@@ -25,18 +28,26 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::codec::{Result, invalid, parse_bounds};
+use crate::codec::{Result, invalid, parse_bounds, parse_context};
 use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SINGLE_KEY_HEADERS};
 use crate::http::kv;
-use crate::http::reply::{FailedCondition, HttpError, KeyBody, KeyResult};
+use crate::http::openapi::schemas::schema_union;
+use crate::http::record::{FieldOperationBody, UpdateBody};
+use crate::http::reply::{
+    CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResponse, KeyResult,
+};
 use crate::http::uri::{self, AllowedParams};
-use crate::{auth, batch, error};
+use crate::{auth, batch, error, record, write_batch};
 
 /// The value of the `op` parameter that selects a batch.
 pub(crate) const BATCH_OP: &str = "batch";
 pub(crate) const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
+/// The value of the `op` parameter that selects an atomic batch.
+pub(crate) const WRITE_BATCH_OP: &str = "write-batch";
+pub(crate) const WRITE_BATCH_QUERY: AllowedParams =
+    AllowedParams { name: "an atomic batch", allowed: &["op", "w", "level", "timeout", "sloppy"] };
 
 /// The expected form of a batch, appended to parse errors.
 const BATCH_USAGE: &str =
@@ -46,7 +57,8 @@ const BATCH_USAGE: &str =
 /// limit applies to the parser's description of the problem.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// A batch of independent operations.
+/// The operations of a batch. They are independent with `op=batch`, and atomic with
+/// `op=write-batch`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Batch)]
@@ -59,13 +71,18 @@ pub(crate) struct BatchBody {
 
 /// One operation of a batch. The field names match the parameters and body of the corresponding
 /// single-key request. A key is given either as text in `key` or in hexadecimal in `key_hex`, and a
-/// value likewise in `value` or `value_hex`.
+/// value likewise in `value` or `value_hex`. Only an atomic batch accepts `context`.
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
-    /// Reads a key.
+    /// Reads a key. `fields` selects fields of a record.
     #[schema(title = "BatchGet")]
-    Get { key: Option<String>, key_hex: Option<String> },
+    Get {
+        key: Option<String>,
+        key_hex: Option<String>,
+        #[serde(default)]
+        fields: Vec<String>,
+    },
     /// Checks whether a key has a value.
     #[schema(title = "BatchExists")]
     Exists { key: Option<String>, key_hex: Option<String> },
@@ -77,10 +94,11 @@ enum BatchOperation {
         value: Option<String>,
         value_hex: Option<String>,
         ttl: Option<String>,
+        context: Option<String>,
     },
     /// Deletes a key.
     #[schema(title = "BatchDelete")]
-    Delete { key: Option<String>, key_hex: Option<String> },
+    Delete { key: Option<String>, key_hex: Option<String>, context: Option<String> },
     /// Adds `by`, which defaults to 1, to a number. In a strong keyspace, `min` and `max` limit the
     /// result.
     #[schema(title = "BatchIncrement")]
@@ -90,17 +108,26 @@ enum BatchOperation {
         by: Option<i64>,
         min: Option<i64>,
         max: Option<i64>,
+        ttl: Option<String>,
+        context: Option<String>,
     },
-    /// Adds and removes elements of a set.
+    /// Changes the fields of a record with `operations`, or a set with `add` and `remove`.
     #[schema(title = "BatchUpdate")]
     Update {
         key: Option<String>,
         key_hex: Option<String>,
+        #[schema(value_type = Option<Vec<FieldOperationBody>>)]
+        operations: Option<Vec<JsonObject<FieldOperationBody>>>,
         #[serde(default)]
         add: Vec<String>,
         #[serde(default)]
         remove: Vec<String>,
+        ttl: Option<String>,
+        context: Option<String>,
     },
+    /// Sets the TTL of a key, or removes it if `ttl` is `none`.
+    #[schema(title = "BatchExpire")]
+    Expire { key: Option<String>, key_hex: Option<String>, ttl: String },
     /// Appends to a value.
     #[schema(title = "BatchAppend")]
     Append {
@@ -120,33 +147,50 @@ enum BatchOperation {
 }
 
 impl BatchOperation {
+    fn context(&self) -> Option<&str> {
+        match self {
+            BatchOperation::Put { context, .. }
+            | BatchOperation::Delete { context, .. }
+            | BatchOperation::Increment { context, .. }
+            | BatchOperation::Update { context, .. } => context.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Converts an operation from the JSON body of a batch into its key and the [`Operation`] for
     /// the node to execute.
     fn into_operation(self, limits: &Limits) -> Result<(Key, Operation)> {
         let parse_key = parse_text_or_hex_key;
+        let parse_ttl = |ttl: Option<String>| ttl.as_deref().map(uri::parse_ttl).transpose();
         let single_operation =
             |key: Key, action| (key.clone(), Operation::Transact(vec![(key, action)]));
         Ok(match self {
-            BatchOperation::Get { key, key_hex } => {
-                (parse_key(key, key_hex)?, Operation::Get { one: false })
+            BatchOperation::Get { key, key_hex, fields } => {
+                (parse_key(key, key_hex)?, record::read_operation(false, fields, limits)?)
             }
             BatchOperation::Exists { key, key_hex } => {
                 (parse_key(key, key_hex)?, Operation::Exists)
             }
-            BatchOperation::Put { key, key_hex, value, value_hex, ttl } => {
-                let ttl = ttl.as_deref().map(uri::parse_ttl).transpose()?;
+            BatchOperation::Put { key, key_hex, value, value_hex, ttl, .. } => {
+                let ttl = parse_ttl(ttl)?;
                 let value = parse_text_or_hex_value(value, value_hex)?;
                 (parse_key(key, key_hex)?, Operation::Put { value, ttl })
             }
-            BatchOperation::Delete { key, key_hex } => {
+            BatchOperation::Delete { key, key_hex, .. } => {
                 (parse_key(key, key_hex)?, Operation::Delete)
             }
-            BatchOperation::Increment { key, key_hex, by, min, max } => {
+            BatchOperation::Increment { key, key_hex, by, min, max, ttl, .. } => {
                 let bounds = parse_bounds(min, max)?;
-                (parse_key(key, key_hex)?, Operation::Increment { by: by.unwrap_or(1), bounds })
+                let by = by.unwrap_or(1);
+                let ttl = parse_ttl(ttl)?;
+                (parse_key(key, key_hex)?, Operation::Increment { by, bounds, ttl })
             }
-            BatchOperation::Update { key, key_hex, add, remove } => {
-                (parse_key(key, key_hex)?, batch::build_set_update(add, remove, limits)?)
+            BatchOperation::Update { key, key_hex, operations, add, remove, ttl, .. } => {
+                let update = UpdateBody { operations, add, remove };
+                (parse_key(key, key_hex)?, update.into_operation(parse_ttl(ttl)?, limits)?)
+            }
+            BatchOperation::Expire { key, key_hex, ttl } => {
+                (parse_key(key, key_hex)?, Operation::Expire(uri::parse_ttl(&ttl)?))
             }
             BatchOperation::Append { key, key_hex, value, value_hex } => {
                 let value = parse_text_or_hex_value(value, value_hex)?;
@@ -199,8 +243,31 @@ pub(crate) fn malformed_operation_error(
     invalid("operations", message)
 }
 
-/// Parses a batch body into keys and operations. One malformed operation fails the whole batch.
+/// Parses the body of a batch of independent operations.
 fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(Key, Operation)>> {
+    parse_operations(body, limits, |operation| {
+        if operation.context().is_some() {
+            return Err(invalid("context", "requires op=write-batch or a single-key request"));
+        }
+        operation.into_operation(limits)
+    })
+}
+
+/// Parses the body of an atomic batch. The node rejects the operations that it cannot contain.
+fn parse_write_batch(body: &[u8], limits: &Limits) -> Result<Vec<BatchWrite>> {
+    parse_operations(body, limits, |operation| {
+        let causal_token = operation.context().map(parse_context).transpose()?;
+        let (key, operation) = operation.into_operation(limits)?;
+        Ok(BatchWrite { key, operation, causal_token })
+    })
+}
+
+/// Parses a batch body and converts each operation. One malformed operation fails the whole batch.
+fn parse_operations<T>(
+    body: &[u8],
+    limits: &Limits,
+    convert: impl Fn(BatchOperation) -> Result<T>,
+) -> Result<Vec<T>> {
     let BatchBody { operations } = body::parse_json_body(body, BATCH_USAGE)?;
     check_item_count("operations", operations.len(), limits)?;
     let parse = |(index, raw): (usize, Value)| {
@@ -209,20 +276,46 @@ fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(Key, Operation)>> {
         };
         let JsonObject(parsed) =
             JsonObject::<BatchOperation>::deserialize(&raw).map_err(|error| malformed(&error))?;
-        parsed.into_operation(limits).map_err(|error| malformed(&error))
+        convert(parsed).map_err(|error| malformed(&error))
     };
     operations.into_iter().enumerate().map(parse).collect()
 }
 
-/// Executes the operations of a batch and responds with one result for each.
+/// Executes the kind of batch that the `op` parameter selects.
 pub(crate) async fn handle_batch_request(
     node: &Node,
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let kind = *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, BATCH_QUERY)])?;
+    let is_atomic =
+        *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, false), (WRITE_BATCH_OP, true)])?;
+    if is_atomic {
+        run_write_batch(node, parts, body).await
+    } else {
+        run_batch(node, parts, body).await
+    }
+}
+
+/// Executes an atomic batch and responds with its receipt.
+async fn run_write_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let options = uri::parse_query(kind, &parts.uri, node.limits())?.options;
+    let options = uri::parse_query(WRITE_BATCH_QUERY, &parts.uri, node.limits())?.options;
+    let unsupported = ["if-match", "if-none-match", CONTEXT_HEADER];
+    condition::reject_single_key_headers(&parts.headers, &unsupported, WRITE_BATCH_QUERY.name)?;
+    let options = condition::apply_write_headers(&parts.headers, options)?;
+    let caller = auth::caller_from_extensions(&parts.extensions);
+    let options = RequestOptions { keyspace, caller, ..options };
+    let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
+    let request = write_batch::build_request(parse_write_batch(&body, node.limits())?, options)?;
+    let executed = kv::execute(node, request).await?;
+    let response = KeyResponse::default().with_receipt(&executed.receipt).into_response();
+    Ok(kv::add_leader_header(node, &executed, response))
+}
+
+/// Executes independent operations and responds with one result for each.
+async fn run_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let options = uri::parse_query(BATCH_QUERY, &parts.uri, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
@@ -246,7 +339,7 @@ impl BatchEncoder for JsonEncoder {
     fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
         let body = kv::build_response_body(operation, key, &mut reply);
         let status = body.status().as_u16();
-        BatchResult::Executed { status, body: body.with_receipt(&reply.receipt).0 }.encode()
+        encode_result(&BatchSuccess { status, body: body.with_receipt(&reply.receipt).0 })
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> String {
@@ -263,8 +356,15 @@ impl BatchEncoder for JsonEncoder {
             _ => None,
         };
         let key = KeyBody::from(key);
-        let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key, condition };
-        BatchResult::Failed { status: status.as_u16(), body }.encode()
+        encode_result(&BatchFailure {
+            status: status.as_u16(),
+            error: message,
+            code,
+            outcome,
+            retry_after_ms,
+            key,
+            condition,
+        })
     }
 
     fn encoded_len(result: &String) -> usize {
@@ -275,42 +375,36 @@ impl BatchEncoder for JsonEncoder {
 /// The response to a batch.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "the response is assembled from results that are already encoded")]
-pub(crate) struct BatchResponse<'a> {
+pub(crate) struct BatchResponse {
     /// One result for each operation, in the order of the request.
-    results: Vec<BatchResult<'a>>,
+    results: Vec<BatchResult>,
 }
 
-/// The result of one operation of a batch: the status and the body of the equivalent request.
+// An enum would be derived with inline variants, and `openapi-python-client` rejects a map inside
+// an inline variant.
+schema_union!(
+    BatchResult = BatchSuccess | BatchFailure,
+    "The result of one operation of a batch: the status and the body of the equivalent request."
+);
+
+fn encode_result(result: &impl Serialize) -> String {
+    serde_json::to_string(result).expect("invariant: a result always serializes to JSON")
+}
+
+/// The result of a batch operation that was executed. A put does not return its value.
 #[derive(Serialize, ToSchema)]
-#[serde(untagged)]
-enum BatchResult<'a> {
-    /// The operation was executed. A put does not return its value.
-    #[schema(title = "BatchSuccess")]
-    Executed {
-        /// The HTTP status: 200, 300 or 404.
-        status: u16,
-        #[serde(flatten)]
-        body: KeyResult<'a>,
-    },
-    /// The operation failed.
-    #[schema(title = "BatchFailure")]
-    Failed {
-        /// The HTTP status of the error.
-        status: u16,
-        #[serde(flatten)]
-        body: ItemErrorBody<'a>,
-    },
+struct BatchSuccess<'a> {
+    /// The HTTP status: 200, 300 or 404.
+    status: u16,
+    #[serde(flatten)]
+    body: KeyResult<'a>,
 }
 
-impl BatchResult<'_> {
-    fn encode(&self) -> String {
-        serde_json::to_string(self).expect("invariant: a result always serializes to JSON")
-    }
-}
-
-/// The JSON body of a batch operation that failed.
+/// The result of a batch operation that failed.
 #[derive(Serialize, ToSchema)]
-struct ItemErrorBody<'a> {
+struct BatchFailure<'a> {
+    /// The HTTP status of the error.
+    status: u16,
     /// A message for humans. Its wording may change.
     error: String,
     /// The stable error code.
@@ -328,7 +422,11 @@ struct ItemErrorBody<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use coterie_core::kv::IntegerBounds;
+    use coterie_core::time::ttl::Ttl;
+    use coterie_core::version::fields::{FieldAction, FieldOperation};
     use serde_json::json;
 
     use super::*;
@@ -347,37 +445,44 @@ mod tests {
             {"op":"put","key":"d","value":"","ttl":"30m"},
             {"op":"delete","key_hex":"65"},
             {"op":"increment","key":"f"},
-            {"op":"increment","key":"g","by":-5,"min":0},
+            {"op":"increment","key":"g","by":-5,"min":0,"ttl":"none"},
             {"op":"update","key":"h","add":["x"]},
             {"op":"append","key":"i","value":"1"},
             {"op":"get-and-set","key":"j","value":"1"},
             {"op":"put","key":"k","value_hex":"ff00"},
             {"op":"append","key":"l","value_hex":"31"},
-            {"op":"get-and-set","key":"m","value_hex":"31"}
+            {"op":"get-and-set","key":"m","value_hex":"31"},
+            {"op":"get","key":"n","fields":["1"]},
+            {"op":"update","key":"o","operations":[{"field":"1","remove":true}],"ttl":"none"},
+            {"op":"expire","key":"p","ttl":"none"}
         ]}"#;
         let put = |text: &'static str, minutes: Option<u64>| Operation::Put {
             value: Bytes::from(text),
-            ttl: minutes.map(|minutes| std::time::Duration::from_secs(60 * minutes)),
+            ttl: minutes.map(|minutes| Ttl::After(Duration::from_secs(60 * minutes))),
         };
         let single_operation = |key, action| Operation::Transact(vec![(Key::from(key), action)]);
         let one = || Bytes::from_static(b"1");
+        let never = Some(Ttl::Never);
+        let bounds = IntegerBounds { min: Some(0), max: None };
+        let update = codec::build_set_update(vec!["x".to_owned()], vec![]);
+        let operations = vec![FieldOperation { field: one(), action: FieldAction::Remove }];
         let expected = [
             ("a", Operation::Get { one: false }),
             ("b", Operation::Exists),
             ("c", put("ö", None)),
             ("d", put("", Some(30))),
             ("e", Operation::Delete),
-            ("f", Operation::Increment { by: 1, bounds: IntegerBounds::NONE }),
-            (
-                "g",
-                Operation::Increment { by: -5, bounds: IntegerBounds { min: Some(0), max: None } },
-            ),
-            ("h", Operation::UpdateSet(codec::build_set_update(vec!["x".to_owned()], vec![]))),
+            ("f", Operation::Increment { by: 1, bounds: IntegerBounds::NONE, ttl: None }),
+            ("g", Operation::Increment { by: -5, bounds, ttl: never }),
+            ("h", Operation::UpdateSet { update, ttl: None }),
             ("i", single_operation("i", Action::Append(one()))),
             ("j", single_operation("j", Action::GetAndSet(one()))),
             ("k", Operation::Put { value: Bytes::from_static(&[0xff, 0]), ttl: None }),
             ("l", single_operation("l", Action::Append(one()))),
             ("m", single_operation("m", Action::GetAndSet(one()))),
+            ("n", Operation::GetFields([one()].into())),
+            ("o", Operation::Update { operations, ttl: never }),
+            ("p", Operation::Expire(Ttl::Never)),
         ];
         let expected = expected.map(|(key, operation)| (Key::from(key), operation)).to_vec();
         assert_eq!(parse_batch_with_default_limits(body), Ok(expected));
@@ -394,6 +499,7 @@ mod tests {
             (r#"{"op":"put","key":"k"}"#, "exactly one of value and value_hex"),
             (r#"{"op":"put","key":"k","value":"v","value_hex":"76"}"#, "exactly one of value and"),
             (r#"{"op":"append","key":"k","value_hex":"7"}"#, "value_hex: must be an even number"),
+            (r#"{"op":"delete","key":"k","context":"c"}"#, "requires op=write-batch"),
             (r#"{"op":"get","key":"k","value":"v"}"#, "unknown field `value`"),
             (r#"{"op":"increment","key":"k","by":"5"}"#, "invalid type: string \"5\""),
             (r#"{"op":"put","key":"k","value":"v","ttl":"30"}"#, "ttl: invalid TTL \"30\""),

@@ -1,5 +1,6 @@
 //! Key-value requests: an operation on a key, and the options that control how it is served.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,15 +11,20 @@ use crate::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use crate::shard::integer::IntegerBounds;
+use crate::time::ttl::Ttl;
 use crate::types::consistency::Consistency;
 use crate::types::level::Level;
 use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
 use crate::version::dvv::Context;
+use crate::version::fields::FieldOperation;
 
-/// A request for one key, or a transaction on several keys of a strong keyspace.
+/// The maximum number of operations in an [`Operation::Update`].
+pub const MAX_UPDATE_OPERATIONS: usize = 1000;
+
+/// A request for one key, or a transaction or a batch on several keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The key. For a transaction, the key of its first operation.
+    /// The key. For a transaction or a batch, the key of its first operation.
     pub key: Key,
     /// The operation to perform.
     pub operation: Operation,
@@ -34,6 +40,9 @@ pub enum Operation {
         /// If true, the read fails when the key has more than one sibling.
         one: bool,
     },
+    /// Reads the named fields of a record, or all of its fields if the set is empty. Record
+    /// keyspaces only.
+    GetFields(BTreeSet<Bytes>),
     /// Checks whether the key has a value. The internal reply still contains the value, because
     /// replicas send it anyway, but the gRPC, HTTP and Redis interfaces do not return it.
     Exists,
@@ -41,8 +50,8 @@ pub enum Operation {
     Put {
         /// The value to write.
         value: Bytes,
-        /// The time to live. If absent, the value never expires.
-        ttl: Option<Duration>,
+        /// The time to live. If absent, the keyspace's default applies.
+        ttl: Option<Ttl>,
     },
     /// Deletes the key. Deleting a missing key succeeds.
     Delete,
@@ -52,12 +61,43 @@ pub enum Operation {
         by: i64,
         /// The limits on the result. Strong keyspaces only.
         bounds: IntegerBounds,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
     },
     /// Adds elements to a set or removes elements from it.
-    UpdateSet(SetUpdate),
+    UpdateSet {
+        /// The elements to add and remove.
+        update: SetUpdate,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
+    },
+    /// Changes named fields of a record atomically. Record keyspaces only.
+    Update {
+        /// The operations, which are applied in order. There must be between 1 and
+        /// [`MAX_UPDATE_OPERATIONS`].
+        operations: Vec<FieldOperation>,
+        /// The time to live. If absent, an existing key keeps its expiry.
+        ttl: Option<Ttl>,
+    },
+    /// Changes the TTL of the key. Has no effect if the key is missing or has expired.
+    Expire(Ttl),
     /// Applies the operations atomically and in order. Strong keyspaces only. It takes one Raft
     /// round if all keys are in the same shard, and two otherwise.
     Transact(Vec<(Key, Action)>),
+    /// Applies writes to keys that share a hash tag atomically. In a quorum keyspace, readers may
+    /// temporarily see only some of them. The reply has only a receipt.
+    WriteBatch(Vec<BatchWrite>),
+}
+
+/// One write of an [`Operation::WriteBatch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchWrite {
+    /// The key, which no other write of the batch may have.
+    pub key: Key,
+    /// A put, a delete, an increment, or an update of a set or a record.
+    pub operation: Operation,
+    /// The version or causal context of this key that the client last saw.
+    pub causal_token: Option<CausalToken>,
 }
 
 /// Per-request options. Options that are absent use the keyspace's defaults.
@@ -116,7 +156,7 @@ pub enum QuorumSize {
 pub enum CausalToken {
     /// A version, in a last-write-wins or strong keyspace.
     Version(Version),
-    /// A causal context, in a sibling, counter or set keyspace. A write replaces the values that
+    /// A causal context, in a siblings or record keyspace. A write replaces the values that
     /// the context covers.
     Context(Arc<str>),
 }
@@ -134,6 +174,9 @@ impl Request {
             Operation::Transact(operations) => {
                 operations.iter().try_for_each(|(key, action)| visit(key, action.value_bytes()))
             }
+            Operation::WriteBatch(writes) => {
+                writes.iter().try_for_each(|write| visit(&write.key, write.operation.value_bytes()))
+            }
             operation => visit(&self.key, operation.value_bytes()),
         }
     }
@@ -144,6 +187,7 @@ impl Request {
             Operation::Transact(operations) => {
                 operations.iter().map(|(key, _)| key.clone()).collect()
             }
+            Operation::WriteBatch(writes) => writes.iter().map(|write| write.key.clone()).collect(),
             _ => vec![self.key.clone()],
         }
     }
@@ -152,19 +196,29 @@ impl Request {
     /// write permission.
     ///
     /// A write also needs read permission if its result reveals stored state. This applies to
-    /// conditional writes, increments, set updates and transactions. It also applies to a write
-    /// with a causal context, because the receipt of such a write lists the versions that the
-    /// writer had not seen.
+    /// conditional writes, increments, updates of sets and fields, changes of a TTL, and
+    /// transactions. It also applies to a write with a causal context, because the receipt of such
+    /// a write lists the versions that the writer had not seen.
     pub fn required_read_write_access(&self) -> (bool, bool) {
         let is_conditional =
             matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
         match &self.operation {
-            Operation::Get { .. } | Operation::Exists => (true, false),
+            Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => (true, false),
             Operation::Put { .. } | Operation::Delete => {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
-            Operation::Increment { .. } | Operation::UpdateSet(_) => (true, true),
+            Operation::Increment { .. }
+            | Operation::UpdateSet { .. }
+            | Operation::Update { .. }
+            | Operation::Expire(_) => (true, true),
             Operation::Transact(_) => (true, !self.operation.is_read_only()),
+            Operation::WriteBatch(writes) => {
+                let reveals_state = |write: &BatchWrite| {
+                    write.causal_token.is_some()
+                        || !matches!(write.operation, Operation::Put { .. } | Operation::Delete)
+                };
+                (is_conditional || writes.iter().any(reveals_state), true)
+            }
         }
     }
 
@@ -178,6 +232,14 @@ impl Request {
         merge: MergeStrategy,
     ) -> Result<(), RequestError> {
         let guarantee = &self.options.guarantee;
+        let has_bounds = |operation: &Operation| match operation {
+            Operation::Increment { bounds, .. } => *bounds != IntegerBounds::NONE,
+            _ => false,
+        };
+        let has_bounds = match &self.operation {
+            Operation::WriteBatch(writes) => writes.iter().any(|it| has_bounds(&it.operation)),
+            operation => has_bounds(operation),
+        };
         let unsupported = match (mode, &self.operation) {
             (Mode::Quorum, Operation::Transact(operations)) => {
                 let name = match operations.as_slice() {
@@ -186,11 +248,11 @@ impl Request {
                 };
                 Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
             }
-            (Mode::Quorum, Operation::Increment { bounds, .. })
-                if *bounds != IntegerBounds::NONE =>
-            {
+            (Mode::Quorum, _) if has_bounds => {
                 Some(KeyspaceFeature::StrongOnly("an increment with min or max"))
             }
+            (Mode::Strong, Operation::Update { .. }) => Some(KeyspaceFeature::UpdateFields),
+            (Mode::Strong, Operation::GetFields(_)) => Some(KeyspaceFeature::GetFields),
             (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
                 Guarantee::StrongWrite { expect: Some(_), .. } => {
                     Some(KeyspaceFeature::WriteOption("a condition"))
@@ -210,28 +272,37 @@ impl Operation {
     /// Returns whether the operation never modifies a key.
     pub fn is_read_only(&self) -> bool {
         match self {
-            Operation::Get { .. } | Operation::Exists => true,
+            Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => true,
             Operation::Transact(operations) => {
                 operations.iter().all(|(_, action)| action.is_read_only())
             }
             Operation::Put { .. }
             | Operation::Delete
             | Operation::Increment { .. }
-            | Operation::UpdateSet(_) => false,
+            | Operation::UpdateSet { .. }
+            | Operation::Update { .. }
+            | Operation::Expire(_)
+            | Operation::WriteBatch(_) => false,
         }
     }
 
-    /// Returns the size of the operation's values, in bytes. Returns 0 for a transaction, because
-    /// the caller counts each of its operations separately.
-    fn value_bytes(&self) -> usize {
+    /// Returns the size of the operation's values and field names, in bytes. Returns 0 for a
+    /// transaction or a batch, because the caller counts each of its operations separately.
+    pub(super) fn value_bytes(&self) -> usize {
         match self {
             Operation::Put { value, .. } => value.len(),
-            Operation::UpdateSet(update) => update.value_bytes(),
+            Operation::UpdateSet { update, .. } => update.value_bytes(),
+            Operation::Update { operations, .. } => {
+                operations.iter().map(FieldOperation::size_bytes).sum()
+            }
+            Operation::GetFields(names) => names.iter().map(Bytes::len).sum(),
             Operation::Get { .. }
             | Operation::Exists
             | Operation::Delete
             | Operation::Increment { .. }
-            | Operation::Transact(_) => 0,
+            | Operation::Expire(_)
+            | Operation::Transact(_)
+            | Operation::WriteBatch(_) => 0,
         }
     }
 }
@@ -339,13 +410,13 @@ impl RequestOptions {
             None => Ok(None),
             Some(CausalToken::Version(version)) => Ok(Some(*version)),
             Some(CausalToken::Context(_)) => Err(RequestError::invalid_context(
-                "expected a version, but got a context from a siblings, counter or set keyspace; \
+                "expected a version, but got a context from a siblings or record keyspace; \
                  send the version from an earlier response for this key",
             )),
         }
     }
 
-    /// Parses the causal context that the client last saw, for a sibling, counter or set keyspace.
+    /// Parses the causal context that the client last saw, for a siblings or record keyspace.
     ///
     /// # Errors
     /// Returns [`RequestError::Invalid`] if the client sent a version, or the context of another

@@ -17,8 +17,8 @@ use crate::message::{
     GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
     RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage,
-    VersionRank, Write, WriteAck, WriteReply,
+    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow,
+    VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -32,7 +32,8 @@ use crate::time::clock_skew::ClockReading;
 use crate::types::consistency::Consistency;
 use crate::types::trace::TraceParent;
 use crate::version::dvv::Context;
-use crate::version::merging::CrdtChange;
+use crate::version::fields::FieldResult;
+use crate::version::update::RowUpdate;
 
 codec_enum! { Message {
     1 => (Message::ClockReading(reading)) reading;
@@ -79,6 +80,8 @@ codec_enum! { Message {
     37 => (Message::Ping(request)) request;
     38 => (Message::Pong(request)) request;
     39 => (Message::WritePressure(pressure)) pressure;
+    48 => (Message::Feed(request)) request;
+    49 => (Message::FeedReply(reply)) reply;
 } }
 
 codec_structs! {
@@ -97,7 +100,7 @@ codec_discriminants! { TrafficClass ReplicaRejection SnapshotRejection RowCondit
 // Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
 
 codec_structs! {
-    Write { request, row, epoch, hint_for, seen, class, time_left, unverified }
+    Write { request, rows, epoch, hint_for, seen, class, time_left, unverified }
     UnverifiedSender { fence, epoch }
     WriteReply { request, outcome }
     WriteAck { conflict, rank }
@@ -105,8 +108,10 @@ codec_structs! {
     ForwardedWrite { coordinator, write }
     FanOutFailure { request, targets }
     MissedWrite { pair, since_ms }
-    CrdtUpdate { request, keyspace, key, change, context, epoch, time_left, floor, unverified }
+    CrdtUpdate { request, keyspace, updates, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
+    UpdatedRow { record, context, is_empty, existed, results }
+    FieldResult { existed, changed, count }
 
     Read { request, keyspace, key, mode, epoch, time_left, floor }
     ReadReply { request, outcome }
@@ -117,7 +122,7 @@ codec_structs! {
     ScanReply { request, outcome, complete }
     ScanPage { rows, done, same, corrupt_keys }
 
-    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified }
+    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified, mode }
     ListRange { keys, direction, max_rows, max_bytes, keys_only }
     ListReply { request, outcome }
     ListPage { rows, reached }
@@ -138,21 +143,16 @@ codec_enum! { VersionRank {
     2 => (VersionRank::Unknown);
 } }
 
-codec_enum! { CrdtChange {
-    0 => (CrdtChange::Put(value)) value;
-    1 => (CrdtChange::Delete);
-    2 => (CrdtChange::Add(delta)) delta;
-    3 => (CrdtChange::Elements { added, removed }) added, removed;
-} }
-
 codec_enum! { ReadMode {
     0 => (ReadMode::Value);
     1 => (ReadMode::Version);
+    2 => (ReadMode::Clock);
 } }
 
 codec_enum! { RecordOrVersion {
     0 => (RecordOrVersion::Record(record)) record;
     1 => (RecordOrVersion::Version(version)) version;
+    2 => (RecordOrVersion::Clock(version, clock)) version, clock;
 } }
 
 codec_enum! { TreeQuery {
@@ -175,6 +175,17 @@ impl Codec for Context {
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
         let context = Context::decode(Bytes::read(reader, field)?);
         context.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid context" })
+    }
+}
+
+impl Codec for RowUpdate {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.encode().write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        let update = RowUpdate::decode(Bytes::read(reader, field)?);
+        update.map_err(|_| DecodeError::Invalid { field, problem: "is not a valid update" })
     }
 }
 

@@ -12,26 +12,27 @@
 use std::time::Duration;
 
 use crate::cluster::reaping::UnverifiedSender;
-use crate::listing::{ListRange, Page};
+use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, Timestamp, Version,
-    cost_bytes,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, RowVersion, Timestamp,
+    Version, WriteRows, cost_bytes,
 };
 use crate::version::dvv::Context;
-use crate::version::merging::CrdtChange;
+use crate::version::fields::FieldResult;
+use crate::version::update::RowUpdate;
 
 /// Identifies a request. It is unique only within one run of the sending process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A request to store one row durably.
+/// A request to store one row, or all rows of a batch, durably.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Write {
     /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
-    /// The row to store.
-    pub row: Row,
+    /// The rows to store. Each may be a [delta](crate::version::delta::replication).
+    pub rows: WriteRows,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
     /// If the receiver is a fallback node, the unavailable primary for which it must store the row
@@ -130,12 +131,9 @@ pub struct CrdtUpdate {
     pub request: RequestId,
     /// The keyspace of the key. Its merge strategy determines which changes are valid.
     pub keyspace: KeyspaceId,
-    /// The key to update. It must not be empty.
-    pub key: Key,
-    /// The operation to apply to the receiver's current record for the key.
-    pub change: CrdtChange,
-    /// The writer's causal context, if it sent one.
-    pub context: Option<Context>,
+    /// The keys, each with the update to apply to the receiver's current row. The receiver applies
+    /// all or none. The keys must be valid for [`WriteRows`].
+    pub updates: Vec<(Key, RowUpdate)>,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
     /// The time left until the sender's request times out, counted from when the receiver gets this
@@ -147,8 +145,24 @@ pub struct CrdtUpdate {
     pub unverified: Option<UnverifiedSender>,
 }
 
-/// The reply to a [`CrdtUpdate`]: the updated record, which is durable on the receiver.
-pub type CrdtUpdateReply = PeerReply<Record>;
+/// The reply to a [`CrdtUpdate`], with one result for each key.
+pub type CrdtUpdateReply = PeerReply<Vec<UpdatedRow>>;
+
+/// The result of a [`CrdtUpdate`] that an owner has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpdatedRow {
+    /// What the other owners must store: the updated row, which is durable on the owner, or its
+    /// [delta](crate::version::delta::replication).
+    pub record: Record,
+    /// The causal context of the updated row.
+    pub context: Context,
+    /// Whether the updated row has no content.
+    pub is_empty: bool,
+    /// Whether the key existed on the owner before the update.
+    pub existed: bool,
+    /// The result of each operation on a field.
+    pub results: Vec<FieldResult>,
+}
 
 /// The parts of a record that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,6 +171,8 @@ pub enum ReadMode {
     Value,
     /// Only the version.
     Version,
+    /// The version and the clock of a row in a siblings or record keyspace.
+    Clock,
 }
 
 /// A request to read one key from a replica.
@@ -198,15 +214,17 @@ pub enum RecordOrVersion {
     /// The complete record.
     Record(Record),
     /// Only the version.
-    Version(Version),
+    Version(RowVersion),
+    /// The version and the clock of a row in a siblings or record keyspace.
+    Clock(RowVersion, Box<Context>),
 }
 
 impl RecordOrVersion {
-    /// Returns the record's version.
-    pub fn version(&self) -> Version {
+    /// Returns the record's version, including any change of its TTL.
+    pub fn version(&self) -> RowVersion {
         match self {
-            RecordOrVersion::Record(record) => record.version,
-            RecordOrVersion::Version(version) => *version,
+            RecordOrVersion::Record(record) => record.row_version(),
+            RecordOrVersion::Version(version) | RecordOrVersion::Clock(version, _) => *version,
         }
     }
 }
@@ -341,8 +359,8 @@ pub enum ReplicaRejection {
     /// The write would exceed the limit on the number or total size of siblings.
     #[error("the key has too many siblings")]
     TooManySiblings = 21,
-    /// The update removes set elements, but its causal context includes writes that this replica
-    /// has not received yet.
+    /// The replica has not received writes that precede an update or a delta: those that the
+    /// update's coordinator has read, or those that the delta's owner had.
     #[error("the replica has not received all writes in the causal context")]
     ContextNotReached = 23,
     /// The increment would move the counter outside the range of a signed 64-bit integer.
@@ -355,11 +373,39 @@ pub enum ReplicaRejection {
     /// The replica's data directory is an earlier copy, so its rows may include deleted keys.
     #[error("the replica's data directory was rolled back")]
     RolledBack = 25,
+    /// The write would exceed the limit on the number of fields or the size of a record.
+    #[error("the record would be too large")]
+    RecordTooLarge = 26,
+    /// The update increments a value that is not a decimal integer.
+    #[error("the value is not an integer")]
+    NotAnInteger = 27,
+    /// The update increments a set, or increments a record without naming a field.
+    #[error("the value is not a counter")]
+    IsCollection = 28,
+    /// The update changes the elements of something other than a set.
+    #[error("the value is not a set")]
+    NotASet = 29,
+    /// The update names a field, but the key holds a single value, counter or set.
+    #[error("the value has no named fields")]
+    NotARecord = 30,
+    /// The update removes a counter that has changed since the client read it, and the client's
+    /// context does not include the total that it read.
+    #[error("the causal context lacks a counter that has changed")]
+    StaleContext = 31,
+    /// The update changes the TTL of a key that is missing or has expired.
+    #[error("the key does not exist")]
+    KeyNotFound = 32,
+    /// The rows that a batch changes are too large for one commit.
+    #[error("the rows of the batch are too large")]
+    BatchTooLarge = 33,
+    /// The coordinator must read the key's clock, and then send the update again.
+    #[error("the key must be read before this update")]
+    PriorReadRequired = 34,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 17] = [
+    pub const ALL: [ReplicaRejection; 26] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -377,6 +423,15 @@ impl ReplicaRejection {
         ReplicaRejection::OutOfRange,
         ReplicaRejection::Superseded,
         ReplicaRejection::RolledBack,
+        ReplicaRejection::RecordTooLarge,
+        ReplicaRejection::NotAnInteger,
+        ReplicaRejection::IsCollection,
+        ReplicaRejection::NotASet,
+        ReplicaRejection::NotARecord,
+        ReplicaRejection::StaleContext,
+        ReplicaRejection::KeyNotFound,
+        ReplicaRejection::BatchTooLarge,
+        ReplicaRejection::PriorReadRequired,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.
@@ -405,10 +460,12 @@ pub struct List {
     pub floor: Timestamp,
     /// Set if the sender's data directory may have been rolled back.
     pub unverified: Option<UnverifiedSender>,
+    /// The rows of the range to return.
+    pub mode: ListMode,
 }
 
 /// The reply to a [`List`]. A replica that may be missing rows rejects the request.
-pub type ListReply = PeerReply<ListPage>;
+pub type ListReply = PeerReply<ReplicaPage>;
 
 /// A page of listed records. For a quorum keyspace, it includes tombstones.
 pub type ListPage = Page<Record>;
@@ -458,7 +515,7 @@ pub enum TreeResult {
 }
 
 /// A page of keys and versions, including tombstones.
-pub type VersionPage = Page<Version>;
+pub type VersionPage = Page<RowVersion>;
 
 /// The reply to a [`TreeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]

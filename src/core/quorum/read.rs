@@ -68,7 +68,7 @@ use crate::kv::{Outcome, RequestError};
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
 use crate::quorum::{PrimaryReplica, timeout_error};
-use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, Version};
+use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, RowVersion, Version};
 use crate::version::dvv::Context;
 
 /// The parameters of one read.
@@ -90,8 +90,8 @@ pub struct ReadParams {
     /// Whether read repair is blocking: the response to the client waits until every quorum stores
     /// the record that is returned.
     pub blocking_repair: bool,
-    /// Whether only the newest version is needed, and no value. Such a read cannot repair replicas,
-    /// so `blocking_repair` must not be set.
+    /// Whether only the newest version is needed, and no value. In a CRDT keyspace, such a read also
+    /// merges the clocks. It cannot repair replicas, so `blocking_repair` must not be set.
     pub version_only: bool,
     /// How long to wait for a replica before contacting another one as well. `None` disables
     /// hedging.
@@ -132,6 +132,8 @@ pub struct ReadSuccess {
     pub record: Option<Record>,
     /// The newest version. Unlike `record`, it is also set by a `version_only` read.
     pub version: Option<Version>,
+    /// The merged clocks, if this is a `version_only` read of a CRDT row that some replica has.
+    pub clock: Option<Box<Context>>,
     /// The replicas whose responses counted toward the quorum.
     pub responded: ReplicaList<NodeId>,
     /// The replicas that acknowledged a repair before the response.
@@ -146,10 +148,12 @@ pub struct ReadQuorum {
     setup: ReadParams,
     replicas: ReplicaList<ReadReplicaState>,
     /// The newest version that any replica reported or that the client requires. Never decreases.
-    newest: Option<Version>,
+    newest: Option<RowVersion>,
     /// The newest record whose value has been received. It can be older than `newest` if a replica
     /// has reported a newer version whose value has not been fetched yet.
     record: Option<Record>,
+    /// The merge of the clocks that replicas have returned in place of records.
+    clock: Option<Box<Context>>,
     /// Whether a replica that counts toward the quorum has returned a full record.
     value_counted: bool,
     rejections: Vec<(NodeId, ReplicaRejection)>,
@@ -171,7 +175,7 @@ impl ReadQuorum {
         debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
         let mut read = ReadQuorum {
             replicas: setup.primaries.iter().map(ReadReplicaState::new).collect(),
-            newest: setup.at_least,
+            newest: setup.at_least.map(RowVersion::from),
             setup,
             ..ReadQuorum::default()
         };
@@ -414,7 +418,11 @@ impl ReadQuorum {
         let has_value = self.value_counted && !self.needs_full_record();
         let version_only = self.setup.version_only
             || (!self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value()));
-        let want = if version_only { ReadMode::Version } else { ReadMode::Value };
+        let want = match version_only {
+            true if self.setup.merge.is_crdt() => ReadMode::Clock,
+            true => ReadMode::Version,
+            false => ReadMode::Value,
+        };
         self.replicas[index].request = RequestState::Queued { want, since: now };
         true
     }
@@ -461,7 +469,8 @@ impl ReadQuorum {
         let node_at = |index: usize| self.replicas[index].node;
         ReadSuccess {
             record: self.newest_record().cloned(),
-            version: self.newest,
+            version: self.newest.map(|newest| newest.version),
+            clock: self.clock.clone(),
             responded: responded.positions().map(node_at).collect(),
             repaired: repaired.positions().map(node_at).collect(),
         }
@@ -527,7 +536,7 @@ impl ReadQuorum {
     /// Returns the effect that sends the next queued repair, if there is one.
     fn poll_repair(&mut self, blocking: bool) -> Option<ReadEffect> {
         let record = self.record.as_ref()?;
-        let to = self.replicas.iter_mut().find_map(|r| r.poll_repair(record.version))?;
+        let to = self.replicas.iter_mut().find_map(|r| r.poll_repair(record.row_version()))?;
         Some(ReadEffect::Repair { to, record: record.clone(), blocking })
     }
 

@@ -476,6 +476,8 @@ impl StateMachine {
         // Never start a TTL before the group's time, which would shorten it.
         let time =
             ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
+        let default_expiry =
+            command.default_ttl_ms.map(|ttl_ms| Expiry(time.ttl_start_ms.saturating_add(ttl_ms)));
         let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
         let members = MemberRows::default();
@@ -490,6 +492,7 @@ impl StateMachine {
             revision,
             watermark,
             time,
+            default_expiry,
             max_value_bytes,
             keys,
             read_bytes: 0,
@@ -627,6 +630,8 @@ struct TxnExecution<'a, R> {
     watermark: Revision,
     /// The group's time, and the time from which the transaction's TTLs count.
     time: ConfirmedTime,
+    /// The expiry of the keys that an action creates or replaces.
+    default_expiry: Option<Expiry>,
     max_value_bytes: u64,
     keys: KeyStates<'a>,
     /// The total size of the unexpired values that have been read.
@@ -652,7 +657,8 @@ struct KeyState<'a> {
     op_indexes: SmallVec<[usize; 2]>,
     /// The expiry time of the stored value, unless it has already expired.
     stored_expiry: Option<Expiry>,
-    /// The size of the stored value as long as the key's value starts with it, and otherwise 0.
+    /// The number of bytes of the stored value that the new value retains, as in an append. It is
+    /// reset to 0 when an operation replaces or deletes the value.
     kept_bytes: usize,
 }
 
@@ -788,8 +794,9 @@ impl<R: RowSource> TxnExecution<'_, R> {
         Ok(CommandReply::Written { revision, results })
     }
 
-    /// Reads the row of `self.keys[slot]` and executes all operations on that key, unless that has
-    /// been done already. Fails if storage cannot be read.
+    /// Reads the row of `self.keys[slot]` and executes all operations on that key.
+    ///
+    /// Does nothing if the operations have already been executed. Fails if storage cannot be read.
     fn execute_key(
         &mut self,
         slot: usize,
@@ -894,6 +901,8 @@ impl<R: RowSource> TxnExecution<'_, R> {
             });
         let ActionOutcome { value, kind, expires_at, count, elements } =
             outcome.map_err(wrong_value)?;
+        let is_new = before.is_none() || action.replaces_key();
+        let expires_at = if is_new { self.default_expiry } else { expires_at };
         let created = before.as_ref().map_or(self.revision, |before| before.created);
         // A set update that adds and removes nothing keeps the set's revision.
         let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;

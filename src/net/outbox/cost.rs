@@ -1,6 +1,6 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
-use coterie_core::listing::ListRange;
+use coterie_core::listing::{KeyRange, ListMode, ListRange, ReplicaPage};
 use coterie_core::message::{
     BroadcastOperation, GroupRequest, GroupResponse, ListPage, Message, RecordOrVersion, TreeQuery,
     TreeResult,
@@ -10,7 +10,6 @@ use coterie_core::raft::message::Body;
 use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::shard::watch::{WatchEntry, WatchPage};
 use coterie_core::types::{self, Key, Record, Row};
-use coterie_core::version::dvv::Context;
 
 /// The estimated size of a message, excluding its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -19,21 +18,28 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// plus the variable-length payload, such as keys, values and Raft log entries.
 pub fn estimated_message_bytes(message: &Message) -> usize {
     let payload = match message {
-        Message::Write(write) => write.row.cost_bytes(),
+        Message::Write(write) => write.rows.cost_bytes(),
         Message::FanOutWrite(fan_out) => {
-            fan_out.write.row.cost_bytes() + size_of_val(&fan_out.targets[..])
+            fan_out.write.rows.cost_bytes() + size_of_val(&fan_out.targets[..])
         }
-        Message::ForwardedWrite(forwarded) => forwarded.write.row.cost_bytes(),
+        Message::ForwardedWrite(forwarded) => forwarded.write.rows.cost_bytes(),
         Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
         Message::MissedWrites(missed) => size_of_val(&missed[..]),
-        Message::CrdtUpdate(update) => {
-            let context = update.context.as_ref().map_or(0, Context::size_bytes);
-            update.key.0.len() + update.change.size_bytes() + context
+        Message::CrdtUpdate(request) => {
+            let updates = request.updates.iter();
+            size_of_val(&request.updates[..])
+                + updates.map(|(key, update)| key.0.len() + update.size_bytes()).sum::<usize>()
         }
-        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, Record::value_len),
+        Message::CrdtUpdateReply(reply) => reply.outcome.as_ref().map_or(0, |rows| {
+            let payloads = rows.iter().map(|row| {
+                row.record.value_len() + row.context.size_bytes() + size_of_val(&row.results[..])
+            });
+            size_of_val(&rows[..]) + payloads.sum::<usize>()
+        }),
         Message::Read(read) => read.key.0.len(),
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {
             Ok(Some(RecordOrVersion::Record(record))) => record.value_len(),
+            Ok(Some(RecordOrVersion::Clock(_, clock))) => clock.size_bytes(),
             _ => 0,
         },
         Message::ScanReply(reply) => {
@@ -42,9 +48,11 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::TreeRequest(request) => estimated_tree_query_bytes(&request.query),
         Message::TreeReply(reply) => reply.outcome.as_ref().map_or(0, estimated_tree_result_bytes),
         Message::List(list) => {
-            size_of_val(&list.partitions[..]) + estimated_list_range_bytes(&list.range)
+            size_of_val(&list.partitions[..])
+                + estimated_list_range_bytes(&list.range)
+                + estimated_list_mode_bytes(&list.mode)
         }
-        Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_list_page_bytes),
+        Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_replica_page_bytes),
         Message::Group(group) => match &group.message.body {
             Body::Append(append) => append.entries.iter().map(Entry::size_bytes).sum(),
             _ => 0,
@@ -80,6 +88,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::AccessRevisionReply(task)
         | Message::SystemState(task)
         | Message::SystemStateReply(task)
+        | Message::Feed(task)
+        | Message::FeedReply(task)
         | Message::Report(task)
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)
@@ -104,7 +114,23 @@ fn estimated_rows_bytes(rows: &[(Key, Record)]) -> usize {
 }
 
 fn estimated_list_range_bytes(range: &ListRange) -> usize {
-    range.keys.start.0.len() + range.keys.end.as_ref().map_or(0, |end| end.0.len())
+    estimated_bounds_bytes(&range.keys)
+}
+
+fn estimated_bounds_bytes(keys: &KeyRange) -> usize {
+    keys.start.0.len() + keys.end.as_ref().map_or(0, |end| end.0.len())
+}
+
+fn estimated_list_mode_bytes(mode: &ListMode) -> usize {
+    match mode {
+        ListMode::AllRows | ListMode::SkipRuns { .. } => 0,
+        ListMode::Keys(keys) => keys.iter().map(|key| size_of_val(key) + key.1.0.len()).sum(),
+    }
+}
+
+fn estimated_replica_page_bytes(reply: &ReplicaPage) -> usize {
+    let runs = reply.runs.iter().map(|run| size_of_val(run) + estimated_bounds_bytes(&run.keys));
+    estimated_list_page_bytes(&reply.page) + runs.sum::<usize>()
 }
 
 fn estimated_list_page_bytes(page: &ListPage) -> usize {

@@ -112,6 +112,7 @@ mod tests {
             shards: None,
             regions: RegionOptions::default(),
             feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     }
 

@@ -90,6 +90,7 @@ mod tests {
                 limits: LimitOptions { operations_per_second, bytes_per_second },
                 regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
+                default_ttl_ms: None,
             }
         }))
     }

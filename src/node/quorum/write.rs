@@ -2,6 +2,7 @@
 //! acknowledgments, and stores hints for replicas that miss the write.
 
 mod fan_out;
+mod full_rows;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,12 +24,13 @@ use coterie_core::quorum::write::{
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp,
-    Version,
+    Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
+use self::full_rows::FullRowRecipient;
 use crate::quorum::rule::QuorumSummary;
 use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::committer::ReplyTo;
@@ -55,7 +57,8 @@ pub(super) struct WritePlan {
 pub(super) enum RecordOrigin {
     /// A client's write to a last-write-wins keyspace. The coordinator assigns its version.
     Client,
-    /// A CRDT row that a replica returned in this ring epoch or a later one.
+    /// A row that a replica returned in this ring epoch or a later one: a CRDT row, or a value whose
+    /// TTL is being changed.
     Replica(Epoch),
     /// A backup.
     Backup,
@@ -88,14 +91,17 @@ pub(crate) struct WriteOperation {
     /// The primaries for which no hint could be stored. The write's receipt must not list them as
     /// hinted.
     rejected_hints: Vec<NodeId>,
+    /// The nodes that need the full row in place of a delta.
+    full_row_recipients: Vec<FullRowRecipient>,
 }
 
 /// An effect of the state machine, with the data needed to execute it outside the lock.
 enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
     FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
-    Hint { target: NodeId, row: Row, waited: Duration },
+    Hint { target: NodeId, rows: WriteRows, waited: Duration },
     Missed { target: NodeId, row: Row },
+    FetchFullRow { rows: WriteRows, deadline: Moment },
 }
 
 impl Coordinator {
@@ -115,7 +121,7 @@ impl Coordinator {
         self.verify_context(key_request, seen, None).await?;
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
-        let record = Record { version, value: value.cloned(), expires_at };
+        let record = Record::new(version, value.cloned()).with_expiry(expires_at);
         let receipt =
             self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
@@ -324,7 +330,7 @@ impl Coordinator {
     }
 
     /// Starts one attempt of a write, and returns a future for its result.
-    fn start_write_attempt(
+    pub(super) fn start_write_attempt(
         &self,
         topology: &Topology,
         plan: WritePlan,
@@ -332,7 +338,20 @@ impl Coordinator {
         record: Record,
         origin: RecordOrigin,
     ) -> impl Future<Output = WriteResult> + use<> {
-        let KeyRequest { keyspace, key, options, started, deadline } = *key_request;
+        let row = Row { keyspace: key_request.keyspace, key: key_request.key.clone(), record };
+        self.start_attempt_with_rows(topology, plan, key_request, row.into(), origin)
+    }
+
+    /// Like [`Coordinator::start_write_attempt`], for any number of rows.
+    pub(super) fn start_attempt_with_rows(
+        &self,
+        topology: &Topology,
+        plan: WritePlan,
+        key_request: &KeyRequest<'_>,
+        rows: WriteRows,
+        origin: RecordOrigin,
+    ) -> impl Future<Output = WriteResult> + use<> {
+        let KeyRequest { options, started, deadline, .. } = *key_request;
         let WritePlan { setup, partition, epoch, summary } = plan;
         let required = summary.required;
         let kind = match origin {
@@ -345,7 +364,7 @@ impl Coordinator {
         };
         let write = Write {
             request: RequestId(0),
-            row: Row { keyspace, key: key.clone(), record },
+            rows,
             epoch,
             hint_for: None,
             seen: options.last_seen_version().unwrap_or_default(),
@@ -371,6 +390,7 @@ impl Coordinator {
             deadline,
             client: Some(client),
             rejected_hints: Vec::new(),
+            full_row_recipients: Vec::new(),
         });
         let op_id = self.writes.insert_with_timer(operation, Some(timer));
         self.deadlines.schedule(timer);
@@ -392,6 +412,12 @@ impl Coordinator {
         outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
     ) {
+        if outcome == Err(ReplicaRejection::ContextNotReached) {
+            self.update_write(op_id, now, |operation, actions| {
+                operation.send_full_row(op_id, from, None, now, actions);
+            });
+            return;
+        }
         if let Ok(WriteAck { conflict: Some(conflict), .. }) = outcome {
             // This write conflicts with a concurrent write, and last-write-wins discards one of the
             // two. Count each conflicting version once. Record the conflict before processing the
@@ -474,8 +500,11 @@ impl Coordinator {
                 }
             }
             WriteAction::FanOut { to, fan_out } => self.send_fan_out(op_id, to, fan_out, now),
+            WriteAction::FetchFullRow { rows, deadline } => {
+                self.start_full_row_fetch(op_id, rows, deadline);
+            }
             WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
-            WriteAction::Hint { target, row, waited } => {
+            WriteAction::Hint { target, rows, waited } => {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
                     // wait as a latency sample.
@@ -484,7 +513,7 @@ impl Coordinator {
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.
-                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, row) {
+                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, rows) {
                     self.writes
                         .with_operation(op_id, |write| (write.rejected_hints.push(target), false));
                 }
@@ -513,11 +542,11 @@ impl Coordinator {
     fn write_local(&self, write: Write, partition: PartitionId) -> Result<(), ReplicaRejection> {
         let reply_to = ReplyTo::Local(write.request, write.seen);
         match write.hint_for {
-            Some(target) => self.handoff.store_hint_durably(target, write.row, reply_to),
+            Some(target) => self.handoff.store_hint_durably(target, write.rows, reply_to),
             None => {
-                let Write { row, epoch, class, time_left, .. } = write;
+                let Write { rows, epoch, class, time_left, .. } = write;
                 let queued =
-                    self.ownership.write(row, partition, epoch, class, time_left, reply_to);
+                    self.ownership.write(rows, partition, epoch, class, time_left, reply_to);
                 queued.map_err(RejectReason::into_rejection)
             }
         }
@@ -525,7 +554,7 @@ impl Coordinator {
 
     /// Returns a new version. If `above` is set, the version's timestamp is later than that
     /// timestamp.
-    fn new_version_after(&self, above: Option<Timestamp>) -> Version {
+    pub(super) fn new_version_after(&self, above: Option<Timestamp>) -> Version {
         Version {
             timestamp: self.ownership.replica.clock.timestamp_for_client_write(above),
             incarnation: self.incarnation,
@@ -569,6 +598,10 @@ impl WriteOperation {
     fn drain_effects(&mut self, op_id: u64, now: Moment, actions: &mut ReplicaList<WriteAction>) {
         while let Some(effect) = self.core.poll() {
             match effect {
+                // A fallback's acknowledgment must not depend on a row that only other disks have.
+                WriteEffect::Send { to, hint_for: Some(primary) } if self.has_delta() => {
+                    self.send_full_row(op_id, to, Some(primary), now, actions);
+                }
                 WriteEffect::Send { to, hint_for } => {
                     let write = self.write_message(op_id, hint_for, now);
                     match self.fan_out.as_mut().map_or(Route::Direct, |it| it.start_delivery(to)) {
@@ -587,9 +620,9 @@ impl WriteOperation {
                     }
                 }
                 WriteEffect::Hint { target } => {
-                    let row = self.write.row.clone();
+                    let rows = self.write.rows.clone();
                     let waited = now.since(self.started);
-                    actions.push(WriteAction::Hint { target, row, waited });
+                    actions.push(WriteAction::Hint { target, rows, waited });
                 }
                 WriteEffect::Respond(result) => self.respond_to_client(result),
             }
@@ -615,9 +648,23 @@ impl WriteOperation {
     }
 }
 
+/// Returns the owners that keep a partition, if it is moving to another set of owners.
+pub(super) fn staying_owners(
+    topology: &Topology,
+    keyspace: KeyspaceId,
+    partition: PartitionId,
+) -> Option<Vec<NodeId>> {
+    plant!(DepartingOwnerStoresBatchFirst, return None);
+    let WriteRings { current, next } = topology.placement(keyspace)?.rings_for_writes(partition);
+    let current = current.primaries(partition);
+    let next = next?.primaries(partition);
+    let staying: Vec<NodeId> = current.iter().copied().filter(|node| next.contains(node)).collect();
+    (staying.len() < current.len().max(next.len())).then_some(staying)
+}
+
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have
 /// applied.
-fn with_unknown_outcome(mut error: RequestError) -> RequestError {
+pub(super) fn with_unknown_outcome(mut error: RequestError) -> RequestError {
     if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
         &mut error
     {

@@ -1,8 +1,9 @@
-//! Serves requests for single keys, and transactions.
+//! Serves requests for single keys, transactions and batches.
 
 use std::sync::Arc;
 
-use coterie_core::kv::{Reply, Request, RequestError};
+use coterie_core::kv::batch::check_batch;
+use coterie_core::kv::{Operation, Reply, Request, RequestError};
 
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
@@ -31,23 +32,32 @@ impl KvService {
 }
 
 /// Passes a request to the coordinator for its keyspace's mode.
-async fn execute(admitted: Admitted<'_>, request: &Request) -> Result<Reply, RequestError> {
-    let merge = admitted.keyspace.keyspace_id().merge_strategy();
-    request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
-    let reply = match &admitted.keyspace {
-        ResolvedKeyspace::Quorum(keyspace) => {
-            let coordinator = &admitted.attached.coordinator;
-            coordinator.serve_request(*keyspace, request, admitted.timeout).await?
+#[allow(clippy::manual_async_fn, reason = "an `async fn` would store `admitted` twice")]
+fn execute(
+    admitted: Admitted<'_>,
+    request: &Request,
+) -> impl Future<Output = Result<Reply, RequestError>> {
+    async move {
+        let merge = admitted.keyspace.keyspace_id().merge_strategy();
+        request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
+        if let Operation::WriteBatch(writes) = &request.operation {
+            check_batch(writes)?;
         }
-        ResolvedKeyspace::Strong(keyspace) => {
-            let strong = admitted.strong_coordinator(keyspace);
-            let mut request = request.clone();
-            request.options.timeout = Some(admitted.timeout);
-            strong.serve(request).await?
-        }
-    };
-    admitted.charge_reply(&reply);
-    Ok(reply)
+        let reply = match &admitted.keyspace {
+            ResolvedKeyspace::Quorum(keyspace) => {
+                let coordinator = &admitted.attached.coordinator;
+                coordinator.serve_request(*keyspace, request, admitted.timeout).await?
+            }
+            ResolvedKeyspace::Strong(keyspace) => {
+                let strong = admitted.strong_coordinator(keyspace);
+                let mut request = request.clone();
+                request.options.timeout = Some(admitted.timeout);
+                strong.serve(request).await?
+            }
+        };
+        admitted.charge_reply(&reply);
+        Ok(reply)
+    }
 }
 
 #[cfg(test)]

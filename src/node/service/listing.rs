@@ -6,21 +6,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, Direction, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
+    DEFAULT_LIST_ROWS, Direction, ListMode, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
 use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
 };
-use coterie_core::version::dvv::Siblings;
-use coterie_core::version::merging::CrdtContent;
+use coterie_core::version::content::CrdtContent;
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::fields::{FieldValue, Fields};
 use coterie_net::budget::ByteReservation;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -28,6 +30,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::context::slots::Slot;
 use crate::context::tasks::NodeTasks;
+use crate::quorum::lists::PageQuery;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::audit::DataAccess;
@@ -85,7 +88,8 @@ pub struct KeyPage {
 pub struct ListedRow {
     /// The key.
     pub key: Key,
-    /// The value, or `None` if only keys were requested or the key holds a collection.
+    /// The value, or `None` if only keys were requested or the key holds a collection or named
+    /// fields.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: Version,
@@ -98,13 +102,17 @@ pub struct ListedRow {
     pub kind: ValueKind,
     /// The type and the length of a collection. It is set even if only keys were requested.
     pub collection: Option<CollectionSummary>,
+    /// The named fields of a record, unless only keys were requested.
+    pub fields: Option<Fields>,
 }
 
 impl ListedRow {
     /// Returns the size of the row in a response, without its key.
     fn size_bytes(&self) -> usize {
         const ROW_OVERHEAD_BYTES: usize = 64;
-        self.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES
+        let field_bytes = |(name, value): (&Bytes, &FieldValue)| name.len() + value.size_bytes();
+        let fields: usize = self.fields.iter().flatten().map(field_bytes).sum();
+        self.value.as_ref().map_or(0, Bytes::len) + fields + ROW_OVERHEAD_BYTES
     }
 }
 
@@ -263,6 +271,7 @@ impl ListingService {
         let mut builder = PageBuilder::new(range, sources.len(), ListedRow::size_bytes);
         let mut pending: VecDeque<usize> = (0..sources.len()).collect();
         let mut page_memory = None;
+        let dead_rows = &AtomicU64::new(0);
         loop {
             let mut reads = FuturesUnordered::new();
             while reads.len() < MAX_CONCURRENT_SHARDS
@@ -272,7 +281,7 @@ impl ListingService {
                 let partitions = sources[source];
                 reads.push(async move {
                     let page = match self.reserve_read_memory(context, &read).await {
-                        Ok(_permit) => self.read_source(context, partitions, read).await,
+                        Ok(_permit) => self.read_source(context, partitions, read, dead_rows).await,
                         Err(error) => Err(error),
                     };
                     (source, page)
@@ -339,12 +348,13 @@ impl ListingService {
     }
 
     /// Reads one page from a set of partitions of a quorum keyspace, or from one shard. The page
-    /// has only the keys that have a value.
+    /// has only the keys that have a value. Adds the dead rows that replicas read to `dead_rows`.
     async fn read_source(
         &self,
         context: &RangeContext<'_>,
         partitions: &[PartitionId],
         mut range: ListRange,
+        dead_rows: &AtomicU64,
     ) -> Result<Page<ListedRow>, RequestError> {
         let Admitted { attached, deadline, .. } = context.admitted;
         let options = context.admitted.options();
@@ -356,10 +366,13 @@ impl ListingService {
         let (rows, reached, kinds, wall_ms) = match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
                 let lists = &attached.lists;
-                let merged = attached
-                    .coordinator
-                    .list(lists, *keyspace, partitions, range, options, deadline)
-                    .await?;
+                let mode = ListMode::SkipRuns { now_ms: self.local.clock.expiry_check_ms() };
+                let query = PageQuery { partitions, range, mode };
+                let merged =
+                    attached.coordinator.list(lists, *keyspace, query, options, deadline).await?;
+                let cost = merged.cost;
+                let earlier = dead_rows.fetch_add(cost.dead_rows, Ordering::Relaxed);
+                lists.stats.record(*keyspace, cost, earlier + cost.dead_rows, self.local.env.now());
                 self.repair_stale_keys(context, *keyspace, merged.stale);
                 let wall_ms = self.local.clock.expiry_check_ms();
                 (merged.rows, merged.complete_up_to, BTreeMap::new(), wall_ms)
@@ -375,9 +388,11 @@ impl ListingService {
         let row = |(key, record): (Key, Record)| {
             let row = to_listed_row(key.clone(), record, merge, wall_ms)?;
             let kind = kinds.get(&row.key).copied().unwrap_or(row.kind);
-            let ReportedValue { bytes, collection } = ReportedValue::new(kind, row.value);
-            let value = bytes.filter(|_| !keys_only);
-            Some((key, ListedRow { kind, value, collection, ..row }))
+            // A collection's summary is reported even if only keys were requested.
+            let stored = row.value.filter(|_| !keys_only || kind == ValueKind::Collection);
+            let ReportedValue { bytes: value, collection, fields } =
+                ReportedValue::new(kind, stored);
+            Some((key, ListedRow { kind, value, collection, fields, ..row }))
         };
         Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
     }
@@ -410,18 +425,25 @@ fn to_listed_row(
     if record.is_expired(wall_ms) {
         return None;
     }
-    // In a CRDT keyspace, skip a stored value that cannot be decoded as a set of siblings. This is
-    // only a safeguard, because a healthy replica never sends such a value.
-    let merged = merge.is_crdt().then(|| Siblings::from_record(&record)).transpose().ok()?;
-    let Record { version, value, expires_at } = record;
-    let CrdtContent { value, siblings } = match merged {
-        None => CrdtContent { value, ..CrdtContent::default() },
-        Some(row) => CrdtContent::from_row(&row, merge),
+    let version = record.version;
+    let CrdtContent { value, kind, siblings, expires_at } = match merge.is_crdt() {
+        // A row that cannot be decoded is skipped. A healthy replica never sends such a row.
+        true => CrdtContent::from_row(&CrdtRow::from_record(&record).ok()?, merge, wall_ms),
+        false => {
+            let Record { value, expires_at, .. } = record;
+            CrdtContent { value, expires_at, ..CrdtContent::default() }
+        }
     };
-    let value = Some(value?);
-    let siblings = Some(siblings.len() as u32).filter(|siblings| *siblings > 1);
-    let kind = ValueKind::for_merge_strategy(merge);
-    Some(ListedRow { key, value, version, expires_at, siblings, kind, collection: None })
+    Some(ListedRow {
+        key,
+        value: Some(value?),
+        version,
+        expires_at,
+        siblings: Some(siblings.len() as u32).filter(|siblings| *siblings > 1),
+        kind: kind.into(),
+        collection: None,
+        fields: None,
+    })
 }
 
 /// Returns the maximum number of keys that the request lists or counts.

@@ -44,6 +44,7 @@ pub(crate) fn create_keyspace_command(
         shards: None,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -86,6 +87,7 @@ fn old_ring_keeps_its_quorums_if_replicas_per_region_change_with_the_same_total(
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     cluster.apply(alter).unwrap();
     let topology = topology_of(&cluster);
@@ -163,6 +165,7 @@ fn altered_replication_applies_to_the_next_topology() {
             limits,
             regions: RegionOptions::default(),
             feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     };
     let keyspaces = state_after_commands(vec![
@@ -189,6 +192,7 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
         limits,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     cluster.apply(alter).unwrap();
     let command =

@@ -20,7 +20,7 @@ pub enum WalRecord {
     /// Deletes the rows of a partition that were written before this record. It is used when the
     /// partition has moved to other nodes.
     DropPartition(KeyspaceId, PartitionId),
-    /// The rows produced by applied Raft commands. They are stored atomically.
+    /// The rows produced by applied Raft commands, or those of a batch. They are stored atomically.
     Rows(Vec<(PartitionId, Row)>),
     /// A change to a replica's persistent Raft state.
     Group(GroupRecord),
@@ -218,6 +218,17 @@ mod tests {
             &[1, 1, b'v', 1, 9, 0, 0, 0, 0, 0, 0, 0],
         ];
         assert_eq!(bytes, expected.concat());
+    }
+
+    #[test]
+    fn encoding_of_row_with_expiry_version_is_stable() {
+        let mut row = sample_row(None);
+        row.record = row.record.with_changed_expiry(Some(Expiry(9)), Timestamp(4));
+        let record = WalRecord::Row(row);
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+        assert!(bytes.ends_with(&[b'v', 3, 9, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]));
+        assert_eq!(WalRecord::decode(&bytes), Ok(record));
     }
 
     #[test]

@@ -26,6 +26,8 @@ const READ: &str = "reader writer prefixed keeper root";
 /// The test users who may read every key, and not only the keys that start with `user:`.
 pub(super) const READ_ALL: &str = "reader writer keeper root";
 const WRITE: &str = "loader writer prefixed keeper root";
+/// The test users who may write every key, and not only the keys that start with `user:`.
+const WRITE_ALL: &str = "loader writer keeper root";
 const READ_AND_WRITE: &str = "writer prefixed keeper root";
 const OBSERVE: &str = "observer operator root";
 const OPERATE: &str = "operator root";
@@ -72,8 +74,19 @@ fn kv_calls() -> Vec<AccessCase> {
         |action| vec![v1::Operation { key: key(), action: Some(action), ..Default::default() }];
     let item = v1::BatchPutItem { key: key(), data: data(), ..Default::default() };
     let items = || vec![item.clone()];
+    let remove = v1::field_operation::Action::Remove(true);
+    let removal = v1::FieldOperation { field: key(), action: Some(remove) };
     let prefix = || "user:".to_owned();
     let version = "0000000000000001-0000000000000001".to_owned();
+    let write = |key: &str, action| v1::BatchWrite {
+        key: key.to_owned(),
+        action: Some(action),
+        ..Default::default()
+    };
+    let put = |key| write(key, v1::batch_write::Action::Put("v".to_owned()));
+    let increment = write("user:{t}n", v1::batch_write::Action::Increment(1));
+    let delete = |key| write(key, v1::batch_write::Action::Delete(true));
+    let with_context = v1::BatchWrite { context: version.clone(), ..put("user:{t}2") };
     kv_calls! {
         "Put" WRITE QUORUM PutRequest { key: key(), data: data() }
         "Put" READ_AND_WRITE STRONG PutRequest { key: key(), data: data(), condition: absent() }
@@ -87,6 +100,14 @@ fn kv_calls() -> Vec<AccessCase> {
         "BatchGet" READ_ALL QUORUM BatchGetRequest { keys: vec![key(), "users".to_owned()] }
         "BatchPut" WRITE QUORUM BatchPutRequest { items: items() }
         "BatchPut" READ_AND_WRITE SIBLINGS BatchPutRequest { items: items() }
+        "WriteBatch" WRITE QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), put("user:{t}2")] }
+        "WriteBatch" WRITE_ALL QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), put("users{t}")] }
+        "WriteBatch" READ_AND_WRITE QUORUM WriteBatchRequest { writes: vec![put("user:{t}1"), with_context] }
+        "WriteBatch" READ_AND_WRITE STRONG WriteBatchRequest { writes: vec![put("user:{t}1"), increment] }
+        "WriteBatch" WRITE QUORUM WriteBatchRequest { writes: vec![delete("user:{t}1")] }
+        "WriteBatch" WRITE STRONG WriteBatchRequest { writes: vec![put("user:{t}1")] }
+        "WriteBatch" READ_AND_WRITE STRONG WriteBatchRequest { writes: vec![delete("user:{t}1")] }
+        "WriteBatch" READ_AND_WRITE SIBLINGS WriteBatchRequest { writes: vec![put("user:{t}1")] }
         "List" READ QUORUM ListRequest { prefix: prefix() }
         "List" READ_ALL QUORUM ListRequest { prefix: "user".to_owned() }
         "List" READ QUORUM ListRequest { start: "user:1".to_owned(), end: "user;".to_owned() }
@@ -102,6 +123,10 @@ fn kv_calls() -> Vec<AccessCase> {
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }
         "UpdateSet" READ_AND_WRITE QUORUM UpdateSetRequest { key: key(), add: vec![key()] }
+        "Get" READ QUORUM GetRequest { key: key(), fields: vec![key()] }
+        "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
+        "Expire" READ_AND_WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
+        "Expire" READ_AND_WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
         "Append" READ_AND_WRITE STRONG AppendRequest { key: key(), data: data() }
         "CompareAndSet" READ_AND_WRITE STRONG CompareAndSetRequest { key: key(), expect: absent() }
         "GetAndSet" READ_AND_WRITE STRONG GetAndSetRequest { key: key(), data: data() }
@@ -110,6 +135,8 @@ fn kv_calls() -> Vec<AccessCase> {
         }
         "Transact" READ STRONG TransactRequest { operations: operations(Action::Read(true)) }
         "Transact" READ_AND_WRITE STRONG TransactRequest { operations: operations(Action::Put("v".into())) }
+        "Watch" READ QUORUM WatchRequest { selection: Some(Selection::Prefix(prefix())) }
+        "Watch" READ_ALL QUORUM WatchRequest {}
         "Watch" READ STRONG WatchRequest { selection: Some(Selection::Prefix(prefix())) }
         "Watch" READ_ALL STRONG WatchRequest {}
     }
@@ -189,6 +216,8 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}/{*key}", "GET", "/v1/visits/users", "", READ_ALL),
     ("/v1/{keyspace}/{*key}", "PUT", "/v1/visits/user:1", VALUE, WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=increment", "", READ_AND_WRITE),
+    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=update", UPDATE, READ_AND_WRITE),
+    ("/v1/{keyspace}/{*key}", "POST", "/v1/visits/user:1?op=expire&ttl=none", "", READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "POST", "/v1/orders/user:1?op=append", VALUE, READ_AND_WRITE),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/orders/user:1?watch=true", "", READ),
     ("/v1/{keyspace}/{*key}", "GET", "/v1/nowhere/user:1", "", USERS),
@@ -203,6 +232,8 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}", "POST", "/v1/carts?op=batch", PUTS, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_AND_PUT, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/orders?op=batch", APPENDS, READ_AND_WRITE),
+    ("/v1/{keyspace}", "POST", "/v1/visits?op=write-batch", PUTS, WRITE),
+    ("/v1/{keyspace}", "POST", "/v1/visits?op=write-batch", DELETE_OUTSIDE_PREFIX, WRITE_ALL),
     ("/", "GET", "/", "", ALL),
     ("/openapi.json", "GET", "/openapi.json", "", ALL),
     ("/healthz", "GET", "/healthz", "", ALL),
@@ -230,11 +261,14 @@ const HTTP_CASES: &[HttpCase] = &[
 ];
 
 const VALUE: &str = r#"{"value":"v"}"#;
+const UPDATE: &str = r#"{"operations":[{"field":"f","set":"v"}]}"#;
 const TRANSACTION: &str = r#"{"operations":[{"key":"user:1","put":"v"}]}"#;
 const GETS: &str = r#"{"operations":[{"op":"get","key":"user:1"},{"op":"exists","key":"user:2"}]}"#;
 const GET_OUTSIDE_PREFIX: &str =
     r#"{"operations":[{"op":"get","key":"user:1"},{"op":"get","key":"users"}]}"#;
 const PUTS: &str = r#"{"operations":[{"op":"put","key":"user:1","value":"v"}]}"#;
+const DELETE_OUTSIDE_PREFIX: &str =
+    r#"{"operations":[{"op":"delete","key":"user:{t}1"},{"op":"delete","key":"users{t}"}]}"#;
 const GET_AND_PUT: &str =
     r#"{"operations":[{"op":"put","key":"user:1","value":"v"},{"op":"get","key":"user:1"}]}"#;
 const APPENDS: &str = r#"{"operations":[{"op":"append","key":"user:1","value":"v"}]}"#;

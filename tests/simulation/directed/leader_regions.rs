@@ -82,6 +82,7 @@ async fn alter_regions(cluster: &Cluster, regions: RegionOptions) {
         regions,
         limits: Default::default(),
         feed: Default::default(),
+        default_ttl_ms: None,
     };
     node_on(cluster, 0).cluster().propose(command).await.expect("the change is valid");
 }

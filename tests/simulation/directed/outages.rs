@@ -237,6 +237,7 @@ fn set_replicas(replicas: &str) -> SystemCommand {
         regions: RegionOptions { replicas, ..RegionOptions::default() },
         limits: LimitOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 

@@ -61,6 +61,7 @@ impl KeyspaceSpec {
             limits: LimitOptions::default(),
             regions: RegionOptions::default(),
             feed: FeedOptions::default(),
+            default_ttl_ms: None,
         }
     }
 }
@@ -163,6 +164,7 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
         limits,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     };
     for attempt in 0..MAX_ATTEMPTS {
         if propose(&cluster, attempt % cluster.spec.machines, alter.clone()).await {
@@ -182,6 +184,7 @@ pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
         feed,
+        default_ttl_ms: None,
     };
     assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");
     let is_known = || {

@@ -245,6 +245,7 @@ pub fn create_keyspace_command(
         limits,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -259,6 +260,7 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         limits: LimitOptions::default(),
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -272,6 +274,7 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
         limits,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
@@ -283,6 +286,7 @@ pub fn alter_regions_command(name: &str, regions: RegionOptions) -> SystemComman
         regions,
         limits: LimitOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 

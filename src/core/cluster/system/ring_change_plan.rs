@@ -260,6 +260,7 @@ mod tests {
             regions: RegionOptions::default(),
             limits: Default::default(),
             feed: Default::default(),
+            default_ttl_ms: None,
         }
     }
 

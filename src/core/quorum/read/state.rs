@@ -6,7 +6,7 @@ use crate::kv::RequestError;
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection};
 use crate::quorum::owners::{OwnerQuorum, ReplicaSet};
 use crate::types::{Record, Version};
-use crate::version::dvv::{Context, Siblings};
+use crate::version::dvv::{Context, CrdtRow};
 use crate::version::merging::{is_valid_record, merge_records};
 
 impl ReadQuorum {
@@ -61,7 +61,7 @@ impl ReadQuorum {
     /// Returns the record with the newest version seen so far. Returns `None` if no replica has
     /// sent that record in full yet.
     pub(super) fn newest_record(&self) -> Option<&Record> {
-        self.record.as_ref().filter(|record| Some(record.version) >= self.newest)
+        self.record.as_ref().filter(|record| Some(record.row_version()) >= self.newest)
     }
 
     /// Returns true if the read still needs a full record from a replica. That is the case if only
@@ -76,8 +76,10 @@ impl ReadQuorum {
     /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
     pub(super) fn may_still_receive_value(&self) -> bool {
         self.replicas.iter().any(|replica| {
-            replica.pending_read_mode_unless_slow() == Some(ReadMode::Value)
-                && (replica.response == ResponseState::None || replica.version >= self.newest)
+            matches!(
+                replica.pending_read_mode_unless_slow(),
+                Some(ReadMode::Value | ReadMode::Clock)
+            ) && (replica.response == ResponseState::None || replica.version >= self.newest)
         })
     }
 
@@ -94,6 +96,7 @@ impl ReadQuorum {
             return None;
         }
         let newest = self.replicas.iter().filter_map(|replica| replica.version).max();
+        let newest = newest.map(|newest| newest.version);
         let responded =
             self.replicas.iter().filter(|replica| replica.is_version_known()).count() as u32;
         let error = RequestError::ContextNotReached { required_version, newest, responded };
@@ -104,17 +107,25 @@ impl ReadQuorum {
     /// known to this read.
     pub(super) fn merge_response(&mut self, response: RecordOrVersion) {
         self.newest = self.newest.max(Some(response.version()));
-        let RecordOrVersion::Record(record) = response else { return };
+        let record = match response {
+            RecordOrVersion::Record(record) => record,
+            RecordOrVersion::Version(_) => return,
+            RecordOrVersion::Clock(_, clock) => {
+                let merged = self.clock.get_or_insert_default();
+                merged.add_clock_of(&clock);
+                self.setup.seen.take_if(|seen| merged.covers(seen));
+                return;
+            }
+        };
         let merged = match self.record.take() {
             Some(current) => merge_records(self.setup.merge, current, record),
             None => record,
         };
         // The merge of two CRDT records can have a higher version than either input, so update the
         // newest version again.
-        self.newest = self.newest.max(Some(merged.version));
-        let reached = |seen: &Context| {
-            Siblings::from_record(&merged).is_ok_and(|row| seen.is_seen_by_allowing_pruned(&row))
-        };
+        self.newest = self.newest.max(Some(merged.row_version()));
+        let reached =
+            |seen: &Context| CrdtRow::from_record(&merged).is_ok_and(|row| seen.is_seen_by(&row));
         self.setup.seen.take_if(|seen| reached(seen));
         self.record = Some(merged);
     }

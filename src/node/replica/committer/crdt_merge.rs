@@ -3,39 +3,48 @@
 //!
 //! Commits are sequential and each is visible before the next starts, so merges of a key are
 //! serialized without a lock. If a merge leaves the stored row unchanged, nothing is written. If a
-//! commit changes a key several times, only the final row is written.
+//! commit changes a key several times, only the final row and the rows of atomic batches are
+//! written. The rows of a batch are accepted or rejected together, and its updates share one dot.
 //!
 //! Each write is identified by a dot, which consists of a timestamp and an incarnation. The
 //! incarnation is a random ID that identifies the writing node. Dotted version vectors
 //! ([`coterie_core::version::dvv`]) assume that a node's stored row includes all of that node's
 //! earlier writes to the key. If this node may have lost one of its own writes, the assumption no
-//! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when
-//! rows are dropped or corrupt, and when an incoming row contains one of this node's writes that is
-//! missing from the stored row.
+//! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when a
+//! row is corrupt, and when an incoming row contains one of this node's writes that is missing from
+//! the stored row. Dropping or reaping a row needs no switch, because the first update of a missing
+//! row starts a new writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::message::ReplicaRejection;
+use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
+use coterie_core::message::{ReplicaRejection, UpdatedRow};
 use coterie_core::plant;
-use coterie_core::types::{Incarnation, Key, KeyspacePartition, Record, Row, Timestamp, Version};
-use coterie_core::version::dvv::{Context, MAX_INCARNATIONS, Siblings};
-use coterie_core::version::merging::{CrdtChange, is_valid_record, merge_records};
-use coterie_core::version::{counter, set};
+use coterie_core::types::{
+    Incarnation, Key, KeyspacePartition, MergeStrategy, Record, Timestamp, Version,
+};
+use coterie_core::version::delta::replication::{
+    DeltaError, delta_record, is_delta, is_new_delta, merge_delta,
+};
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::merging::merge_incoming;
+use coterie_core::version::update::{CrdtChange, OwnerState, TypeMismatch, UpdateError};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
 use crate::context::clock::Clock;
 use crate::context::env::Env;
+use crate::replica::committer::atomic::split_into_writes;
 use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
 };
 
-/// The limit on the total size of the large rows that client updates rewrite in one commit.
+/// The limit on the total size of the large rows that updates and deltas rewrite in one commit.
 ///
-/// The commit queue counts only the size of an update, but each update copies its whole row, and
-/// all other writes wait for the commit.
+/// The commit queue counts only the size of an update or a delta, but each copies its whole row,
+/// and all other writes wait for the commit.
 const MAX_REWRITTEN_BYTES: usize = 16 << 20;
 
 /// Updates of rows up to this size are exempt from [`MAX_REWRITTEN_BYTES`].
@@ -81,15 +90,22 @@ impl DotGenerator {
     }
 }
 
+/// The row that has last changed a key in the current commit.
+struct LatestRow<'s> {
+    queued: &'s mut QueuedRow,
+    /// Whether the row belongs to an atomic batch, whose WAL record must stay complete.
+    is_in_batch: bool,
+}
+
 /// The working state while the rows of one commit are merged.
 struct BatchMerger<'s> {
     store: &'s Store,
     dot_generator: &'s DotGenerator,
     /// The latest row of each CRDT key that this commit changes. It holds the merged record.
-    rows: BTreeMap<(KeyspacePartition, Key), &'s mut QueuedRow>,
+    rows: BTreeMap<(KeyspacePartition, Key), LatestRow<'s>>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
-    /// The total size of the large rows that client updates have rewritten.
+    /// The total size of the large rows that updates and deltas have rewritten.
     rewritten_bytes: usize,
     /// Set when the storage engine failed.
     engine_error: Option<StoreError>,
@@ -108,28 +124,20 @@ pub(super) fn merge_batch(
     let dropped = BTreeSet::new();
     let mut merger =
         BatchMerger { store, dot_generator, rows, dropped, rewritten_bytes: 0, engine_error: None };
-    for entry in batch {
-        match entry {
-            QueueEntry::Row(queued) => {
-                if queued.origin == RowOrigin::Crdt {
-                    merger.add_row(queued);
-                }
-            }
-            QueueEntry::Groups(records, _) => {
-                records.iter().for_each(|record| merger.track_partition_drop(record));
-            }
+    for write in split_into_writes(batch) {
+        write[0].raft_records().iter().for_each(|record| merger.track_partition_drop(record));
+        if write[0].as_row().is_some_and(|queued| queued.origin == RowOrigin::Crdt) {
+            merger.add_write(write.iter_mut().filter_map(QueueEntry::as_row_mut).collect());
         }
     }
     merger.engine_error
 }
 
-/// Returns whether the record `merged` has a value that `stored` does not.
-fn has_new_values(merged: &Record, stored: Option<&Record>) -> bool {
-    let decode = |record: &Record| Siblings::from_record(record).unwrap_or_default();
-    let merged = decode(merged);
-    let stored = stored.map(decode).unwrap_or_default();
-    let known: BTreeSet<_> = stored.values().collect();
-    merged.values().any(|value| !known.contains(&value))
+/// The record of a key after a merge or an update.
+struct NewRecord {
+    record: Record,
+    /// Whether it has a value, element or increment that the stored record lacks.
+    adds_content: bool,
 }
 
 impl<'s> BatchMerger<'s> {
@@ -139,38 +147,98 @@ impl<'s> BatchMerger<'s> {
             let partition_key = (*keyspace, *partition);
             self.rows.retain(|(row_partition, _), _| *row_partition != partition_key);
             self.dropped.insert(partition_key);
-            // The dropped rows may contain writes by this node. On other replicas, a later write
-            // under the same writer ID (incarnation) would wrongly supersede those writes, so
-            // switch to a new ID.
-            if keyspace.merge_strategy().is_crdt() {
-                self.dot_generator.start_new_incarnation();
+        }
+    }
+
+    /// Merges the rows of one write and sets their statuses. A row that changes its key is written
+    /// to the WAL in place of an earlier single row of that key in this commit.
+    fn add_write(&mut self, mut rows: Vec<&'s mut QueuedRow>) {
+        if let Err(rejection) = self.merge_rows(&mut rows) {
+            rows.into_iter().for_each(|queued| queued.status = RowStatus::Rejected(rejection));
+            return;
+        }
+        let is_in_batch = rows.len() > 1;
+        for queued in rows.into_iter().filter(|queued| queued.is_accepted()) {
+            let key = (queued.location(), queued.row.key.clone());
+            let earlier = self.rows.insert(key, LatestRow { queued, is_in_batch });
+            if let Some(earlier) = earlier.filter(|earlier| !earlier.is_in_batch) {
+                earlier.queued.status = RowStatus::Skipped;
             }
         }
     }
 
-    /// Merges a row and sets its status. If the row changes its key, it is written to the WAL in
-    /// place of any earlier row of that key in this commit.
-    fn add_row(&mut self, queued: &'s mut QueuedRow) {
-        queued.status = self.merge_row(queued).unwrap_or_else(RowStatus::Rejected);
-        if queued.is_accepted()
-            && let Some(earlier) =
-                self.rows.insert((queued.location(), queued.row.key.clone()), queued)
-        {
-            earlier.status = RowStatus::Skipped;
+    /// Merges the incoming rows of one write with the stored rows, or applies its updates to them,
+    /// and puts the resulting records into `rows`. A row that equals the stored one is
+    /// [`RowStatus::Skipped`]. After an error, no record has changed, so the write can be retried.
+    fn merge_rows(&mut self, rows: &mut [&mut QueuedRow]) -> Result<(), ReplicaRejection> {
+        let is_update = rows.iter().any(|queued| queued.update.is_some());
+        // The rows of other replicas may be larger than those of the owner that applies a batch.
+        let max_bytes = match rows.len() {
+            1 => usize::MAX,
+            _ if is_update => MAX_BATCH_ROW_BYTES,
+            _ => self.dot_generator.max_row_bytes,
+        };
+        let mut stored_records = Vec::new();
+        let mut stored_bytes = 0;
+        // The dot must be later than every write in the stored rows and in the updates' contexts.
+        let mut latest = None;
+        for queued in &*rows {
+            let stored = self.read_stored_record(queued)?;
+            stored_bytes += stored.as_ref().map_or(0, Record::value_len);
+            if stored_bytes > max_bytes {
+                return Err(ReplicaRejection::BatchTooLarge);
+            }
+            let stored_at = stored.as_ref().map(|record| record.version.timestamp);
+            let seen_at = queued.update.as_ref().and_then(|it| it.update.latest_timestamp());
+            latest = stored_at.max(seen_at).max(latest);
+            stored_records.push(stored);
         }
+        let has_new_delta = || {
+            rows.iter().zip(&stored_records).any(|(queued, stored)| {
+                let row = &queued.row;
+                is_new_delta(row.keyspace.merge_strategy(), stored.as_ref(), &row.record)
+            })
+        };
+        let rewrites_large_rows =
+            stored_bytes > MAX_SMALL_ROW_BYTES && (is_update || has_new_delta());
+        if rewrites_large_rows && self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
+            // Losing a delta would leave a gap. Like one that has a gap, it waits for a later
+            // commit, and is replaced by the full row if that takes too long.
+            return Err(match is_update {
+                true => ReplicaRejection::Overloaded,
+                false => ReplicaRejection::ContextNotReached,
+            });
+        }
+        let dot = is_update.then(|| self.dot_generator.next_dot(latest));
+        let mut records = Vec::new();
+        for (queued, stored) in rows.iter_mut().zip(&stored_records) {
+            let merged = self.merge_row(queued, stored.as_ref(), dot);
+            plant!(BatchPartlyRejected if merged.is_err() && !records.is_empty(), {
+                queued.status = RowStatus::Rejected(ReplicaRejection::NotAnInteger);
+                break;
+            });
+            records.push(merged?);
+        }
+        if records.iter().map(Record::value_len).sum::<usize>() > max_bytes {
+            return Err(ReplicaRejection::BatchTooLarge);
+        }
+        if rewrites_large_rows {
+            self.rewritten_bytes += stored_bytes;
+        }
+        for ((queued, stored), record) in rows.iter_mut().zip(stored_records).zip(records) {
+            let is_unchanged = stored.as_ref() == Some(&record);
+            queued.status = if is_unchanged { RowStatus::Skipped } else { RowStatus::Accepted };
+            queued.row.record = record;
+        }
+        Ok(())
     }
 
-    /// Merges an incoming row with the stored row, or applies a client's update to the stored row,
-    /// and puts the resulting record into `queued`. Returns [`RowStatus::Skipped`] if the result
-    /// equals the stored record.
-    fn merge_row(&mut self, queued: &mut QueuedRow) -> Result<RowStatus, ReplicaRejection> {
-        let partition_key = queued.location();
-        let update = queued.update.take();
-        let row = &mut queued.row;
-        if update.is_none() && !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
-            return Err(ReplicaRejection::Corrupt);
-        }
-        let stored = match self.read_current_record(partition_key, &row.key) {
+    /// Returns the record with which `queued` must be merged.
+    fn read_stored_record(
+        &mut self,
+        queued: &QueuedRow,
+    ) -> Result<Option<Record>, ReplicaRejection> {
+        match self.read_current_record(queued.location(), &queued.row.key) {
             // The stored row is corrupt, and the incoming row repairs it.
             //
             // The corrupt row may have contained writes by this node that are now lost, so switch
@@ -179,39 +247,45 @@ impl<'s> BatchMerger<'s> {
             // An earlier repair of this key may already be in the memtable while the engine still
             // has the corrupt row. Merge the incoming row with the memtable's version, so that the
             // earlier repair is kept.
-            Err(StoreError::Corrupt { .. }) if update.is_none() => {
+            Err(StoreError::Corrupt { .. }) if queued.update.is_none() => {
                 self.dot_generator.start_new_incarnation();
-                self.store.read_from_memtables(partition_key, &row.key)
+                Ok(self.store.read_from_memtables(queued.location(), &queued.row.key))
             }
-            Err(StoreError::Corrupt { .. }) => return Err(ReplicaRejection::Corrupt),
+            Err(StoreError::Corrupt { .. }) => Err(ReplicaRejection::Corrupt),
             Err(error) => {
                 self.engine_error = Some(error);
-                return Err(ReplicaRejection::Storage);
+                Err(ReplicaRejection::Storage)
             }
-            Ok(stored) => stored,
-        };
-        let stored_bytes = stored.as_ref().map_or(0, Record::value_len);
-        if update.is_some() && stored_bytes > MAX_SMALL_ROW_BYTES {
-            if self.rewritten_bytes >= MAX_REWRITTEN_BYTES {
-                return Err(ReplicaRejection::Overloaded);
-            }
-            self.rewritten_bytes += stored_bytes;
+            Ok(stored) => Ok(stored),
         }
-        let after = match update {
-            Some(update) => apply_update(self.dot_generator, stored.as_ref(), *update)?,
-            None => self.merge_with_stored_record(stored.clone(), row),
+    }
+
+    /// Returns the record of a key after merging `queued`, or after applying its update under `dot`.
+    fn merge_row(
+        &self,
+        queued: &mut QueuedRow,
+        stored: Option<&Record>,
+        dot: Option<Version>,
+    ) -> Result<Record, ReplicaRejection> {
+        let row = &queued.row;
+        let merge = row.keyspace.merge_strategy();
+        let NewRecord { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
+            Some((client, dot)) => self.apply_update(merge, stored, client, dot)?,
+            None => self.merge_with_stored_record(merge, stored, &row.record)?,
         };
-        row.record = after;
-        if stored.as_ref() == Some(&row.record) {
-            return Ok(RowStatus::Skipped);
+        if stored == Some(&record) {
+            return Ok(record);
         }
-        if !queued.may_add_values && has_new_values(&row.record, stored.as_ref()) {
+        if adds_content && !queued.may_add_values {
             return Err(ReplicaRejection::DiskFull);
         }
-        if row.record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
-            return Err(ReplicaRejection::TooManySiblings);
+        if record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
+            return Err(match merge {
+                MergeStrategy::Record => ReplicaRejection::RecordTooLarge,
+                MergeStrategy::Lww | MergeStrategy::Siblings => ReplicaRejection::TooManySiblings,
+            });
         }
-        Ok(RowStatus::Accepted)
+        Ok(record)
     }
 
     /// Returns the current record of a key, including the changes of this commit.
@@ -221,84 +295,92 @@ impl<'s> BatchMerger<'s> {
         key: &Key,
     ) -> Result<Option<Record>, StoreError> {
         match self.rows.get(&(partition_key, key.clone())) {
-            Some(queued) => Ok(Some(queued.row.record.clone())),
+            Some(latest) => Ok(Some(latest.queued.row.record.clone())),
             None if self.dropped.contains(&partition_key) => Ok(None),
             None => self.store.read(partition_key, key),
         }
     }
 
-    /// Merges an incoming row with the stored record.
-    fn merge_with_stored_record(&self, stored: Option<Record>, row: &Row) -> Record {
-        let incarnation = self.dot_generator.incarnation();
-        let latest_local = |record: &Record| {
-            Siblings::from_record(record).ok()?.latest_timestamp_from(incarnation)
+    /// Validates an incoming row or delta, and merges it with the stored one.
+    fn merge_with_stored_record(
+        &self,
+        merge: MergeStrategy,
+        stored: Option<&Record>,
+        incoming: &Record,
+    ) -> Result<NewRecord, ReplicaRejection> {
+        let local = self.dot_generator.incarnation();
+        let merged = match is_delta(merge, incoming) {
+            true => merge_delta(stored, incoming, local).map_err(|error| match error {
+                DeltaError::Malformed => ReplicaRejection::Corrupt,
+                DeltaError::Gap => ReplicaRejection::ContextNotReached,
+            })?,
+            false => {
+                merge_incoming(merge, stored, incoming, local).ok_or(ReplicaRejection::Corrupt)?
+            }
         };
         // The incoming row may contain one of this node's own writes. If the stored row lacks that
         // write, this node has lost it. A later write under the same writer ID (incarnation) would
         // wrongly supersede the lost one, so switch to a new ID.
-        if latest_local(&row.record) > stored.as_ref().and_then(latest_local) {
+        if merged.has_lost_writes {
             self.dot_generator.start_new_incarnation();
         }
-        let incoming = row.record.clone();
-        plant!(RowsReplacedWithoutMerge, return incoming);
-        match stored {
-            Some(stored) => merge_records(row.keyspace.merge_strategy(), stored, incoming),
-            None => incoming,
+        let record = merged.record;
+        plant!(RowsReplacedWithoutMerge, let record = incoming.clone());
+        Ok(NewRecord { record, adds_content: merged.adds_content })
+    }
+
+    /// Applies a client's update to the stored record under `dot`, and saves the update's
+    /// results in `client`.
+    fn apply_update(
+        &self,
+        merge: MergeStrategy,
+        stored: Option<&Record>,
+        client: &mut ClientCrdtUpdate,
+        dot: Version,
+    ) -> Result<NewRecord, ReplicaRejection> {
+        plant!(CrdtUpdateIgnoresContext, client.update.context = None);
+        let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
+        let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
+        let applied = client.update.apply(stored, owner).map_err(to_rejection)?;
+        if client.update.change == CrdtChange::Expire && !applied.existed {
+            return Err(ReplicaRejection::KeyNotFound);
         }
+        let row = CrdtRow::from_record(&applied.record).map_err(|_| ReplicaRejection::Corrupt)?;
+        let delta = delta_record(merge, stored, &row, &applied.record);
+        // The subtotals of all counters could be much larger than the delta.
+        let context = match (&delta, &client.update.change) {
+            (Some(_), CrdtChange::Fields(operations)) => {
+                row.context_for(&operations.iter().map(|it| it.field.clone()).collect())
+            }
+            _ => row.context(),
+        };
+        client.result = Some(UpdatedRow {
+            record: delta.unwrap_or_else(|| applied.record.clone()),
+            context,
+            is_empty: row.is_empty(),
+            existed: applied.existed,
+            results: applied.results,
+        });
+        Ok(NewRecord { record: applied.record, adds_content: applied.adds_content })
     }
 }
 
-/// Applies a client's CRDT update to the stored record and returns the new record. The update is
-/// identified by a newly generated dot.
-fn apply_update(
-    dot_generator: &DotGenerator,
-    stored: Option<&Record>,
-    update: ClientCrdtUpdate,
-) -> Result<Record, ReplicaRejection> {
-    let row =
-        stored.map(Siblings::from_record).transpose().map_err(|_| ReplicaRejection::Corrupt)?;
-    let row = row.unwrap_or_default();
-    let ClientCrdtUpdate { change, context } = update;
-    plant!(CrdtUpdateIgnoresContext, let context = None);
-    let latest = context.as_ref().and_then(Context::latest_timestamp);
-    // The new write's dot (unique write ID) must have a later timestamp than every write in the
-    // stored row and in the client's causal context.
-    let above = latest.max(stored.map(|record| record.version.timestamp));
-    let dot = dot_generator.next_dot(above);
-    let seen = context.unwrap_or_default();
-    let write =
-        |value| row.with_write(dot, value, &seen).map_err(|_| ReplicaRejection::TooManySiblings);
-    let after = match change {
-        CrdtChange::Put(value) => write(Some(value))?,
-        CrdtChange::Delete => write(None)?,
-        CrdtChange::Add(by) => {
-            counter::apply_increment(&row, dot, by).map_err(|_| ReplicaRejection::OutOfRange)?
-        }
-        CrdtChange::Elements { added, removed } => {
-            if !removed.is_empty() && !seen.is_seen_by(&row) {
-                // The client's context includes additions that this replica has not received yet,
-                // so the replica cannot remove them. Reject the update.
-                return Err(ReplicaRejection::ContextNotReached);
-            }
-            // Generate the dots (unique write IDs) for this set update: one for the removals,
-            // followed by one for each added element.
-            let mut dots = vec![dot];
-            for index in 0..added.len() {
-                dots.push(dot_generator.next_dot(Some(dots[index].timestamp)));
-            }
-            let after = set::apply_set_update(&row, dots, &added, &removed, &seen);
-            match set::update_exceeds_set_limits(&after, &row) {
-                true => return Err(ReplicaRejection::TooManySiblings),
-                false => after,
-            }
-        }
-    };
-    // `to_record` only fails for a row without any write. This row contains the write that was just
-    // applied, so the error cannot occur.
-    after
-        .with_pruned_version_vector(&row, MAX_INCARNATIONS)
-        .to_record()
-        .ok_or(ReplicaRejection::Corrupt)
+fn to_rejection(error: UpdateError) -> ReplicaRejection {
+    match error {
+        UpdateError::Corrupt => ReplicaRejection::Corrupt,
+        UpdateError::ContextNotReached => ReplicaRejection::ContextNotReached,
+        UpdateError::PriorReadRequired => ReplicaRejection::PriorReadRequired,
+        UpdateError::TooManySiblings => ReplicaRejection::TooManySiblings,
+        UpdateError::RecordTooLarge => ReplicaRejection::RecordTooLarge,
+        UpdateError::Overflow => ReplicaRejection::OutOfRange,
+        UpdateError::WrongType { mismatch, .. } => match mismatch {
+            TypeMismatch::NotAnInteger => ReplicaRejection::NotAnInteger,
+            TypeMismatch::IsCollection => ReplicaRejection::IsCollection,
+            TypeMismatch::NotASet => ReplicaRejection::NotASet,
+            TypeMismatch::NotARecord => ReplicaRejection::NotARecord,
+        },
+        UpdateError::StaleContext => ReplicaRejection::StaleContext,
+    }
 }
 
 #[cfg(test)]

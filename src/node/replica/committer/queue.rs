@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
-use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
-use coterie_core::types::{KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Version};
-use coterie_core::version::dvv::{Context, Siblings};
-use coterie_core::version::merging::CrdtChange;
+use coterie_core::message::{ReplicaRejection, RequestId, UpdatedRow, WriteAck};
+use coterie_core::types::{
+    KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
+};
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::update::RowUpdate;
 use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
@@ -27,12 +29,15 @@ pub(crate) enum ReplyTo {
     /// The outcome goes to the peer that sent this CRDT update request.
     PeerCrdtUpdate(NodeId, RequestId),
     /// A local task that waits for the row resulting from a CRDT update.
-    LocalCrdtUpdate(oneshot::Sender<Result<Record, ReplicaRejection>>),
+    LocalCrdtUpdate(oneshot::Sender<Result<Vec<UpdatedRow>, ReplicaRejection>>),
     /// A local task that waits for the commit.
     Waiter(oneshot::Sender<Result<(), ReplicaRejection>>),
     /// The outcome is discarded, for example because the caller waits for another row of the same
     /// batch.
     Discard,
+    /// The row belongs to the same atomic batch as the next entry of the queue. The last row of the
+    /// batch reports the outcome. The field is the kind of the batch's request.
+    NextRow(Option<RequestKind>),
 }
 
 impl ReplyTo {
@@ -41,9 +46,14 @@ impl ReplyTo {
         self.request_kind() == Some(RequestKind::Write)
     }
 
-    fn request_kind(&self) -> Option<RequestKind> {
-        let (ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _)) = self else { return None };
-        RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
+    pub(crate) fn request_kind(&self) -> Option<RequestKind> {
+        match self {
+            ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _) => {
+                RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
+            }
+            ReplyTo::NextRow(request_kind) => *request_kind,
+            _ => None,
+        }
     }
 
     fn version_seen_by_client(&self) -> Option<Version> {
@@ -56,9 +66,20 @@ impl ReplyTo {
 /// (unique write ID).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientCrdtUpdate {
-    pub(crate) change: CrdtChange,
-    /// The causal context that the client supplied, if any.
-    pub(crate) context: Option<Context>,
+    pub(crate) update: RowUpdate,
+    /// This node's reap fence. A row that expired before it counts as expired even if the clock is
+    /// behind, because other owners may reap that row.
+    pub(crate) fence: Timestamp,
+    /// The reap floor of the key's partition.
+    pub(crate) floor: Timestamp,
+    /// The result for the coordinator. Set when the update is applied.
+    pub(super) result: Option<UpdatedRow>,
+}
+
+impl ClientCrdtUpdate {
+    pub(crate) fn new(update: RowUpdate, fence: Timestamp, floor: Timestamp) -> ClientCrdtUpdate {
+        ClientCrdtUpdate { update, fence, floor, result: None }
+    }
 }
 
 /// A row that is submitted for commit.
@@ -67,7 +88,7 @@ pub(crate) struct RowSubmission {
     pub(crate) row: Row,
     /// The CRDT update to apply, if any. If set, `row` only identifies the key, and its value and
     /// version are ignored.
-    pub(crate) update: Option<ClientCrdtUpdate>,
+    pub(crate) update: Option<Box<ClientCrdtUpdate>>,
     pub(crate) partition: PartitionId,
     /// The deadline after which the row is rejected instead of committed.
     pub(crate) deadline: Moment,
@@ -79,7 +100,7 @@ impl RowSubmission {
     /// limit.
     pub(super) fn queue_cost_bytes(&self) -> usize {
         match &self.update {
-            Some(update) => self.row.key.0.len() + update.change.size_bytes(),
+            Some(client) => self.row.key.0.len() + client.update.size_bytes(),
             None => self.row.cost_bytes(),
         }
     }
@@ -98,6 +119,10 @@ pub(super) struct QueuedRow {
     pub(super) origin: RowOrigin,
     /// Whether a CRDT row may add values to the stored row. False on a full disk.
     pub(super) may_add_values: bool,
+    /// The deadline for the preceding writes to arrive. Set when the row is first held.
+    pub(super) held_until: Option<Moment>,
+    /// In the last row of an atomic batch, the WAL record that holds all of its accepted rows.
+    pub(super) batch_record: Option<Box<WalRecord>>,
     pub(super) status: RowStatus,
     pub(super) ack: WriteAck,
     pub(super) reply_to: ReplyTo,
@@ -138,7 +163,6 @@ impl From<RowSubmission> for QueuedRow {
             Some(RequestKind::Read) => RowOrigin::ReadRepair,
             _ => RowOrigin::Copy,
         };
-        let update = update.map(Box::new);
         let status = RowStatus::Accepted;
         let ack = WriteAck::default();
         QueuedRow {
@@ -148,6 +172,8 @@ impl From<RowSubmission> for QueuedRow {
             deadline,
             origin,
             may_add_values: true,
+            held_until: None,
+            batch_record: None,
             status,
             ack,
             reply_to,
@@ -204,6 +230,11 @@ impl QueueEntry {
         }
     }
 
+    /// Returns whether the next entry is another row of the same atomic batch.
+    pub(super) fn has_next_row(&self) -> bool {
+        self.as_row().is_some_and(|queued| matches!(queued.reply_to, ReplyTo::NextRow(_)))
+    }
+
     /// Returns the entry's Raft records. A row has none.
     pub(super) fn raft_records(&self) -> &[WalRecord] {
         match self {
@@ -214,53 +245,66 @@ impl QueueEntry {
 
     /// Returns the records that the entry adds to the WAL.
     pub(super) fn wal_records(&self) -> impl Iterator<Item = WalRecordRef<'_>> + Clone {
-        let accepted = self.as_row().filter(|queued| queued.is_accepted());
-        let row = accepted.map(|queued| WalRecordRef::Row(&queued.row));
+        let row = self.as_row().filter(|_| !self.has_next_row()).and_then(|queued| {
+            match &queued.batch_record {
+                Some(record) => Some(WalRecordRef::Record(record)),
+                None => queued.is_accepted().then_some(WalRecordRef::Row(&queued.row)),
+            }
+        });
         row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))
     }
 
     /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
-    /// set and Raft records are accepted.
+    /// record, TTL changes and Raft records are accepted.
     pub(super) fn admit_on_full_disk(&mut self) -> bool {
         match self {
-            QueueEntry::Row(QueuedRow { update: Some(update), .. }) => match &update.change {
-                CrdtChange::Delete => true,
-                CrdtChange::Elements { added, .. } => added.is_empty(),
-                CrdtChange::Put(_) | CrdtChange::Add(_) => false,
-            },
-            // A removal from a set is replicated as the resulting row, so it can only be recognized
-            // during the merge. The check is deferred to the merge only for client writes. Senders
-            // of copied rows wait for only one row of a batch, and would miss the rejection of any
+            // Whether a CRDT update or its resulting row only removes values is known only during
+            // the merge. The check is deferred to the merge only for client writes. Senders of
+            // copied rows wait for only one row of a batch, and would miss the rejection of any
             // other row.
             QueueEntry::Row(QueuedRow {
                 origin: RowOrigin::Crdt,
+                update,
                 reply_to,
                 may_add_values,
                 ..
-            }) if reply_to.is_client_write() => {
+            }) if update.is_some() || reply_to.is_client_write() => {
                 *may_add_values = false;
                 true
             }
             QueueEntry::Row(QueuedRow { row, origin: RowOrigin::Crdt, .. }) => {
-                Siblings::from_record(&row.record).is_ok_and(|row| row.values().next().is_none())
+                CrdtRow::from_record(&row.record).is_ok_and(|row| row.is_empty())
             }
-            QueueEntry::Row(QueuedRow { row, .. }) => row.record.value.is_none(),
+            // A client may free space by shortening a TTL.
+            QueueEntry::Row(QueuedRow { row, origin, .. }) => {
+                row.record.value.is_none()
+                    || (*origin == RowOrigin::ClientWrite && row.record.has_expiry_version())
+            }
             QueueEntry::Groups(..) => true,
         }
     }
 
-    /// Returns the entry's recipient and its outcome, given the result of its commit.
+    /// Returns the entry's recipient and its outcome, given the result of its commit. `updated`
+    /// collects the results of an atomic batch's updates until its last row reports them.
     pub(super) fn into_outcome(
         self,
         commit: Result<(), ReplicaRejection>,
+        updated: &mut Vec<UpdatedRow>,
     ) -> (ReplyTo, Result<CommittedWrite, ReplicaRejection>) {
         match self {
             QueueEntry::Row(QueuedRow {
                 status: RowStatus::Rejected(rejection), reply_to, ..
-            }) => (reply_to, commit.and(Err(rejection))),
-            QueueEntry::Row(QueuedRow { row, origin, ack, reply_to, .. }) => {
-                let record = (origin == RowOrigin::Crdt).then_some(row.record);
-                (reply_to, commit.map(|()| CommittedWrite { stored: ack, record }))
+            }) => {
+                updated.clear();
+                (reply_to, commit.and(Err(rejection)))
+            }
+            QueueEntry::Row(QueuedRow { update, ack, reply_to, .. }) => {
+                updated.extend(update.and_then(|client| client.result));
+                let updated = match reply_to {
+                    ReplyTo::NextRow(_) => Vec::new(),
+                    _ => std::mem::take(updated),
+                };
+                (reply_to, commit.map(|()| CommittedWrite { stored: ack, updated }))
             }
             QueueEntry::Groups(_, reply_to) => {
                 (reply_to, commit.map(|()| CommittedWrite::default()))
@@ -290,6 +334,6 @@ pub(crate) struct CommittedWrite {
     /// The acknowledgment for the coordinator, which reports a conflicting or newer version, if
     /// there is one.
     pub(crate) stored: WriteAck,
-    /// For a write to a CRDT keyspace, the key's value and version after the write was merged.
-    pub(crate) record: Option<Record>,
+    /// The results of a client's CRDT updates.
+    pub(crate) updated: Vec<UpdatedRow>,
 }

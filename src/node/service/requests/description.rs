@@ -93,10 +93,20 @@ impl Scope<'_> {
         };
         let (reads, writes) = request.required_read_write_access();
         let reveals_data = match keyspace {
-            // In a CRDT keyspace, the response to a write contains the merged state.
-            Some(ResolvedKeyspace::Quorum(keyspace)) => keyspace.merge_strategy().is_crdt(),
-            // The response to a delete reveals whether the key existed.
-            Some(ResolvedKeyspace::Strong(_)) => matches!(request.operation, Operation::Delete),
+            // In a CRDT keyspace, the response to a write contains the merged state, unless the
+            // write only changes the TTL. The version of a batch is a digest of such state.
+            Some(ResolvedKeyspace::Quorum(keyspace)) => {
+                keyspace.merge_strategy().is_crdt()
+                    && !matches!(request.operation, Operation::Expire(_))
+            }
+            // The response to a delete reveals whether the key existed. So does that to a batch of
+            // deletes, which has a version only if it has changed a key.
+            Some(ResolvedKeyspace::Strong(_)) => match &request.operation {
+                Operation::WriteBatch(batch) => {
+                    batch.iter().any(|write| matches!(write.operation, Operation::Delete))
+                }
+                operation => matches!(operation, Operation::Delete),
+            },
             None => true,
         };
         DataAccess { reads: reads || reveals_data, writes }
@@ -129,6 +139,9 @@ impl Scope<'_> {
         match self {
             Scope::KeyValue(Request { operation: Operation::Transact(operations), .. }) => {
                 operations.iter().try_for_each(|(key, action)| check(key, !action.is_read_only()))
+            }
+            Scope::KeyValue(Request { operation: Operation::WriteBatch(batch), .. }) => {
+                batch.iter().try_for_each(|write| check(&write.key, true))
             }
             Scope::KeyValue(request) => check(&request.key, writes),
             Scope::Key { key, .. } => check(key, writes),

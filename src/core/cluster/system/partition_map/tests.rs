@@ -123,6 +123,7 @@ fn alter_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
         limits,
         regions: RegionOptions::default(),
         feed: FeedOptions::default(),
+        default_ttl_ms: None,
     }
 }
 
