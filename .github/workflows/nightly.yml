@@ -40,6 +40,7 @@ jobs:
           - nightly --only idle,large-shard
           - nightly --only large-cluster
           - nightly --only sim-operations-long
+          - nightly --only large-removals
           - nightly --only sim-rollbacks
           - nightly --only sim-scale
     steps:

@@ -31,7 +31,8 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
 /// elements, which an older binary would mistake for keys. Version 4 changed the index of
 /// sorted sets. Version 5 added expiry versions and records, and changed the rows of siblings.
-pub(crate) const BACKUP_FORMAT: u32 = 5;
+/// Version 6 added streams, discard records, list indexes and generations of map rows.
+pub(crate) const BACKUP_FORMAT: u32 = 6;
 
 /// The oldest format version that this binary reads. Version 1 was used only before the first
 /// release.
@@ -406,9 +407,9 @@ mod tests {
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 6] {
+        for other in [1, 7] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 5");
+                format!("b/x has format version {other}, but this binary supports only version 6");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

@@ -166,8 +166,8 @@ metrics! {
     turn_seconds: Histogram, "Time to execute the calls of one turn";
     calls_executed: Counter, "Calls to procedures, such as batches of Redis commands, executed on this node";
     calls_parked: IntGauge, "Calls that wait on this node for a key to be written, such as blocking pops";
-    garbage_collections: IntGauge, "Deleted collections whose elements are still stored in this node's replicas";
-    garbage_batches: Counter, "Batches of deleted collections' elements whose removal this node has started";
+    garbage_collections: IntGauge, "Collections whose deleted elements are still stored in this node's replicas";
+    garbage_batches: Counter, "Batches of deleted elements whose removal this node has started";
     sessions: IntGauge, "Client sessions in this node's replicas of strong keyspaces";
     session_bytes: IntGauge, "Estimated memory use of client sessions in bytes";
     watch_history_events: IntGauge, "Events in the watch history";

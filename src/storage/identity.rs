@@ -20,7 +20,7 @@ use crate::files::{Files, replace_atomically};
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 7;
+const FORMAT: u32 = 8;
 const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
 
 /// The contents of `identity.json`.
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":7,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":8,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
@@ -273,9 +273,9 @@ mod tests {
     #[test]
     fn newer_identity_format_is_reported() {
         let files = files_with_identity(1);
-        files.edit_file(FILE_NAME, |bytes| bytes[ENVELOPE_PREFIX.len()] = b'8');
+        files.edit_file(FILE_NAME, |bytes| bytes[ENVELOPE_PREFIX.len()] = b'9');
         let error = NodeIdentity::load(&files).unwrap_err();
-        assert!(matches!(error, IdentityError::UnknownFormat { got: 8, supported: 7 }), "{error}");
+        assert!(matches!(error, IdentityError::UnknownFormat { got: 9, supported: 8 }), "{error}");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::hint_log::entry::HINTS_DIR;
 use crate::wal::WAL_DIR;
 
 /// The name and the first bytes of each pre-release file that has a fixed name.
-const FILE_SIGNATURES: [(&str, &[u8]); 9] = [
+const FILE_SIGNATURES: [(&str, &[u8]); 10] = [
     ("identity.json", b"{\"format\":"),
     // In format 1, all strong keyspaces shared one Raft group per partition.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":1,"),
@@ -25,6 +25,8 @@ const FILE_SIGNATURES: [(&str, &[u8]); 9] = [
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":5,"),
     // In format 6, counters and sets had keyspaces of their own, and siblings had no expiry.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":6,"),
+    // Format 7 predates streams, quotas and discard records.
+    ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":7,"),
     ("data-keys", b"CoterKEY"),
     // A format byte, and the high bytes of a big-endian LSN. Both engines wrote this file.
     ("engine/checkpoint-mark", b"\x01\0\0"),
@@ -101,7 +103,8 @@ mod tests {
 
     #[test]
     fn any_single_prerelease_file_is_detected() {
-        let cases: [(&str, &[u8]); 11] = [
+        let cases: [(&str, &[u8]); 12] = [
+            ("identity.json", br#"{"magic":"COTR-IDN","format":7,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":6,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":5,"crc32c":"#),
             ("identity.json", br#"{"magic":"COTR-IDN","format":4,"crc32c":"#),

@@ -204,6 +204,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "large-removals", "Remove more elements than a log entry holds", || {
+        cargo_test("--test cluster collections::removals -- --ignored").run_tests()
+    }),
     Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
         cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
     }),

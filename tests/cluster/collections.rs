@@ -159,6 +159,8 @@ fn assert_incremental_backups_restore(nodes: usize, flags: &[&str]) {
         "HDEL hash field1 field2",
         "HSET hash field3 changed",
         "LTRIM list 100 -1",
+        "LREM list 0 item150",
+        "ZREMRANGEBYRANK zset 100 400",
         "ZINCRBY zset 1000 member5",
         "DEL small0 string",
         "RPUSH string item",
@@ -424,5 +426,49 @@ fn grpc_reads_and_watches_report_collections() {
     {
         database.run(command);
         assert_eq!(next_event(), expected, "{command}");
+    }
+}
+
+#[test]
+#[ignore = "writes about 100 MB; run by `cargo xtask nightly`"]
+fn removals_that_exceed_a_log_entry_succeed_and_are_reclaimed() {
+    let cluster = Cluster::start_with(1, &["--partitions=4", "--engine=lsm"]);
+    let node = &cluster.nodes[0];
+    let mut database = Database::create(node, "source", 1);
+    let mut load = |command: &str, len: usize, element: fn(usize) -> String| {
+        for start in (0..len).step_by(len / 100) {
+            let elements: String = (start..start + len / 100).map(element).collect();
+            database.run(format!("{command}{elements}"));
+        }
+    };
+    load("ZADD zset", 200_000, |n| format!(" {n} member{n}"));
+    load("ZADD later", 300, |n| format!(" {n} {n}{}", "x".repeat(100_000)));
+    load("RPUSH list", 30_000, |n| format!(" {n:01000}"));
+    load("SADD set", 45_000, |n| format!(" member{n}"));
+
+    assert_eq!(database.run(format!("LREM list 1 {:01000}", 15_000)), ":1");
+    assert_eq!(database.run(format!("LINSERT list AFTER {:01000} new", 14_000)), ":30000");
+    database.run("LTRIM list 13500 15499");
+    assert_eq!(database.run("LPOS list new"), ":501");
+    assert_eq!(database.run("ZREMRANGEBYRANK later 0 200"), ":201");
+    assert_eq!(database.run("ZREMRANGEBYSCORE zset 1000 (151000"), ":150000");
+    assert_eq!(database.run("ZADD zset 2000 member2000"), ":1");
+    assert_eq!(database.items("SPOP set 40000").len(), 40_000);
+    let members: Vec<String> =
+        serde_json::from_str(&node.get("/v1/source/set").text()).expect("a set");
+    assert_eq!(members.len(), 5000);
+
+    // The backup starts while most of the discarded rows still exist.
+    let path = create_destination(&cluster, "backups");
+    run_expecting_success(node, &format!("backup create {path} -k source"));
+    let expected = database.dump();
+    run_expecting_success(node, &format!("restore {path} -k source --into restored"));
+    wait_until("the discarded rows are reclaimed", 4 * WAIT_TIMEOUT, || {
+        let is_done = node.get("/metrics").text().contains("\ncoterie_garbage_collections 0\n");
+        if is_done { Ok(()) } else { Err("the node still has garbage".to_owned()) }
+    });
+    for mut database in [database, Database::open(node, "restored")] {
+        assert_same_keys(&mut database, &expected);
+        assert_eq!(database.run("ZREM zset member2000 member2001 member100000"), ":1");
     }
 }

@@ -41,7 +41,7 @@ pub struct AppliedState {
     pub session_watermarks: SessionWatermarks,
     /// The digest of the group's values, elements and sessions as of the last applied log entry.
     pub digest: StateDigest,
-    /// The number of garbage markers, each for a deleted collection whose elements have not been
+    /// The number of garbage and discard markers, each for a collection with rows that have not been
     /// reclaimed yet.
     pub garbage_markers: u64,
     /// The watermark behind which the tombstones of user keys and elements are removed.

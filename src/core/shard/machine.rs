@@ -509,8 +509,7 @@ impl StateMachine {
         let change = StateDigest::of_value_in(row.keyspace, &row.key, &stored) - replaced.digest;
         self.applied.digest += change;
         self.verification.on_row_changed(row.keyspace, &row.key, change);
-        if row.keyspace == KeyspaceId::ELEMENTS && CollectionId::of_garbage_key(&row.key).is_some()
-        {
+        if row.keyspace == KeyspaceId::ELEMENTS && CollectionId::marks_garbage(&row.key) {
             let markers = self.applied.garbage_markers + u64::from(stored.value.is_some());
             self.applied.garbage_markers = markers.saturating_sub(replaced.has_value.into());
         }

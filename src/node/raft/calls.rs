@@ -357,7 +357,7 @@ impl CallRunner<'_> {
 }
 
 impl GroupReplica {
-    /// Returns the number of deleted collections whose elements have not all been removed.
+    /// Returns the number of collections whose deleted elements have not all been removed.
     pub(super) fn garbage_count(&self) -> u64 {
         self.machine.applied_state().garbage_markers
     }

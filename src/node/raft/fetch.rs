@@ -167,7 +167,7 @@ fn read_for_client(
     let page = match &read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
         ReadTarget::Set(_, id) => {
-            let page = read_member_rows(store, group, *id)?;
+            let page = read_member_rows(store, group, *id, record.as_ref())?;
             let sizes = page.rows.iter().map(|(key, record)| cost_bytes(key, record));
             reservation = values.reserve(sizes.sum())?;
             page

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::listing::{Direction, ListRange};
+use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
 use coterie_core::shard::collection::header::CollectionId;
-use coterie_core::shard::collection::map::MapEntry;
+use coterie_core::shard::collection::map::{Map, MapEntry};
 use coterie_core::shard::collection::set::{
     MAX_INLINE_BYTES, MAX_INLINE_MEMBERS, encode_inline_set,
 };
@@ -29,15 +29,25 @@ const PAGE_BYTES: u32 = 256 << 10;
 /// An upper bound on the size of the rows of a set that a get can return.
 const MAX_ROWS_BYTES: usize = MAX_INLINE_BYTES + MAX_INLINE_MEMBERS * ROW_OVERHEAD_BYTES;
 
+/// Returns a range that contains the rows of the set `id`, as of `record` and at any later time.
+fn member_range(record: Option<&Record>, id: CollectionId) -> KeyRange {
+    let header = record.and_then(|record| StoredValue::from_record(record).ok()?.set_header());
+    let map = header.filter(|header| header.id == id).and_then(|it| Map::from_header(it).ok());
+    map.map_or_else(|| id.element_range(), |map| map.row_range())
+}
+
 /// Reads the stored rows of the set `id`, without tombstones. If the set is too large for a get,
 /// the page ends before the last row. Blocks on the disk.
+///
+/// `record` is the stored record of the set's key, which may be older than the current one.
 pub(super) fn read_member_rows(
     store: &Store,
     group: GroupId,
     id: CollectionId,
+    record: Option<&Record>,
 ) -> Result<ListPage, GroupError> {
     let mut range = ListRange {
-        keys: id.element_range(),
+        keys: member_range(record, id),
         max_rows: PAGE_ROWS,
         max_bytes: PAGE_BYTES,
         ..ListRange::default()
@@ -79,12 +89,12 @@ pub(super) fn inline_members(
     let value = StoredValue::from_record(&record)?;
     let header = value.set_header().filter(|header| header.id == id);
     let Some(header) = header else { return Ok(record) };
-    let keys = id.element_range();
+    let keys = member_range(Some(&record), id);
     let mut rows: BTreeMap<&Key, &Record> =
         stored.rows.iter().map(|(key, record)| (key, record)).collect();
     rows.extend(overlay.rows_in(KeyspaceId::ELEMENTS, &keys));
     let mut members = Vec::with_capacity(rows.len());
-    for row in rows.into_values() {
+    for (_, row) in rows.into_iter().filter(|(key, _)| keys.contains(key)) {
         let entry = StoredValue::from_record(row)?.value.and_then(|row| MapEntry::decode(row).ok());
         members.extend(entry.map(|entry| entry.member));
     }

@@ -106,7 +106,6 @@ impl<'a> Search<'a> {
             Direction::Reverse => len - compared..len,
         };
         let items = list.iter(context.transaction, indexes.clone(), self.direction);
-        let mut budget = ReadBudget::new(context.transaction);
         let mut matches = Vec::new();
         for (index, item) in self.direction.iterate(indexes).zip(items) {
             if item? != self.item {
@@ -116,7 +115,8 @@ impl<'a> Search<'a> {
                 self.skipped_matches -= 1;
                 continue;
             }
-            budget.charge(0)?;
+            // The capacity of the vector is up to twice its length.
+            context.transaction.reserve_memory(2 * size_of::<u64>())?;
             matches.push(index);
             if matches.len() as u64 == self.max_matches {
                 break;
@@ -157,6 +157,8 @@ fn lpos(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     }
     let list = List::load(context.transaction, &to_key(&arguments[1]))?;
     let matches = list.map(|list| search.run(context, &list)).transpose()?.unwrap_or_default();
+    let mut budget = ReadBudget::new(context.transaction);
+    matches.iter().try_for_each(|_| budget.charge(0))?;
     let mut matches = matches.into_iter().map(RespValue::count);
     Ok(match has_count {
         true => RespValue::Array(matches.collect()),
@@ -218,7 +220,7 @@ fn ltrim(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     let stop = parse_integer(&arguments[3])?;
     let key = to_key(&arguments[1]);
     if let Some(mut list) = List::load_for_write(context.transaction, &key)? {
-        list.trim(resolve_range(start, stop, list.len()));
+        list.trim(context.transaction, resolve_range(start, stop, list.len()))?;
         list.store(context.transaction, &key)?;
     }
     Ok(OK)

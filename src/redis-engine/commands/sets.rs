@@ -181,18 +181,21 @@ fn spop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     };
     let key = to_key(&arguments[1]);
     context.transaction.check_access(Permission::Write, &key)?;
-    let set = load(context, &arguments[1])?;
-    let mut popped = set.sample(context.transaction, count.unwrap_or(1))?;
-    if popped.len() as u64 * 2 > set.len() {
-        // Writing the remaining members under a new ID takes fewer rows than deleting the others.
-        let excluded: BTreeSet<&Bytes> = popped.iter().collect();
-        let mut remaining = set.members(context.transaction)?;
-        remaining.retain(|member| !excluded.contains(member));
-        let mut map = Set::build_map(context.transaction, &remaining, set.expires_at())?;
-        map.store(context.transaction, &key)?;
-    } else {
-        remove(context.transaction, &key, &popped)?;
-    }
+    let wanted = count.unwrap_or(1);
+    let mut popped = match Map::load(context.transaction, &key, CollectionType::Set)? {
+        Some(map) if wanted >= map.len() => {
+            let mut members = into_members(map.entries(context.transaction)?);
+            sort_small_integer_set(&mut members);
+            context.transaction.delete(&key)?;
+            members
+        }
+        Some(mut map) if wanted > 0 => {
+            let entries = map.pop(context.transaction, wanted)?;
+            map.store(context.transaction, &key)?;
+            into_members(entries)
+        }
+        _ => Vec::new(),
+    };
     Ok(match count {
         Some(_) => RespValue::Set(to_bulks(popped)),
         None => RespValue::bulk_or_null(popped.pop()),

@@ -276,13 +276,12 @@ fn zrank(context: &Context<'_, '_>, arguments: &[Argument], direction: Direction
 fn zrandmember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     if arguments.len() == 2 {
         let Some(set) = load(context, &arguments[1])? else { return Ok(RespValue::Null) };
-        let entry = set.members().sample(context.transaction, 1)?.pop();
+        let entry = set.sample(context.transaction, 1, false)?.pop();
         return Ok(RespValue::bulk_or_null(entry.map(|entry| entry.member)));
     }
     let count = RandomCount::parse(&arguments[2..], Some("WITHSCORES"))?;
     let Some(set) = load(context, &arguments[1])? else { return Ok(RespValue::Array(Vec::new())) };
-    let sample = count.sample(context.transaction, set.members())?;
-    let sample = sample.into_iter().map(ScoredMember::from_map_entry).collect::<Result<_, _>>()?;
+    let sample = set.sample(context.transaction, count.count, count.allows_repeats)?;
     Ok(members_reply(sample, count.has_values))
 }
 
@@ -291,7 +290,7 @@ fn zscan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     let cursor = parse_cursor(&arguments[2])?;
     let Some(set) = load(context, &arguments[1])? else { return Ok(scan_reply(0, Vec::new())) };
     let options = ScanOptions::parse(&arguments[3..], ScanTarget::Members)?;
-    let page = set.members().scan(context.transaction, cursor, options.count)?;
+    let page = set.scan(context.transaction, cursor, options.count)?;
     let entries =
         options.filter(context.transaction, page.entries, |entry| &entry.member)?.into_iter();
     let mut entries = entries.map(ScoredMember::from_map_entry).collect::<Result<Vec<_>, _>>()?;

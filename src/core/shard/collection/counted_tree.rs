@@ -8,12 +8,20 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | Leaf | collection ID, `n`, node number (8) | height 0 (1), then each entry |
+//! | Leaf | collection ID, tree name, node number (8) | height 0 (1), then each entry |
+//! | Counted leaf | the same | `0x80`, then each entry and its count (6) |
 //! | Branch | the same | height (1), then each child's first entry, count (6) and node number (8) |
 //!
 //! An entry is stored as its length (1) and its bytes. A branch stores an empty entry for its first
 //! child, because searches never need it. The root has the number 0, so the tree needs no state in
 //! the collection's header. An empty tree has no rows.
+//!
+//! An entry normally occupies one rank. A leaf stores counts only if one of its entries occupies
+//! [several](CountedTree::insert_counted).
+//!
+//! A large removal [detaches](CountedTree::detach) the subtrees that it covers without reading them.
+//! Scattered removals can [hide](CountedTree::remove_or_hide) entries instead of rewriting a leaf
+//! for each. The highest bit of the leaf's count is then set, and a bit mask (4) follows the count.
 //!
 //! A removal merges a sparse node with a sibling if the merged node would have spare capacity. A
 //! removal never redistributes entries or splits nodes, so it adds no rows and can run on a full
@@ -27,12 +35,14 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::listing::Direction;
+use crate::shard::collection::discarded::{Detached, DiscardRecord, OwnedRows, Payload, is_eager};
 use crate::shard::collection::header::{CollectionError, CollectionId};
+use crate::shard::collection::reader::maintenance_budget_bytes;
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::types::Key;
 
-/// The byte that follows the collection ID in the key of a node.
-const NODE_TAG: &[u8] = b"n";
+/// Takes the place of the height in a leaf that stores counts.
+const COUNTED_LEAF: u8 = 0x80;
 
 /// The node number of the root.
 const ROOT: u64 = 0;
@@ -46,6 +56,9 @@ const MAX_HEIGHT: u8 = 64;
 
 /// The encoded size of a child's entry count.
 const COUNT_BYTES: usize = 6;
+
+/// The bit of an encoded count that indicates a mask of hidden entries.
+const HAS_HIDDEN: u64 = 1 << (8 * COUNT_BYTES - 1);
 
 /// The tree flushes automatically once it has this many changed nodes.
 const MAX_CHANGED_NODES: usize = 4096;
@@ -63,15 +76,17 @@ struct Slot {
     /// In a leaf, the entry. In a branch, the first entry in the child's subtree. The first slot of
     /// a branch has a valid entry only after [`CountedTree::take_child`] has returned the branch.
     entry: Bytes,
-    /// The number of entries, which is 1 in a leaf.
+    /// The number of ranks that the entry or the subtree occupies.
     count: u64,
     /// The node number of the child. It is unused in a leaf.
     child: u64,
+    /// If the child is a leaf, a bit for each entry that is still in its row, but has been removed.
+    hidden: u32,
 }
 
 impl Slot {
     fn for_entry(entry: Bytes) -> Slot {
-        Slot { entry, count: 1, child: ROOT }
+        Slot { entry, count: 1, child: ROOT, hidden: 0 }
     }
 }
 
@@ -87,7 +102,7 @@ impl Node {
         self.height == 0
     }
 
-    /// Returns the number of entries below the first `slots` slots.
+    /// Returns the number of ranks below the first `slots` slots.
     fn count_before(&self, slots: usize) -> u64 {
         self.slots[..slots].iter().map(|slot| slot.count).sum()
     }
@@ -106,16 +121,28 @@ impl Node {
         index.unwrap_or(self.slots.len().saturating_sub(1))
     }
 
+    /// Returns the number of slots that end at or before `rank`.
+    fn slots_before(&self, rank: u64) -> usize {
+        if rank < self.count() { self.slot_at(rank) } else { self.slots.len() }
+    }
+
     fn encode(&self) -> Bytes {
         let slot_bytes = |slot: &Slot| 1 + slot.entry.len() + COUNT_BYTES + size_of::<u64>();
         let mut row = Vec::with_capacity(1 + self.slots.iter().map(slot_bytes).sum::<usize>());
-        row.put_u8(self.height);
+        let is_counted_leaf = self.is_leaf() && self.slots.iter().any(|slot| slot.count != 1);
+        let kind = if is_counted_leaf { COUNTED_LEAF } else { self.height };
+        row.put_u8(kind);
         for (index, slot) in self.slots.iter().enumerate() {
             let entry: &[u8] = if index == 0 && !self.is_leaf() { &[] } else { &slot.entry };
             row.put_u8(entry.len() as u8);
             row.put_slice(entry);
-            if !self.is_leaf() {
+            if slot.hidden != 0 {
+                row.put_uint_le(slot.count | HAS_HIDDEN, COUNT_BYTES);
+                row.put_u32_le(slot.hidden);
+            } else if kind > 0 {
                 row.put_uint_le(slot.count, COUNT_BYTES);
+            }
+            if !self.is_leaf() {
                 row.put_u64_le(slot.child);
             }
         }
@@ -123,15 +150,26 @@ impl Node {
     }
 
     fn decode(mut row: Bytes) -> Option<Node> {
-        let height = row.try_get_u8().ok().filter(|height| *height <= MAX_HEIGHT)?;
+        let kind = row.try_get_u8().ok()?;
+        let height = match kind {
+            COUNTED_LEAF => 0,
+            0..=MAX_HEIGHT => kind,
+            _ => return None,
+        };
         let mut slots = Vec::with_capacity(FAN_OUT + 1);
         while let Ok(length) = row.try_get_u8().map(usize::from) {
             if length > row.len() || slots.len() == FAN_OUT {
                 return None;
             }
             let mut slot = Slot::for_entry(row.split_to(length));
-            if height > 0 {
+            if kind > 0 {
                 slot.count = row.try_get_uint_le(COUNT_BYTES).ok()?;
+            }
+            if slot.count & HAS_HIDDEN != 0 {
+                slot.count ^= HAS_HIDDEN;
+                slot.hidden = row.try_get_u32_le().ok()?;
+            }
+            if height > 0 {
                 slot.child = row.try_get_u64_le().ok()?;
             }
             slots.push(slot);
@@ -140,7 +178,18 @@ impl Node {
     }
 }
 
-/// A handle to the tree of a collection.
+/// How a removal changes the nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    /// Rewrites or deletes every node that has one of the entries.
+    Delete,
+    /// Leaves the rows of the subtrees that it covers completely.
+    Detach,
+    /// Hides a single entry, unless its leaf is already changed or becomes sparse.
+    Hide,
+}
+
+/// A handle to a tree of a collection.
 ///
 /// Changed nodes stay in memory until they are [flushed](Self::flush), so that a command with many
 /// members writes each node once. After an error, the handle must be dropped and the transaction
@@ -148,6 +197,8 @@ impl Node {
 #[derive(Debug)]
 pub(super) struct CountedTree {
     id: CollectionId,
+    /// The bytes that follow the collection ID in the keys of the nodes.
+    name: Key,
     fan_out: usize,
     changed: BTreeMap<u64, Node>,
     /// The number of changed nodes for which working memory has been reserved.
@@ -155,9 +206,15 @@ pub(super) struct CountedTree {
 }
 
 impl CountedTree {
-    /// Opens the tree of a collection. It is empty if the collection is new.
-    pub(super) fn open(id: CollectionId) -> CountedTree {
-        CountedTree { id, fan_out: FAN_OUT, changed: BTreeMap::new(), reserved_nodes: 0 }
+    /// Opens the tree `name` of a collection. A tree that was never written is empty.
+    pub(super) fn open(id: CollectionId, name: &[u8]) -> CountedTree {
+        let name = Key::new(name);
+        CountedTree { id, name, fan_out: FAN_OUT, changed: BTreeMap::new(), reserved_nodes: 0 }
+    }
+
+    /// Returns the number of ranks.
+    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64, CollectionError> {
+        Ok(self.read_root(transaction)?.count())
     }
 
     /// Returns the rank of the first entry for which `is_before` is false. As with
@@ -181,7 +238,7 @@ impl CountedTree {
                 }
             }
             if node.is_leaf() {
-                return Ok(rank + low as u64);
+                return Ok(rank + node.count_before(low));
             }
             // Descend into the last child whose first entry satisfies `is_before`, or into the
             // first child if there is none.
@@ -197,7 +254,12 @@ impl CountedTree {
         ranks: Range<u64>,
         direction: Direction,
     ) -> Entries<'t> {
-        Entries { tree: self, transaction, ranks, direction, path: Vec::new() }
+        Entries { cursor: self.cursor(transaction), ranks, direction }
+    }
+
+    /// Returns a cursor for reading entries by rank.
+    pub(super) fn cursor<'t>(&'t self, transaction: &'t ShardTransaction<'_>) -> Cursor<'t> {
+        Cursor { tree: self, transaction, path: Vec::new() }
     }
 
     /// Inserts `entry` at `rank`. The entry must not be longer than 255 bytes.
@@ -207,13 +269,25 @@ impl CountedTree {
         rank: u64,
         entry: Bytes,
     ) -> Result<(), CollectionError> {
+        self.insert_counted(transaction, rank, entry, 1)
+    }
+
+    /// Inserts an entry that occupies `count` ranks. No later insertion or removal may start or end
+    /// within those ranks.
+    pub(super) fn insert_counted(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        rank: u64,
+        entry: Bytes,
+        count: u64,
+    ) -> Result<(), CollectionError> {
         debug_assert!(u8::try_from(entry.len()).is_ok());
         let mut root = self.take_root(transaction)?;
         if rank > root.count() {
             return Err(MISSING_RANK);
         }
-        self.insert_below(transaction, &mut root, rank, entry)?;
-        if let Some(right) = self.split_if_full(transaction, &mut root)? {
+        let slot = Slot { count, ..Slot::for_entry(entry) };
+        if let Some(right) = self.insert_below(transaction, &mut root, rank, slot)? {
             // The root keeps its number, so its left half moves to a new node too.
             let height = root.height + 1;
             let number = self.unused_number(transaction)?;
@@ -228,7 +302,80 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
     ) -> Result<Vec<Bytes>, CollectionError> {
-        let mut removed = Vec::new();
+        Ok(self.cut(transaction, ranks, Removal::Delete)?.entries)
+    }
+
+    /// Removes and returns the entry at `rank`. In a call that has already written much, the entry
+    /// stays in its leaf's row until that is next written, and only the branches change.
+    ///
+    /// If the leaf is detached before then, the rows that the entry owned are reclaimed once more.
+    pub(super) fn remove_or_hide(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        rank: u64,
+    ) -> Result<Bytes, CollectionError> {
+        let unflushed_bytes = self.changed.len() * NODE_MEMORY_BYTES;
+        let has_budget = unflushed_bytes < maintenance_budget_bytes(transaction, 0);
+        let removal = if has_budget { Removal::Delete } else { Removal::Hide };
+        self.cut(transaction, rank..rank + 1, removal)?.entries.pop().ok_or(MISSING_RANK)
+    }
+
+    /// Removes the entries with the given ranks and the rows that they own, with a logarithmic
+    /// number of writes.
+    pub(super) fn discard(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        ranks: Range<u64>,
+        payload: Option<Payload>,
+    ) -> Result<(), CollectionError> {
+        if !is_eager(transaction, ranks.end.saturating_sub(ranks.start)) {
+            return self.detach(transaction, ranks, OwnedRows::Payload(payload));
+        }
+        for entry in self.remove(transaction, ranks)? {
+            if let Some(key) = payload.as_ref().and_then(|payload| payload.key(self.id, &entry)) {
+                transaction.delete_element(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the entries with the given ranks. Their nodes and the rows that they own are deleted
+    /// in the background.
+    pub(super) fn detach(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        ranks: Range<u64>,
+        owned: OwnedRows,
+    ) -> Result<(), CollectionError> {
+        let detached = self.cut(transaction, ranks, Removal::Detach)?;
+        DiscardRecord::Tree { name: self.name.clone(), owned, detached }.add(transaction, self.id)
+    }
+
+    /// Deletes a detached node, and adds its children or entries to `detached`.
+    pub(super) fn delete_detached_node(
+        &self,
+        transaction: &mut ShardTransaction<'_>,
+        number: u64,
+        detached: &mut Detached,
+    ) -> Result<(), CollectionError> {
+        // The node is missing if a range that contains the whole tree has been reclaimed.
+        let Some(node) = self.read(transaction, number)? else { return Ok(()) };
+        if node.is_leaf() {
+            detached.entries.extend(node.slots.iter().map(|slot| slot.entry.clone()));
+        } else {
+            detached.nodes.extend(node.slots.iter().map(|slot| slot.child));
+        }
+        Ok(transaction.delete_element(self.node_key(number))?)
+    }
+
+    /// Removes the given ranks from the tree, and returns the parts that held them.
+    fn cut(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        ranks: Range<u64>,
+        removal: Removal,
+    ) -> Result<Detached, CollectionError> {
+        let mut removed = Detached::default();
         if ranks.is_empty() {
             return Ok(removed);
         }
@@ -236,7 +383,7 @@ impl CountedTree {
         if ranks.end > root.count() {
             return Err(MISSING_RANK);
         }
-        self.remove_below(transaction, &mut root, ranks, &mut removed)?;
+        self.remove_below(transaction, &mut root, ranks, removal, &mut removed)?;
         while !root.is_leaf() && root.slots.len() == 1 {
             let child = self.take_child(transaction, &root, 0)?;
             transaction.delete_element(self.node_key(root.slots[0].child))?;
@@ -257,39 +404,34 @@ impl CountedTree {
         Ok(())
     }
 
-    /// Inserts `entry` at `rank` in the subtree of `node`. The caller must split `node` if it
-    /// overflows.
+    /// Inserts `slot` at `rank` in the subtree of `node`. If `node` overflows, splits it and returns
+    /// the slot for its new right sibling.
     fn insert_below(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         node: &mut Node,
         rank: u64,
-        entry: Bytes,
-    ) -> Result<(), CollectionError> {
-        if node.is_leaf() {
-            node.slots.insert(rank as usize, Slot::for_entry(entry));
-            return Ok(());
-        }
-        let index = node.slot_at(rank);
-        let mut child = self.take_child(transaction, node, index)?;
-        self.insert_below(transaction, &mut child, rank - node.count_before(index), entry)?;
-        if let Some(right) = self.split_if_full(transaction, &mut child)? {
-            node.slots.insert(index + 1, right);
-        }
-        node.slots[index] = self.put(node.slots[index].child, child);
-        Ok(())
-    }
-
-    /// Moves the right half of an overfull node to a new node, and returns the slot for that node.
-    fn split_if_full(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        node: &mut Node,
+        slot: Slot,
     ) -> Result<Option<Slot>, CollectionError> {
+        // A rank between two children goes to the right one, so this holds only at the tree's end.
+        let is_append = rank == node.count();
+        if node.is_leaf() {
+            node.slots.insert(node.slots_before(rank), slot);
+        } else {
+            let index = node.slot_at(rank);
+            let child_rank = rank - node.count_before(index);
+            let mut child = self.take_child(transaction, node, index)?;
+            if let Some(right) = self.insert_below(transaction, &mut child, child_rank, slot)? {
+                node.slots.insert(index + 1, right);
+            }
+            node.slots[index] = self.put(node.slots[index].child, child);
+        }
         if node.slots.len() <= self.fan_out {
             return Ok(None);
         }
-        let right = Node { height: node.height, slots: node.slots.split_off(node.slots.len() / 2) };
+        // Further appends would never fill the left node, so it stays full.
+        let left_slots = if is_append { self.fan_out } else { node.slots.len() / 2 };
+        let right = Node { height: node.height, slots: node.slots.split_off(left_slots) };
         let number = self.unused_number(transaction)?;
         Ok(Some(self.put(number, right)))
     }
@@ -300,11 +442,12 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         node: &mut Node,
         ranks: Range<u64>,
-        removed: &mut Vec<Bytes>,
+        removal: Removal,
+        removed: &mut Detached,
     ) -> Result<(), CollectionError> {
         if node.is_leaf() {
-            let slots = node.slots.drain(ranks.start as usize..ranks.end as usize);
-            removed.extend(slots.map(|slot| slot.entry));
+            let slots = node.slots_before(ranks.start)..node.slots_before(ranks.end);
+            removed.entries.extend(node.slots.drain(slots).map(|slot| slot.entry));
             return Ok(());
         }
         let mut index = node.slot_at(ranks.start);
@@ -315,8 +458,20 @@ impl CountedTree {
             let Slot { count, child: number, .. } = node.slots[index];
             let child_ranks = ranks.start.saturating_sub(start)..count.min(ranks.end - start);
             start += count;
+            if removal == Removal::Hide
+                && node.height == 1
+                && count > self.fan_out as u64 / 4 + 1
+                && !self.changed.contains_key(&number)
+            {
+                removed.entries.push(self.hide(transaction, node, index, child_ranks.start)?);
+                break;
+            }
+            if removal == Removal::Detach && child_ranks == (0..count) {
+                removed.nodes.push(node.slots.remove(index).child);
+                continue;
+            }
             let mut child = self.take_child(transaction, node, index)?;
-            self.remove_below(transaction, &mut child, child_ranks, removed)?;
+            self.remove_below(transaction, &mut child, child_ranks, removal, removed)?;
             if child.slots.is_empty() {
                 transaction.delete_element(self.node_key(number))?;
                 node.slots.remove(index);
@@ -335,6 +490,26 @@ impl CountedTree {
             }
         }
         Ok(())
+    }
+
+    /// Hides and returns the entry at `rank` within the leaf at `index`, which has other entries.
+    fn hide(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        parent: &mut Node,
+        index: usize,
+        rank: u64,
+    ) -> Result<Bytes, CollectionError> {
+        let mut leaf = self.read_child(transaction, parent, index)?.into_owned();
+        let offset = leaf.slot_at(rank);
+        let removed = leaf.slots.remove(offset);
+        let slot = &mut parent.slots[index];
+        let bit = (0..u32::BITS).filter(|bit| slot.hidden >> bit & 1 == 0).nth(offset);
+        slot.hidden |= 1 << bit.ok_or(MALFORMED_NODE)?;
+        slot.count -= removed.count;
+        // A slice would keep the whole leaf in memory.
+        slot.entry = Bytes::copy_from_slice(&leaf.slots.first().ok_or(MALFORMED_NODE)?.entry);
+        Ok(removed.entry)
     }
 
     /// Tries to merge the child at `index` into its left sibling, and returns whether it did.
@@ -363,7 +538,7 @@ impl CountedTree {
     }
 
     fn node_key(&self, number: u64) -> Key {
-        self.id.element_key(&[NODE_TAG, &number.to_be_bytes()])
+        self.id.element_key(&[self.name.as_bytes(), &number.to_be_bytes()])
     }
 
     /// Returns a random node number that is not in use.
@@ -407,8 +582,15 @@ impl CountedTree {
         index: usize,
     ) -> Result<Cow<'_, Node>, CollectionError> {
         let slot = &parent.slots[index];
-        let child = self.read(transaction, slot.child)?.ok_or(MISSING_NODE)?;
-        if child.height + 1 != parent.height || child.count() != slot.count {
+        let mut child = self.read(transaction, slot.child)?.ok_or(MISSING_NODE)?;
+        if slot.hidden != 0 {
+            let mut bits = (0..u32::BITS).map(|bit| slot.hidden >> bit & 1);
+            child.to_mut().slots.retain(|_| bits.next() == Some(0));
+        }
+        if child.slots.is_empty()
+            || child.height + 1 != parent.height
+            || child.count() != slot.count
+        {
             return Err(MALFORMED_NODE);
         }
         Ok(child)
@@ -443,7 +625,12 @@ impl CountedTree {
 
     /// Marks a non-empty node as changed, and returns the slot for its parent.
     fn put(&mut self, number: u64, node: Node) -> Slot {
-        let slot = Slot { entry: node.slots[0].entry.clone(), count: node.count(), child: number };
+        let slot = Slot {
+            entry: node.slots[0].entry.clone(),
+            count: node.count(),
+            child: number,
+            hidden: 0,
+        };
         self.changed.insert(number, node);
         slot
     }
@@ -470,24 +657,23 @@ impl CountedTree {
     }
 }
 
-/// A node on the path from the root to an iterator's position.
+/// A node on the path from the root to a cursor's position.
 struct PathNode<'t> {
     /// The ranks of the entries below the node.
     ranks: Range<u64>,
     node: Cow<'t, Node>,
 }
 
-/// An iterator over a range of ranks. It reads each node once.
-pub(super) struct Entries<'t> {
+/// Reads entries by rank. It keeps the path to the last entry, so nearby ranks are cheap.
+pub(super) struct Cursor<'t> {
     tree: &'t CountedTree,
     transaction: &'t ShardTransaction<'t>,
-    ranks: Range<u64>,
-    direction: Direction,
     path: Vec<PathNode<'t>>,
 }
 
-impl Entries<'_> {
-    fn entry_at(&mut self, rank: u64) -> Result<Bytes, CollectionError> {
+impl Cursor<'_> {
+    /// Returns the ranks that the entry at `rank` occupies, and the entry.
+    pub(super) fn seek(&mut self, rank: u64) -> Result<(Range<u64>, Bytes), CollectionError> {
         if self.path.is_empty() {
             let node = self.tree.read_root(self.transaction)?;
             self.path.push(PathNode { ranks: 0..node.count(), node });
@@ -499,15 +685,23 @@ impl Entries<'_> {
                 continue;
             }
             let index = node.slot_at(rank - ranks.start);
-            if node.is_leaf() {
-                return Ok(node.slots[index].entry.clone());
-            }
             let start = ranks.start + node.count_before(index);
+            if node.is_leaf() {
+                let slot = &node.slots[index];
+                return Ok((start..start + slot.count, slot.entry.clone()));
+            }
             let child = self.tree.read_child(self.transaction, node, index)?;
             self.path.push(PathNode { ranks: start..start + child.count(), node: child });
         }
         Err(MISSING_RANK)
     }
+}
+
+/// An iterator over a range of ranks. It reads each node once.
+pub(super) struct Entries<'t> {
+    cursor: Cursor<'t>,
+    ranks: Range<u64>,
+    direction: Direction,
 }
 
 impl Iterator for Entries<'_> {
@@ -518,7 +712,7 @@ impl Iterator for Entries<'_> {
             Direction::Forward => self.ranks.next(),
             Direction::Reverse => self.ranks.next_back(),
         }?;
-        Some(self.entry_at(rank).inspect_err(|_| self.ranks = 0..0))
+        Some(self.cursor.seek(rank).map(|(_, entry)| entry).inspect_err(|_| self.ranks = 0..0))
     }
 }
 
@@ -527,6 +721,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::shard::collection::discarded::discard_prefix;
+    use crate::shard::collection::garbage::tests::reclaim_all;
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::Table;
 
@@ -539,7 +735,7 @@ mod tests {
         change: impl FnOnce(&mut CountedTree, &mut ShardTransaction<'_>) -> T,
     ) -> T {
         let output = shard.transact(|transaction| {
-            let mut tree = CountedTree { fan_out, ..CountedTree::open(ID) };
+            let mut tree = CountedTree { fan_out, ..CountedTree::open(ID, b"n") };
             let output = change(&mut tree, transaction);
             tree.flush(transaction).unwrap();
             output
@@ -586,6 +782,8 @@ mod tests {
     enum Operation {
         Insert(Vec<u8>),
         Remove { start: usize, len: usize },
+        Detach { start: usize, len: usize },
+        Hide(usize),
         Read { start: usize, len: usize },
     }
 
@@ -614,6 +812,16 @@ mod tests {
                 let removed = tree.remove(transaction, to_ranks(&range)).unwrap();
                 assert_eq!(removed, model.drain(range).collect::<Vec<_>>());
             }
+            Operation::Detach { start, len } => {
+                let range = clamp(start, len);
+                tree.detach(transaction, to_ranks(&range), OwnedRows::Payload(None)).unwrap();
+                model.drain(range);
+            }
+            Operation::Hide(start) => {
+                let range = clamp(start, 1);
+                let removed = tree.cut(transaction, to_ranks(&range), Removal::Hide).unwrap();
+                assert_eq!(removed.entries, model.drain(range).collect::<Vec<_>>());
+            }
             Operation::Read { start, len } => {
                 let range = clamp(start, len);
                 let read = |direction| tree.iter(transaction, to_ranks(&range), direction);
@@ -635,6 +843,7 @@ mod tests {
                     apply(tree, transaction, &mut model, operation);
                 }
             });
+            reclaim_all(&mut shard);
             let nodes = with_tree(&mut shard, fan_out, |tree, transaction| {
                 check_subtree(tree, transaction, &tree.read_root(transaction).unwrap(), &model)
             });
@@ -645,9 +854,11 @@ mod tests {
     fn any_operation() -> impl Strategy<Value = Operation> {
         let range = |max_len: usize| (0..1000_usize, 0..max_len);
         prop_oneof![
-            60 => prop::collection::vec(any::<u8>(), 0..4).prop_map(Operation::Insert),
-            20 => range(3).prop_map(|(start, len)| Operation::Remove { start, len }),
+            90 => prop::collection::vec(any::<u8>(), 0..4).prop_map(Operation::Insert),
+            10 => (0..1000_usize).prop_map(Operation::Hide),
+            10 => range(3).prop_map(|(start, len)| Operation::Remove { start, len }),
             1 => range(60).prop_map(|(start, len)| Operation::Remove { start, len }),
+            1 => range(60).prop_map(|(start, len)| Operation::Detach { start, len }),
             5 => range(60).prop_map(|(start, len)| Operation::Read { start, len }),
         ]
     }
@@ -677,6 +888,37 @@ mod tests {
         });
         let rows = shard.row_count(Table::Elements);
         assert!(rows <= 200 / (FAN_OUT / 4), "{rows} rows");
+    }
+
+    #[test]
+    fn appends_leave_full_nodes() {
+        assert_eq!(shard_with_tree(4, 64).row_count(Table::Elements), 16 + 4 + 1);
+    }
+
+    #[test]
+    fn discard_writes_few_rows_and_frees_exactly_the_owned_ones() {
+        let payload = Payload { prefix: Bytes::from("p"), skip: 4, len: 4 };
+        let key = |number: u64| payload.key(ID, &number.to_be_bytes()).unwrap();
+        let mut shard = shard_with_tree(FAN_OUT, 3000);
+        with_tree(&mut shard, FAN_OUT, |_, transaction| {
+            (0..3000).for_each(|n| transaction.put_element(key(n), Bytes::new()).unwrap());
+        });
+        for ranks in [10..2990, 0..5] {
+            with_tree(&mut shard, FAN_OUT, |tree, transaction| {
+                tree.discard(transaction, ranks, Some(payload.clone())).unwrap();
+                tree.flush(transaction).unwrap();
+                assert!(transaction.writes().len() < 12);
+            });
+        }
+        reclaim_all(&mut shard);
+        with_tree(&mut shard, FAN_OUT, |tree, transaction| {
+            assert_eq!(tree.len(transaction), Ok(15));
+            let kept = (0..3000).filter(|n| transaction.get_element(&key(*n)).unwrap().is_some());
+            assert!(kept.eq((5..10).chain(2990..3000)));
+            discard_prefix(transaction, ID, b"n").unwrap();
+        });
+        reclaim_all(&mut shard);
+        assert_eq!(shard.row_count(Table::Elements), 15);
     }
 
     #[test]

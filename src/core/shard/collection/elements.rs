@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::listing::Direction;
+use crate::shard::collection::discarded::{has_discarded_rows, mark_copied_records};
 use crate::shard::collection::header::{
     CollectionError, CollectionHeader, CollectionId, CollectionType,
 };
@@ -106,12 +107,16 @@ pub fn read_page(
             Ok(Element::Scored { member, score })
         },
     };
-    let page = Map::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?;
+    let page = if header.collection_type == CollectionType::SortedSet {
+        SortedSet::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?
+    } else {
+        Map::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?
+    };
     let elements = page.entries.into_iter().map(convert).collect::<Result<_, _>>()?;
     Ok(ElementPage { elements, next_cursor: page.next_cursor })
 }
 
-/// The cursor of a list is the position of an item, so pushes and pops do not invalidate it.
+/// Pushes and pops do not invalidate the [cursor](List::first_cursor) of a list.
 fn read_list_page(
     transaction: &ShardTransaction<'_>,
     list: &List,
@@ -119,7 +124,7 @@ fn read_list_page(
     max_count: usize,
     max_bytes: usize,
 ) -> Result<ElementPage, CollectionError> {
-    let start = cursor.saturating_sub(list.first_position());
+    let start = cursor.saturating_sub(list.first_cursor());
     let indexes = start..start.saturating_add(max_count.max(1) as u64);
     let mut elements = Vec::new();
     let mut page_bytes = 0;
@@ -132,7 +137,7 @@ fn read_list_page(
         }
     }
     let end = start + elements.len() as u64;
-    let next_cursor = if end < list.len() { list.first_position() + end } else { 0 };
+    let next_cursor = if end < list.len() { list.first_cursor() + end } else { 0 };
     Ok(ElementPage { elements, next_cursor })
 }
 
@@ -148,7 +153,7 @@ pub fn append(
 ) -> Result<CollectionHeader, CollectionError> {
     if header.len == 0 && header.state.is_empty() {
         header.state = match header.collection_type {
-            CollectionType::List => List::new(transaction).to_header().state,
+            CollectionType::List => List::new(transaction).flush(transaction)?.state,
             map_type => Map::new(transaction, map_type).to_header().state,
         };
     }
@@ -159,7 +164,7 @@ pub fn append(
                 let Element::Item(item) = element else { return Err(CollectionError::WrongType) };
                 list.push(transaction, End::Back, item)?;
             }
-            Ok(list.to_header())
+            list.flush(transaction)
         }
         CollectionType::SortedSet => {
             let mut set = SortedSet::from_header(header)?;
@@ -198,21 +203,25 @@ pub fn copy(
     transaction: &mut ShardTransaction<'_>,
     header: &CollectionHeader,
 ) -> Result<CollectionHeader, CollectionError> {
-    if header.collection_type == CollectionType::List {
-        // A list may have stale rows, which the copy does not need.
-        return Ok(List::from_header(header.clone())?.copy(transaction)?.to_header());
-    }
+    // Where possible, discarded rows are left out, because they may far outnumber the elements.
+    let mut unread = match header.collection_type {
+        CollectionType::List => return List::from_header(header.clone())?.copy(transaction),
+        CollectionType::SortedSet if has_discarded_rows(transaction, header.id)? => {
+            return SortedSet::from_header(header.clone())?.copy(transaction);
+        }
+        CollectionType::Hash | CollectionType::Set => Map::from_header(header.clone())?.row_range(),
+        _ => header.id.element_range(),
+    };
     // The ID occurs only as the prefix of row keys, so the rows are valid under any other ID.
     let id = CollectionId::generate(transaction);
-    let mut unread = header.id.element_range();
     loop {
         let page = transaction.scan_element_page(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
         id.put_copies(transaction, page.rows)?;
-        match page.reached {
-            Some(last_key) => unread = unread.after(&last_key, Direction::Forward),
-            None => return Ok(CollectionHeader { id, ..header.clone() }),
-        }
+        let Some(last_key) = page.reached else { break };
+        unread = unread.after(&last_key, Direction::Forward);
     }
+    mark_copied_records(transaction, id)?;
+    Ok(CollectionHeader { id, ..header.clone() })
 }
 
 #[cfg(test)]

@@ -1,15 +1,22 @@
-//! The built-in procedure that removes the elements of deleted collections.
+//! The built-in procedure that deletes the element rows that are no longer reachable.
 //!
-//! When a header disappears, the state machine writes a garbage marker. The leader calls this
-//! procedure while there are markers. A marker is deleted together with its last element, so the
-//! work continues after a restart or a leader change.
+//! When a header disappears, the state machine writes a garbage marker. When a live collection
+//! discards rows, it writes a discard record and a discard marker. The leader calls this procedure
+//! while there are markers. A marker is deleted together with its last row, so the work continues
+//! after a restart or a leader change.
 
 use bytes::Bytes;
 
-use crate::listing::Direction;
-use crate::shard::collection::header::CollectionId;
+use crate::listing::{Direction, KeyRange};
+use crate::shard::collection::counted_tree::CountedTree;
+use crate::shard::collection::discarded::{Detached, DiscardRecord, OwnedRows, first_record};
+use crate::shard::collection::header::{CollectionError, CollectionId};
+use crate::shard::collection::list_index::{decode_runs, encode_runs, item_key};
+use crate::shard::collection::map::{MapEntry, digest_key};
+use crate::shard::collection::score_index::{ScoreIndex, entry_digest};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::procedure::{Procedure, ProcedureOutput};
+use crate::types::Key;
 
 /// The maximum number of rows that one call deletes. The other calls of its turn wait for it.
 const MAX_BATCH_ROWS: usize = 256;
@@ -38,30 +45,193 @@ impl Procedure for ReclaimGarbage {
 fn reclaim_batch(transaction: &mut ShardTransaction<'_>) -> Result<bool, TransactionError> {
     let markers = CollectionId::garbage_range();
     let markers = transaction.scan_elements(&markers, Direction::Forward, MAX_BATCH_ROWS)?;
-    let mut bytes = 0;
+    let mut batch = Batch { transaction, rows: 0, bytes: 0 };
     for (marker, _) in markers {
-        let mut unread = CollectionId::of_garbage_key(&marker).map(CollectionId::element_range);
-        while let Some(keys) = unread.take() {
-            if transaction.writes().len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES {
-                return Ok(true);
+        let savepoint = batch.transaction.savepoint();
+        if let Err(error) = batch.reclaim_collection(marker) {
+            // A record must not lose track of the children of a deleted node.
+            batch.transaction.rollback(savepoint);
+            // A corrupt collection must not keep the others from being reclaimed.
+            if let CollectionError::Transaction(error) = error {
+                return Err(error);
             }
-            let page = transaction.scan_element_page(&keys, Direction::Forward, PAGE_ROWS)?;
-            unread = page.reached.map(|key| keys.after(&key, Direction::Forward));
-            for (key, value) in page.rows {
-                bytes += key.as_bytes().len() + value.len();
-                transaction.delete_element(key)?;
+        } else if batch.is_full() {
+            return Ok(!batch.transaction.writes().is_empty());
+        }
+    }
+    Ok(false)
+}
+
+/// The work of one call. Each method stops early only if the batch is full.
+struct Batch<'t, 'a> {
+    transaction: &'t mut ShardTransaction<'a>,
+    /// The number of rows that were deleted or examined.
+    rows: usize,
+    /// The size of their values.
+    bytes: usize,
+}
+
+impl Batch<'_, '_> {
+    fn is_full(&self) -> bool {
+        self.rows >= MAX_BATCH_ROWS || self.bytes >= MAX_BATCH_BYTES
+    }
+
+    fn reclaim_collection(&mut self, marker: Key) -> Result<(), CollectionError> {
+        if let Some(id) = CollectionId::of_garbage_key(&marker) {
+            self.delete_range(id, &mut KeyRange::with_prefix(&[]))?;
+        } else if let Some(id) = CollectionId::of_discard_marker_key(&marker) {
+            while !self.is_full()
+                && let Some((key, row)) = first_record(self.transaction, id)?
+            {
+                self.reclaim_record(id, key, DiscardRecord::decode(&row)?)?;
             }
         }
-        transaction.delete_element(marker)?;
+        if !self.is_full() {
+            self.delete(marker)?;
+        }
+        Ok(())
     }
-    Ok(transaction.writes().len() >= MAX_BATCH_ROWS)
+
+    /// Deletes the rows of a record. Then deletes the record, or stores what remains of it.
+    fn reclaim_record(
+        &mut self,
+        id: CollectionId,
+        key: Key,
+        mut record: DiscardRecord,
+    ) -> Result<(), CollectionError> {
+        match &mut record {
+            DiscardRecord::Range(suffixes) => self.delete_range(id, suffixes)?,
+            DiscardRecord::Tree { name, owned, detached } => {
+                self.delete_detached(id, name, owned, detached)?;
+            }
+        }
+        if self.is_full() {
+            return Ok(self.transaction.put_element(key, record.encode())?);
+        }
+        self.delete(key)
+    }
+
+    /// Deletes the rows whose keys are `id` and one of `suffixes`, and advances that range.
+    fn delete_range(
+        &mut self,
+        id: CollectionId,
+        suffixes: &mut KeyRange,
+    ) -> Result<(), CollectionError> {
+        let to_key = |suffix: &Key| id.element_key(&[suffix.as_bytes()]);
+        let end = suffixes.end.as_ref().map(to_key).or(id.element_range().end);
+        while !self.is_full() {
+            let keys = KeyRange { start: to_key(&suffixes.start), end: end.clone() };
+            let page = self.transaction.scan_element_page(&keys, Direction::Forward, PAGE_ROWS)?;
+            for (key, value) in page.rows {
+                self.rows += 1;
+                self.bytes += value.len();
+                self.transaction.delete_element(key)?;
+            }
+            let Some(reached) = page.reached else { break };
+            *suffixes =
+                suffixes.after(&Key::new(CollectionId::strip(&reached)), Direction::Forward);
+        }
+        Ok(())
+    }
+
+    /// Deletes parts of a tree depth first, so that `detached` stays small.
+    fn delete_detached(
+        &mut self,
+        id: CollectionId,
+        name: &Key,
+        owned: &OwnedRows,
+        detached: &mut Detached,
+    ) -> Result<(), CollectionError> {
+        let tree = CountedTree::open(id, name.as_bytes());
+        while !self.is_full() {
+            let Some(entry) = detached.entries.pop() else {
+                let Some(number) = detached.nodes.pop() else { break };
+                self.rows += 1;
+                tree.delete_detached_node(self.transaction, number, detached)?;
+                continue;
+            };
+            match owned {
+                OwnedRows::Payload(payload) => {
+                    if let Some(key) = payload.as_ref().and_then(|it| it.key(id, &entry)) {
+                        self.delete(key)?;
+                    }
+                }
+                OwnedRows::Member { seed } => self.delete_member(id, *seed, &entry)?,
+                OwnedRows::Items => detached.entries.extend(self.delete_items(id, &entry)?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the map row for an entry of a sorted set, unless the member has been added again.
+    fn delete_member(
+        &mut self,
+        id: CollectionId,
+        seed: u128,
+        entry: &[u8],
+    ) -> Result<(), CollectionError> {
+        let digest = entry_digest(seed, entry);
+        let key = digest_key(id, &digest);
+        let Some(row) = self.read(&key)? else { return Ok(()) };
+        let MapEntry { member, value, .. } = MapEntry::decode(row)?;
+        if !ScoreIndex::open(id).contains(self.transaction, &member, &|| digest, &value)? {
+            self.transaction.delete_element(key)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the items in a segment of a list, and returns the rest of the segment.
+    fn delete_items(
+        &mut self,
+        id: CollectionId,
+        segment: &[u8],
+    ) -> Result<Option<Bytes>, CollectionError> {
+        let mut runs = decode_runs(segment)?;
+        for run in &mut runs {
+            while !self.is_full()
+                && let Some(position) = run.next()
+            {
+                self.delete(item_key(id, position))?;
+            }
+        }
+        Ok(self.is_full().then(|| encode_runs(&runs)))
+    }
+
+    /// Deletes a row. Its size counts, because every replica reads the rows that it deletes.
+    fn delete(&mut self, key: Key) -> Result<(), CollectionError> {
+        self.read(&key)?;
+        Ok(self.transaction.delete_element(key)?)
+    }
+
+    fn read(&mut self, key: &Key) -> Result<Option<Bytes>, CollectionError> {
+        let row = self.transaction.get_element(key)?;
+        self.rows += 1;
+        self.bytes += row.as_ref().map_or(0, Bytes::len);
+        Ok(row)
+    }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::Table;
+
+    /// Reclaims one batch, and returns whether there may be more.
+    pub(crate) fn reclaim_once(shard: &mut MemoryShard) -> bool {
+        let limits = std::mem::replace(&mut shard.limits, MemoryShard::default().limits);
+        let is_full = shard.transact(|transaction| {
+            let is_full = reclaim_batch(transaction).unwrap();
+            assert!(transaction.writes().len() <= MAX_BATCH_ROWS + PAGE_ROWS);
+            is_full
+        });
+        shard.limits = limits;
+        is_full.unwrap()
+    }
+
+    pub(crate) fn reclaim_all(shard: &mut MemoryShard) {
+        while reclaim_once(shard) {}
+    }
 
     #[test]
     fn marked_collections_are_removed_in_bounded_batches() {

@@ -4,7 +4,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::codec::codec_newtypes;
 use crate::listing::KeyRange;
-use crate::shard::procedure::rows::{COLLECTION_ID_BYTES, Value, collection_id_bytes};
+use crate::shard::procedure::rows::{
+    COLLECTION_ID_BYTES, GARBAGE_PREFIX, Value, collection_id_bytes,
+};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::stored::ValueKind;
 use crate::types::{Expiry, Key, Revision};
@@ -32,8 +34,8 @@ names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "z
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CollectionId(pub [u8; CollectionId::BYTES]);
 
-/// The first byte of a garbage marker's key. No ID starts with it, because IDs start with a time.
-const GARBAGE_PREFIX: u8 = 0xff;
+/// The last byte of a discard marker's key, which otherwise equals that of the garbage marker.
+const DISCARD_SUFFIX: u8 = b'd';
 
 /// The first byte of a staging marker's key.
 const STAGING_PREFIX: u8 = 0xfe;
@@ -77,6 +79,11 @@ impl CollectionId {
         Key::new(&key)
     }
 
+    /// Returns the part of an element row's key that follows the ID.
+    pub(super) fn strip(key: &Key) -> &[u8] {
+        key.as_bytes().get(CollectionId::BYTES..).unwrap_or_default()
+    }
+
     /// Writes element rows of another collection under this ID.
     ///
     /// # Errors
@@ -87,8 +94,7 @@ impl CollectionId {
         rows: Vec<(Key, Bytes)>,
     ) -> Result<(), TransactionError> {
         rows.into_iter().try_for_each(|(key, value)| {
-            let suffix = key.as_bytes().get(CollectionId::BYTES..).unwrap_or_default();
-            transaction.put_element(self.element_key(&[suffix]), value)
+            transaction.put_element(self.element_key(&[Self::strip(&key)]), value)
         })
     }
 
@@ -125,7 +131,23 @@ impl CollectionId {
         id.try_into().ok().map(CollectionId)
     }
 
-    /// Returns the range of all garbage markers.
+    /// Returns the key of the row that marks this collection as having discarded some of its rows.
+    pub(super) fn discard_marker_key(self) -> Key {
+        Key::new(&[&[GARBAGE_PREFIX][..], &self.0, &[DISCARD_SUFFIX]].concat())
+    }
+
+    /// Returns the collection that a discard marker refers to.
+    pub(super) fn of_discard_marker_key(key: &Key) -> Option<CollectionId> {
+        let id = key.as_bytes().strip_prefix(&[GARBAGE_PREFIX])?.strip_suffix(&[DISCARD_SUFFIX])?;
+        id.try_into().ok().map(CollectionId)
+    }
+
+    /// Returns whether `key` is that of a garbage marker or a discard marker.
+    pub(crate) fn marks_garbage(key: &Key) -> bool {
+        key.as_bytes().starts_with(&[GARBAGE_PREFIX])
+    }
+
+    /// Returns the range of all garbage markers and discard markers.
     pub fn garbage_range() -> KeyRange {
         KeyRange::with_prefix(&[GARBAGE_PREFIX])
     }

@@ -1,15 +1,12 @@
 //! A double-ended list of byte strings.
 //!
-//! The items are stored at consecutive positions, so an index maps directly to a row key. Reads
-//! never go outside those positions, so the tombstones that a busy queue leaves behind cost
-//! nothing. Inserting or removing in the middle moves the items on the shorter side.
-//!
-//! Dropping items from an end only changes the header. Their rows become *stale*, and
-//! [`List::store`] deletes as many as fit into the call. Later writes delete the rest.
+//! Each item is stored at a position that never changes, and an index maps the order of the items to
+//! their positions. Reads never go outside those positions, so the tombstones that a busy queue
+//! leaves behind cost nothing.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | Header state | | position of the first item, of the first row, and after the last row (8 bytes each) |
+//! | Header state | | start of the only run or 0, start and end of the used positions, first cursor (8 bytes each) |
 //! | Item | collection ID, position (8 bytes, big-endian) | the item |
 
 use std::ops::Range;
@@ -17,26 +14,16 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::listing::{Direction, KeyRange};
+use crate::shard::collection::discarded::has_discarded_rows;
 use crate::shard::collection::header::{
     CollectionError, CollectionHeader, CollectionId, CollectionType,
 };
-use crate::shard::collection::reader::{ReadBudget, RowReader, maintenance_budget_bytes};
+use crate::shard::collection::list_index::{INITIAL_POSITION, ListIndex, Run, item_key};
+use crate::shard::collection::reader::{ReadBudget, RowReader};
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::{Key, ROW_OVERHEAD_BYTES};
+use crate::types::Key;
 
-/// The position of the first item of a new list. No list can move far enough to reach 0.
-const INITIAL_POSITION: u64 = 1 << 62;
-
-/// The maximum number of stale rows that one operation deletes.
-const MAX_SWEEP_ROWS: u64 = 16_384;
-
-/// The number of stale rows that an operation deletes in addition to those that it dropped.
-const EXTRA_SWEEP_ROWS: u64 = 32;
-
-/// The write cost of a row, excluding its value.
-const ROW_COST_BYTES: usize = CollectionId::BYTES + 8 + ROW_OVERHEAD_BYTES;
-
-/// Reads of at most this many items use point reads, which are cheaper to start than a scan.
+/// Runs of at most this many items use point reads, which are cheaper to start than a scan.
 const MAX_POINT_READS: u64 = 4;
 
 const MISSING_ITEM: CollectionError = CollectionError::Corrupt("a list item is missing");
@@ -51,26 +38,25 @@ pub enum End {
 }
 
 /// A handle to a stored list. After changing the list, call [`store`](Self::store).
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct List {
-    /// The header without its state.
+    /// The header without its state and its current length.
     header: CollectionHeader,
-    /// The position of the first item.
-    head: u64,
-    /// The positions that have rows: those of the items, and the stale rows on either side.
-    rows: Range<u64>,
-    /// The number of items that were dropped through this handle since it was last stored.
-    dropped: u64,
+    index: ListIndex,
+    /// Contains the positions of all items, and of all discarded rows that are not deleted yet.
+    used: Run,
+    first_cursor: u64,
 }
 
 impl List {
     /// Creates an empty list with a new ID.
     pub fn new(transaction: &mut ShardTransaction<'_>) -> List {
+        let header = CollectionHeader::new(CollectionType::List, transaction);
         List {
-            header: CollectionHeader::new(CollectionType::List, transaction),
-            head: INITIAL_POSITION,
-            rows: INITIAL_POSITION..INITIAL_POSITION,
-            dropped: 0,
+            index: ListIndex::open(header.id, 0, Some(INITIAL_POSITION)),
+            header,
+            used: INITIAL_POSITION..INITIAL_POSITION,
+            first_cursor: INITIAL_POSITION,
         }
     }
 
@@ -82,22 +68,33 @@ impl List {
         let mut state = std::mem::take(&mut header.state);
         match (state.try_get_u64_le(), state.try_get_u64_le(), state.try_get_u64_le()) {
             (Ok(head), Ok(start), Ok(end))
-                if start <= head
+                if (head == 0 || start <= head)
                     && head.checked_add(header.len).is_some_and(|tail| tail <= end) =>
             {
-                Ok(List { header, head, rows: start..end, dropped: 0 })
+                let index = ListIndex::open(header.id, header.len, (head != 0).then_some(head));
+                // Headers in backups before format 6 have no cursor.
+                let first_cursor = state.try_get_u64_le().unwrap_or(head);
+                Ok(List { header, index, used: start..end, first_cursor })
             }
             _ => Err(CollectionError::Corrupt("malformed list header")),
         }
     }
 
-    /// Returns the header that describes the list in its current state.
-    pub fn to_header(&self) -> CollectionHeader {
-        let mut state = Vec::with_capacity(3 * 8);
-        state.put_u64_le(self.head);
-        state.put_u64_le(self.rows.start);
-        state.put_u64_le(self.rows.end);
-        CollectionHeader { state: state.into(), ..self.header.clone() }
+    /// Writes the pending index changes, and returns the header, which the caller must store.
+    ///
+    /// # Errors
+    /// Fails if a limit is exceeded.
+    pub fn flush(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<CollectionHeader, CollectionError> {
+        self.index.flush(transaction)?;
+        let mut state = Vec::with_capacity(4 * 8);
+        state.put_u64_le(self.index.single_run().map_or(0, |run| run.start));
+        state.put_u64_le(self.used.start);
+        state.put_u64_le(self.used.end);
+        state.put_u64_le(self.first_cursor);
+        Ok(CollectionHeader { state: state.into(), len: self.len(), ..self.header.clone() })
     }
 
     /// Opens the list at `key`, if there is one. Requires the read permission.
@@ -137,7 +134,7 @@ impl List {
         Ok(existing.unwrap_or_else(|| List::new(transaction)))
     }
 
-    /// Removes stale rows and writes the header to `key`. Deletes the key if the list is empty.
+    /// Writes the pending index changes and the header, or deletes `key` if the list is empty.
     ///
     /// # Errors
     /// Fails if a row cannot be read or written.
@@ -146,16 +143,12 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<(), CollectionError> {
-        // The rows of an empty list are reclaimed in the background, like those of a deleted one.
-        if !self.is_empty() {
-            self.remove_stale_rows(transaction)?;
-        }
-        Ok(self.to_header().store(transaction, key)?)
+        Ok(self.flush(transaction)?.store(transaction, key)?)
     }
 
     /// Returns the number of items.
     pub fn len(&self) -> u64 {
-        self.header.len
+        self.index.len()
     }
 
     /// Returns whether the list has no items.
@@ -163,10 +156,10 @@ impl List {
         self.len() == 0
     }
 
-    /// Returns the position of the first item. Unlike its index, the position of an item does not
-    /// change when others are pushed or popped. Positions are never 0.
-    pub fn first_position(&self) -> u64 {
-        self.head
+    /// Returns the scan cursor of the first item. The other items have the following cursors.
+    /// Unlike an index, a cursor does not change when items are pushed or popped, and is never 0.
+    pub fn first_cursor(&self) -> u64 {
+        self.first_cursor
     }
 
     /// Returns the item at `index`, which must be below the length.
@@ -179,17 +172,20 @@ impl List {
         index: u64,
     ) -> Result<Bytes, CollectionError> {
         debug_assert!(index < self.len());
-        transaction.get_element(&self.row_key(self.head + index))?.ok_or(MISSING_ITEM)
+        read_item(transaction, self.header.id, self.index.position(transaction, index)?)
     }
 
     /// Iterates over the items at `indexes`. Indexes beyond the end are ignored.
     pub fn iter<'t>(
-        &self,
-        transaction: &'t ShardTransaction<'_>,
+        &'t self,
+        transaction: &'t ShardTransaction<'t>,
         indexes: Range<u64>,
         direction: Direction,
     ) -> impl Iterator<Item = Result<Bytes, CollectionError>> + use<'t> {
-        self.read_rows(transaction, indexes, direction).map(|row| Ok(row?.1))
+        self.index.runs(transaction, indexes, direction).flat_map(move |run| match run {
+            Ok(run) => read_run(transaction, self.header.id, run, direction),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        })
     }
 
     /// Returns the items at `indexes`. Indexes beyond the end are ignored.
@@ -202,13 +198,7 @@ impl List {
         indexes: Range<u64>,
         direction: Direction,
     ) -> Result<Vec<Bytes>, CollectionError> {
-        let budget = ReadBudget::new(transaction);
-        let indexes = indexes.start..indexes.end.min(self.len());
-        if indexes.end.saturating_sub(indexes.start) > MAX_POINT_READS {
-            return budget.collect(self.iter(transaction, indexes, direction), Bytes::len);
-        }
-        let items = direction.iterate(indexes).map(|index| self.get(transaction, index));
-        budget.collect(items, Bytes::len)
+        ReadBudget::new(transaction).collect(self.iter(transaction, indexes, direction), Bytes::len)
     }
 
     /// Replaces the item at `index`, which must be below the length.
@@ -222,9 +212,8 @@ impl List {
         item: &[u8],
     ) -> Result<(), CollectionError> {
         debug_assert!(index < self.len());
-        transaction.check_value_size(item.len())?;
-        Ok(transaction
-            .put_element(self.row_key(self.head + index), Bytes::copy_from_slice(item))?)
+        let position = self.index.position(transaction, index)?;
+        self.write_item(transaction, position, item)
     }
 
     /// Adds an item at one end.
@@ -246,7 +235,7 @@ impl List {
     /// Fails if the items cannot be read, or exceed the [`ReadBudget`].
     pub fn pop(
         &mut self,
-        transaction: &ShardTransaction<'_>,
+        transaction: &mut ShardTransaction<'_>,
         end: End,
         count: u64,
     ) -> Result<Vec<Bytes>, CollectionError> {
@@ -256,17 +245,23 @@ impl List {
             End::Front => self.items(transaction, 0..count, Direction::Forward)?,
             End::Back => self.items(transaction, len - count..len, Direction::Reverse)?,
         };
-        self.trim(if end == End::Front { count..len } else { 0..len - count });
+        self.trim(transaction, if end == End::Front { count..len } else { 0..len - count })?;
         Ok(items)
     }
 
     /// Keeps only the items at `indexes`, which must be within the list.
-    pub fn trim(&mut self, indexes: Range<u64>) {
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read or written.
+    pub fn trim(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        indexes: Range<u64>,
+    ) -> Result<(), CollectionError> {
         debug_assert!(indexes.start <= indexes.end && indexes.end <= self.len());
-        let len = indexes.end - indexes.start;
-        self.dropped += self.len() - len;
-        self.head += indexes.start;
-        self.header.len = len;
+        self.first_cursor += indexes.start;
+        self.index.remove_range(transaction, indexes.end..self.len())?;
+        self.index.remove_range(transaction, 0..indexes.start)
     }
 
     /// Inserts an item so that it has `index`, which must not exceed the length.
@@ -280,15 +275,12 @@ impl List {
         item: &[u8],
     ) -> Result<(), CollectionError> {
         debug_assert!(index <= self.len());
-        if index < self.len() - index {
-            self.shift(transaction, 0..index, End::Front, 1)?;
-            self.head -= 1;
-        } else {
-            self.shift(transaction, index..self.len(), End::Back, 1)?;
-        }
-        self.header.len += 1;
-        self.rows = self.rows.start.min(self.head)..self.rows.end.max(self.tail());
-        self.set(transaction, index, item)
+        // The cursors of the items on the shorter side change.
+        let end = if index < self.len() - index { End::Front } else { End::Back };
+        self.first_cursor -= u64::from(end == End::Front);
+        let position = self.allocate(transaction, end)?;
+        self.write_item(transaction, position, item)?;
+        self.index.insert(transaction, index, position)
     }
 
     /// Removes the items at `indexes`, which must be ascending and below the length.
@@ -300,116 +292,87 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         indexes: &[u64],
     ) -> Result<(), CollectionError> {
-        // The removed items split the others into runs. The longest run stays in place, and the
-        // others move toward it, nearest first, so that no item is overwritten before it has moved.
-        let len = self.len();
-        let run = |number: usize| {
-            let start = number.checked_sub(1).map_or(0, |previous| indexes[previous] + 1);
-            start..indexes.get(number).copied().unwrap_or(len)
-        };
-        let run_len = |number: &usize| run(*number).end - run(*number).start;
-        let longest = (0..=indexes.len()).max_by_key(run_len).unwrap_or_default();
-        for number in (0..longest).rev() {
-            self.shift(transaction, run(number), End::Back, (longest - number) as u64)?;
-        }
-        for number in longest + 1..=indexes.len() {
-            self.shift(transaction, run(number), End::Front, (number - longest) as u64)?;
-        }
-        self.trim(longest as u64..len - (indexes.len() - longest) as u64);
-        Ok(())
+        self.first_cursor += indexes.partition_point(|index| *index < self.len() / 2) as u64;
+        let groups = || indexes.chunk_by(|index, next| index + 1 == *next);
+        transaction.reserve_memory(groups().count() * size_of::<Range<u64>>())?;
+        let ranges: Vec<_> =
+            groups().map(|group| group[0]..group[0] + group.len() as u64).collect();
+        self.index.remove(transaction, &ranges)
     }
 
-    /// Copies the items into a list with a new ID and the same TTL and positions.
-    ///
-    /// # Errors
-    /// Fails if a row cannot be read or written.
-    pub fn copy(&self, transaction: &mut ShardTransaction<'_>) -> Result<List, CollectionError> {
-        let id = CollectionId::generate(transaction);
-        let header = CollectionHeader { id, ..self.header.clone() };
-        let copy = List { header, head: self.head, rows: self.head..self.tail(), dropped: 0 };
+    /// Copies the items into a list with a new ID and the same TTL, and returns its header.
+    pub(super) fn copy(
+        &self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<CollectionHeader, CollectionError> {
+        let mut copy = List::new(transaction);
+        copy.header.expires_at = self.header.expires_at;
         for index in 0..self.len() {
             let item = self.get(transaction, index)?;
-            transaction.put_element(copy.row_key(self.head + index), item)?;
+            let position = copy.allocate(transaction, End::Back)?;
+            transaction.put_element(item_key(copy.header.id, position), item)?;
+            copy.index.insert(transaction, index, position)?;
         }
-        Ok(copy)
+        copy.flush(transaction)
     }
 
-    /// Copies the items at `indexes` to the positions that are `distance` closer to one end.
-    fn shift(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-        indexes: Range<u64>,
-        toward: End,
-        distance: u64,
-    ) -> Result<(), CollectionError> {
-        let direction = if toward == End::Front { Direction::Forward } else { Direction::Reverse };
-        for index in direction.iterate(indexes) {
-            let position = match toward {
-                End::Front => self.head + index - distance,
-                End::Back => self.head + index + distance,
-            };
-            let item = self.get(transaction, index)?;
-            transaction.put_element(self.row_key(position), item)?;
-        }
-        Ok(())
-    }
-
-    /// Removes as many stale rows as is reasonable for one operation.
-    fn remove_stale_rows(
+    /// Returns a free position beyond one end of the used positions.
+    fn allocate(
         &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
-        let dropped = std::mem::take(&mut self.dropped);
-        let budget_bytes = maintenance_budget_bytes(transaction);
-        let max_rows = MAX_SWEEP_ROWS.min((budget_bytes / ROW_COST_BYTES) as u64);
-
-        // If few items remain, move them to a new ID. All old rows are then reclaimed in the
-        // background, even if the list is never written again.
-        if dropped > max_rows && self.len() <= max_rows {
-            let rows = self.read_rows(transaction, 0..self.len(), Direction::Forward);
-            if let Some(rows) = rows.collect_within(budget_bytes)? {
-                self.header.id = CollectionId::generate(transaction);
-                self.rows = self.head..self.tail();
-                return Ok(self.header.id.put_copies(transaction, rows)?);
+        transaction: &ShardTransaction<'_>,
+        end: End,
+    ) -> Result<u64, CollectionError> {
+        // Reusing the positions of popped items keeps a stack in a single run.
+        if let Some(run) = self.index.single_run() {
+            let has_gap = match end {
+                End::Front => run.start != self.used.start,
+                End::Back => run.end != self.used.end,
+            };
+            if has_gap && !has_discarded_rows(transaction, self.header.id)? {
+                self.used = run;
             }
         }
-        for _ in 0..max_rows.min(dropped + EXTRA_SWEEP_ROWS) {
-            if self.rows.start < self.head {
-                transaction.delete_element(self.row_key(self.rows.start))?;
-                self.rows.start += 1;
-            } else if self.rows.end > self.tail() {
-                transaction.delete_element(self.row_key(self.rows.end - 1))?;
-                self.rows.end -= 1;
-            } else {
-                break;
-            }
+        if end == End::Front {
+            self.used.start -= 1;
+            return Ok(self.used.start);
         }
-        Ok(())
+        self.used.end += 1;
+        Ok(self.used.end - 1)
     }
 
-    fn read_rows<'t>(
+    fn write_item(
         &self,
-        transaction: &'t ShardTransaction<'_>,
-        indexes: Range<u64>,
-        direction: Direction,
-    ) -> RowReader<'t> {
-        let end = indexes.end.min(self.len());
-        let start = indexes.start.min(end);
-        let keys = KeyRange {
-            start: self.row_key(self.head + start),
-            end: Some(self.row_key(self.head + end)),
-        };
-        RowReader::new(transaction, keys, direction, end - start)
+        transaction: &mut ShardTransaction<'_>,
+        position: u64,
+        item: &[u8],
+    ) -> Result<(), CollectionError> {
+        transaction.check_value_size(item.len())?;
+        let key = item_key(self.header.id, position);
+        Ok(transaction.put_element(key, Bytes::copy_from_slice(item))?)
     }
+}
 
-    /// Returns the position after the last item.
-    fn tail(&self) -> u64 {
-        self.head + self.len()
-    }
+fn read_item(
+    transaction: &ShardTransaction<'_>,
+    id: CollectionId,
+    position: u64,
+) -> Result<Bytes, CollectionError> {
+    transaction.get_element(&item_key(id, position))?.ok_or(MISSING_ITEM)
+}
 
-    fn row_key(&self, position: u64) -> Key {
-        self.header.id.element_key(&[&position.to_be_bytes()])
+fn read_run<'t>(
+    transaction: &'t ShardTransaction<'t>,
+    id: CollectionId,
+    run: Run,
+    direction: Direction,
+) -> Box<dyn Iterator<Item = Result<Bytes, CollectionError>> + 't> {
+    let len = run.end - run.start;
+    if len <= MAX_POINT_READS {
+        let read = move |position| read_item(transaction, id, position);
+        return Box::new(direction.iterate(run).map(read));
     }
+    let keys = KeyRange { start: item_key(id, run.start), end: Some(item_key(id, run.end)) };
+    Box::new(RowReader::new(transaction, keys, direction, len).map(|row| Ok(row?.1)))
 }
 
 #[cfg(test)]
@@ -419,6 +382,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::load::disk_space::DiskSpace;
+    use crate::shard::collection::garbage::tests::{reclaim_all, reclaim_once};
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::Table;
 
@@ -452,15 +417,14 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
         fn list_matches_model(
+            initial_len in prop_oneof![0..40_u64, 1500..2500_u64],
             steps in prop::collection::vec((0..8, any::<u64>(), any::<u64>()), 0..60),
         ) {
-            let mut shard = shard_with_items(40);
-            // A low limit leaves stale rows behind, and makes short lists move.
-            shard.limits.max_write_bytes = 6000;
+            let mut shard = shard_with_items(initial_len);
             let mut model: VecDeque<Bytes> = update(&mut shard, contents).into();
             for (operation, first, second) in steps {
                 let item = Bytes::from((first % 1000).to_string());
@@ -468,11 +432,11 @@ mod tests {
                 let index = first % (len + 1);
                 let end = if second % 2 == 0 { End::Front } else { End::Back };
                 update(&mut shard, |list, transaction| match operation {
-                    0..=2 if len < 50 => {
+                    0..=2 => {
                         list.push(transaction, end, &item).unwrap();
                         model.insert(if end == End::Front { 0 } else { model.len() }, item);
                     }
-                    3 if len < 50 => {
+                    3 => {
                         list.insert(transaction, index, &item).unwrap();
                         model.insert(index as usize, item);
                     }
@@ -481,7 +445,7 @@ mod tests {
                         model[index as usize] = item;
                     }
                     5 => {
-                        let is_removed = |index: &u64| (first & second) >> index & 1 == 1;
+                        let is_removed = |index: &u64| (first & second) >> (index % 64) & 1 == 1;
                         let indexes: Vec<u64> = (0..len).filter(is_removed).collect();
                         list.remove(transaction, &indexes).unwrap();
                         for index in indexes.iter().rev() {
@@ -490,7 +454,7 @@ mod tests {
                     }
                     6 => {
                         let stop = index + second % (len - index + 1);
-                        list.trim(index..stop);
+                        list.trim(transaction, index..stop).unwrap();
                         model = model.drain(index as usize..stop as usize).collect();
                     }
                     _ => {
@@ -503,43 +467,66 @@ mod tests {
                     }
                 });
                 prop_assert_eq!(&model, &update(&mut shard, contents));
+                if second % 5 == 0 {
+                    reclaim_once(&mut shard);
+                }
             }
+            reclaim_all(&mut shard);
+            let popped = update(&mut shard, |list, it| list.pop(it, End::Back, u64::MAX)).unwrap();
+            prop_assert!(popped.iter().eq(model.iter().rev()));
+            reclaim_all(&mut shard);
+            prop_assert_eq!(shard.row_count(Table::Elements), 0);
         }
     }
 
     #[test]
-    fn change_in_the_middle_moves_the_shorter_side() {
-        let mut shard = shard_with_items(1000);
-        for index in [3, 995] {
-            update(&mut shard, |list, transaction| {
-                list.insert(transaction, index, b"new").unwrap();
-                list.remove(transaction, &[index]).unwrap();
-                assert!(transaction.writes().len() <= 6);
-            });
-        }
-    }
-
-    #[test]
-    fn later_writes_delete_the_rows_that_a_trim_left() {
-        let mut shard = shard_with_items(1000);
-        shard.limits.max_write_bytes = 20_000;
-        update(&mut shard, |list, _| list.trim(250..750));
-        assert!(shard.row_count(Table::Elements) > 500);
-        for _ in 0..500 / EXTRA_SWEEP_ROWS {
-            update(&mut shard, |list, transaction| list.set(transaction, 0, b"first").unwrap());
-        }
-        assert_eq!(shard.row_count(Table::Elements), 500);
-    }
-
-    #[test]
-    fn trim_to_few_items_moves_them_to_a_new_id() {
-        let mut shard = shard_with_items(1000);
-        shard.limits.max_write_bytes = 20_000;
-        let old_id = update(&mut shard, |list, _| {
-            list.trim(500..502);
-            list.header.id
+    fn change_in_the_middle_moves_no_items() {
+        update(&mut shard_with_items(1000), |list, transaction| {
+            list.insert(transaction, 400, b"new").unwrap();
+            list.remove(transaction, &[600]).unwrap();
+            list.flush(transaction).unwrap();
+            assert_eq!(transaction.writes().len(), 3);
         });
-        assert_ne!(update(&mut shard, |list, _| list.header.id), old_id);
-        assert_eq!(update(&mut shard, contents), ["500", "501"]);
+    }
+
+    #[test]
+    fn queues_and_stacks_write_one_row_for_each_item() {
+        let mut shard = shard_with_items(200);
+        update(&mut shard, |list, transaction| {
+            list.remove(transaction, &[50]).unwrap();
+            list.trim(transaction, 100..190).unwrap();
+        });
+        reclaim_all(&mut shard);
+        for end in [End::Front, End::Back, End::Front] {
+            update(&mut shard, |list, transaction| {
+                list.pop(transaction, End::Front, 1).unwrap();
+                list.push(transaction, end, b"item").unwrap();
+            });
+            assert_eq!(shard.row_count(Table::Elements), 90);
+        }
+    }
+
+    #[test]
+    fn removals_are_small_and_possible_on_a_full_disk() {
+        let mut shard = shard_with_items(10_001);
+        shard.disk_space = DiskSpace::DeletesOnly;
+        update(&mut shard, |list, transaction| list.remove(transaction, &[9000])).unwrap();
+        let scattered: Vec<u64> = (0..10_000).step_by(2).collect();
+        shard.limits.max_write_bytes = 8 * scattered.len();
+        update(&mut shard, |list, transaction| list.remove(transaction, &scattered)).unwrap();
+        shard.limits.max_write_bytes = 8000;
+        update(&mut shard, |list, transaction| list.trim(transaction, 2000..2002)).unwrap();
+        reclaim_all(&mut shard);
+        assert_eq!(update(&mut shard, contents), ["4001", "4003"]);
+        assert_eq!(shard.row_count(Table::Elements), 3);
+    }
+
+    #[test]
+    fn header_from_an_old_backup_is_valid() {
+        update(&mut shard_with_items(2), |list, transaction| {
+            let mut header = list.flush(transaction).unwrap();
+            header.state.truncate(3 * 8);
+            assert_eq!(contents(&mut List::from_header(header).unwrap(), transaction), ["0", "1"]);
+        });
     }
 }

@@ -5,23 +5,32 @@
 //! header. Digests are therefore spread uniformly, whichever members a client chooses, which makes
 //! a digest prefix usable as a scan cursor and as a random position.
 //!
+//! A removal leaves a tombstone, which scans must step over. After many removals, the rows of a hash
+//! or set therefore move to the next *generation* of keys, a few with each write and in key order.
+//! The header holds the *frontier*: the generation and the digest at which the live rows start.
+//! Entries with lower digests are already in the next generation, so a lookup still reads one row.
+//!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | Header state | | seed (16 bytes), next sequence number (8), removal count (8) |
-//! | Entry | collection ID, `m`, digest (13) | sequence number (8), member length (4), member, value |
+//! | After the first move | | also the frontier (8 + 13) and the number of pending moves (8) |
+//! | Entry in generation 0 | collection ID, `m`, digest (13) | sequence number (8), member length (4), member, value |
+//! | Later entry | collection ID, `o`, generation (8), digest (13) | the same |
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::listing::{Direction, KeyRange};
+use crate::load::disk_space::DiskSpace;
 use crate::rng::SplitMix64;
+use crate::shard::collection::discarded::{DiscardRecord, is_eager};
 use crate::shard::collection::header::{
     CollectionError, CollectionHeader, CollectionId, CollectionType,
 };
 use crate::shard::collection::reader::{ReadBudget, RowReader, maintenance_budget_bytes};
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::Key;
+use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
 /// The length of a digest. It is the longest with which a row key needs no heap allocation. In a
 /// map of a billion entries, the probability of any collision is about 2^-45.
@@ -30,21 +39,27 @@ pub const DIGEST_BYTES: usize = 13;
 /// The keyed hash of a member.
 pub type Digest = [u8; DIGEST_BYTES];
 
-/// The length of the state in a map's header.
+/// The length of the state in the header of a map whose rows have never moved.
 pub(super) const MAP_STATE_BYTES: usize = 16 + 8 + 8;
 
 /// [`Map::scan`] returns a map with at most this many entries in one page.
 pub const MAX_SMALL_MAP_LEN: u64 = 512;
 
 /// A page of [`Map::scan`] ends once its entries reach this size.
-const MAX_SCAN_PAGE_BYTES: usize = 1 << 20;
+pub(super) const MAX_SCAN_PAGE_BYTES: usize = 1 << 20;
 
 /// The number of leading digest bits in a cursor. Cursors have at most 14 decimal digits, so they
 /// survive conversion to a floating-point number and back, even by Lua's `tostring`.
 const CURSOR_BITS: u32 = 44;
 
-/// The byte that follows the collection ID in the key of an entry.
+/// The byte that follows the collection ID in the key of an entry in generation 0.
 const ENTRY_TAG: &[u8] = b"m";
+
+/// The same for later generations. It is higher, so that keys are ordered by generation.
+const GENERATION_TAG: &[u8] = b"o";
+
+/// The maximum write cost of an entry's row, excluding its value.
+const ROW_COST_BYTES: usize = CollectionId::BYTES + 1 + 8 + DIGEST_BYTES + ROW_OVERHEAD_BYTES;
 
 /// The average number of entries in the window of digests from which a random entry is picked.
 const WINDOW_MEAN_ENTRIES: u64 = 2;
@@ -59,14 +74,45 @@ const MAX_WINDOW_ATTEMPTS: usize = 64;
 /// each entry separately.
 const FULL_SCAN_RATIO: u64 = 16;
 
-/// A map moves to a new ID after this many removals, plus `REMOVALS_PER_ENTRY` for each entry.
+/// The rows start to move once the removals exceed the entries by this number. That bounds both the
+/// tombstones that a scan reads for each entry, and the amortized cost of moving.
 const MIN_REMOVALS_BEFORE_MOVE: u64 = 256;
 
-/// Bounds both the tombstones that a scan reads for each entry, and the amortized cost of moving.
-const REMOVALS_PER_ENTRY: u64 = 4;
+/// A write moves up to this many rows, plus [`MOVES_PER_REMOVAL`] for each entry that it removed.
+const MOVES_PER_WRITE: u64 = 256;
 
-/// The maximum number of entries of a map that is moved.
-const MAX_MOVED_ENTRIES: u64 = 4096;
+/// Makes the rows move faster than bulk removals add tombstones.
+const MOVES_PER_REMOVAL: u64 = 4;
+
+/// A row counts as one more move for this many bytes, so that large values move less often.
+const BYTES_PER_MOVE: usize = 1024;
+
+/// The generation and the digest in the key of an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct RowAddress {
+    generation: u64,
+    digest: Digest,
+}
+
+impl RowAddress {
+    fn parse(key: &Key) -> Result<RowAddress, CollectionError> {
+        let malformed = || CollectionError::Corrupt("malformed map key");
+        let (prefix, digest) = CollectionId::strip(key).split_last_chunk().ok_or_else(malformed)?;
+        let generation = match prefix.strip_prefix(GENERATION_TAG) {
+            Some(mut generation) => generation.try_get_u64().map_err(|_| malformed())?,
+            None => 0,
+        };
+        Ok(RowAddress { generation, digest: *digest })
+    }
+
+    fn key(self, id: CollectionId) -> Key {
+        generation_key(id, self.generation, &self.digest)
+    }
+
+    fn in_next_generation(self) -> RowAddress {
+        RowAddress { generation: self.generation.saturating_add(1), ..self }
+    }
+}
 
 /// An entry of a [`Map`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,6 +167,34 @@ pub struct MapPage {
     pub next_cursor: u64,
 }
 
+impl MapPage {
+    /// Builds a page from the first of `rows`, which are in the order of their digests.
+    fn collect(
+        rows: &mut dyn Iterator<Item = Result<(Key, Bytes), CollectionError>>,
+        count: usize,
+        max_bytes: usize,
+    ) -> Result<MapPage, CollectionError> {
+        let mut page = MapPage::default();
+        let mut page_bytes = 0;
+        let mut last_cursor = None;
+        for row in rows {
+            let (key, row) = row?;
+            let row_cursor = cursor_of(&RowAddress::parse(&key)?.digest);
+            let is_full = page.entries.len() >= count || page_bytes >= max_bytes;
+            if is_full && last_cursor.is_some_and(|last_cursor| last_cursor != row_cursor) {
+                page.next_cursor = row_cursor;
+                break;
+            }
+            last_cursor = Some(row_cursor);
+            let entry = MapEntry::decode(row)?;
+            page_bytes += entry.size_bytes();
+            page.entries.push(entry);
+        }
+        page.entries.sort_unstable_by_key(|entry| entry.sequence);
+        Ok(page)
+    }
+}
+
 /// A handle to a stored map. After changing the map, call [`store`](Self::store).
 #[derive(Clone, Debug)]
 pub struct Map {
@@ -129,8 +203,14 @@ pub struct Map {
     /// The hash key. It is independent of the ID, so that rows can be copied to another ID.
     seed: u128,
     next_sequence: u64,
-    /// The number of removals under the current ID, each of which has left a tombstone.
+    /// The number of removals since the rows last started to move. Each has left a tombstone.
     removals: u64,
+    /// The number of removals through this handle since it was last stored.
+    unstored_removals: u64,
+    /// The lowest address that can hold a live row.
+    frontier: RowAddress,
+    /// The number of rows that later writes are to move.
+    pending_moves: u64,
 }
 
 impl Map {
@@ -142,28 +222,36 @@ impl Map {
 
     /// Creates an empty map with the hash key `seed`, which must be unpredictable.
     pub(crate) fn with_seed(header: CollectionHeader, seed: u128) -> Map {
-        Map { header, seed, next_sequence: 0, removals: 0 }
-    }
-
-    /// Creates an empty map with a new ID to replace this map. The new map keeps the TTL and the
-    /// hash key, so scan cursors remain valid.
-    pub(super) fn empty_replacement(&self, transaction: &mut ShardTransaction<'_>) -> Map {
-        let id = CollectionId::generate(transaction);
-        Map::with_seed(CollectionHeader { id, len: 0, ..self.header.clone() }, self.seed)
+        Map {
+            header,
+            seed,
+            next_sequence: 0,
+            removals: 0,
+            unstored_removals: 0,
+            frontier: RowAddress::default(),
+            pending_moves: 0,
+        }
     }
 
     /// Opens the map that `header` describes.
     ///
     /// # Errors
     /// Fails if the header is malformed.
-    pub fn from_header(mut header: CollectionHeader) -> Result<Map, CollectionError> {
+    pub fn from_header(header: CollectionHeader) -> Result<Map, CollectionError> {
+        Map::decode(header).ok_or(CollectionError::Corrupt("malformed map header"))
+    }
+
+    fn decode(mut header: CollectionHeader) -> Option<Map> {
         let mut state = std::mem::take(&mut header.state);
-        match (state.try_get_u128_le(), state.try_get_u64_le(), state.try_get_u64_le()) {
-            (Ok(seed), Ok(next_sequence), Ok(removals)) if state.is_empty() => {
-                Ok(Map { header, seed, next_sequence, removals })
-            }
-            _ => Err(CollectionError::Corrupt("malformed map header")),
+        let mut map = Map::with_seed(header, state.try_get_u128_le().ok()?);
+        map.next_sequence = state.try_get_u64_le().ok()?;
+        map.removals = state.try_get_u64_le().ok()?;
+        if !state.is_empty() {
+            map.frontier.generation = state.try_get_u64_le().ok()?;
+            state.try_copy_to_slice(&mut map.frontier.digest).ok()?;
+            map.pending_moves = state.try_get_u64_le().ok()?;
         }
+        state.is_empty().then_some(map)
     }
 
     /// Returns the header that describes the map in its current state.
@@ -172,6 +260,11 @@ impl Map {
         state.put_u128_le(self.seed);
         state.put_u64_le(self.next_sequence);
         state.put_u64_le(self.removals);
+        if self.frontier != RowAddress::default() || self.pending_moves > 0 {
+            state.put_u64_le(self.frontier.generation);
+            state.put_slice(&self.frontier.digest);
+            state.put_u64_le(self.pending_moves);
+        }
         CollectionHeader { state: state.into(), ..self.header.clone() }
     }
 
@@ -216,7 +309,7 @@ impl Map {
 
     /// Writes the header to `key`, or deletes the key if the map is empty.
     ///
-    /// This may move the entries to a new ID. A structure that has rows of its own under the same ID
+    /// This may move some of the entries. A structure that has rows of its own under the same ID
     /// stores the [header](Self::to_header) instead.
     ///
     /// # Errors
@@ -226,17 +319,33 @@ impl Map {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<(), CollectionError> {
-        if (1..=MAX_MOVED_ENTRIES).contains(&self.len())
-            && self.removals >= MIN_REMOVALS_BEFORE_MOVE + REMOVALS_PER_ENTRY * self.len()
-        {
-            self.move_to_new_id(transaction)?;
+        if self.removals >= MIN_REMOVALS_BEFORE_MOVE + self.len() {
+            self.removals = 0;
+            self.pending_moves = self.len();
         }
+        if self.pending_moves > 0 && self.move_budget_bytes(transaction) > 0 && !self.is_empty() {
+            let max_moves = MOVES_PER_WRITE + MOVES_PER_REMOVAL * self.unstored_removals;
+            self.advance_frontier(transaction, 0, self.pending_moves.min(max_moves))?;
+        }
+        self.unstored_removals = 0;
         Ok(self.to_header().store(transaction, key)?)
     }
 
     /// Returns the prefix of the map's rows.
     pub fn id(&self) -> CollectionId {
         self.header.id
+    }
+
+    /// Returns the range that contains the live rows of a hash or set, and no discarded rows. It also
+    /// contains the rows of all later states of the map.
+    pub fn row_range(&self) -> KeyRange {
+        let moved = KeyRange::with_prefix(self.id().element_key(&[GENERATION_TAG]).as_bytes());
+        KeyRange { start: self.frontier.key(self.id()), ..moved }
+    }
+
+    /// Returns the hash key.
+    pub(super) fn seed(&self) -> u128 {
+        self.seed
     }
 
     /// Returns the number of entries.
@@ -251,12 +360,7 @@ impl Map {
 
     /// Returns the keyed hash of a member: the truncated SHA-256 of the seed and the member.
     pub fn digest(&self, member: &[u8]) -> Digest {
-        let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
-        hasher.update(&self.seed.to_le_bytes());
-        hasher.update(member);
-        let mut digest = [0; DIGEST_BYTES];
-        digest.copy_from_slice(&hasher.finish().as_ref()[..DIGEST_BYTES]);
-        digest
+        member_digest(self.seed, member)
     }
 
     /// Returns the value of a member.
@@ -316,13 +420,38 @@ impl Map {
         Ok(entry.map(|entry| entry.value))
     }
 
+    /// Removes and returns `count` random entries of a hash or set that has more than that.
+    ///
+    /// If deleting their rows would cost too much, the entries are chosen among those that follow
+    /// the frontier, which then skips their rows.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read or written, or if the entries exceed the [`ReadBudget`].
+    pub fn pop(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        count: u64,
+    ) -> Result<Vec<MapEntry>, CollectionError> {
+        let max_rows = (maintenance_budget_bytes(transaction, 0) / ROW_COST_BYTES) as u64;
+        if count > max_rows && !is_eager(transaction, count) {
+            // A move costs two rows and a value.
+            let moves = self.len().saturating_sub(count).min(max_rows / 3);
+            return self.advance_frontier(transaction, count, moves);
+        }
+        let popped = self.sample(transaction, count)?;
+        for entry in &popped {
+            self.remove_by_digest(transaction, &self.digest(&entry.member))?;
+        }
+        Ok(popped)
+    }
+
     /// Removes an entry that is known to exist, without reading it.
     pub(super) fn remove_by_digest(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         digest: &Digest,
     ) -> Result<(), CollectionError> {
-        transaction.delete_element(digest_key(self.id(), digest))?;
+        transaction.delete_element(self.row_key(*digest))?;
         self.count_removal();
         Ok(())
     }
@@ -343,6 +472,12 @@ impl Map {
     pub(crate) fn count_removal(&mut self) {
         self.header.len = self.header.len.saturating_sub(1);
         self.removals += 1;
+        self.unstored_removals += 1;
+    }
+
+    /// Updates the header after the rows of `count` members have been discarded.
+    pub(super) fn count_discarded(&mut self, count: u64) {
+        self.header.len = self.header.len.saturating_sub(count);
     }
 
     /// Iterates over the entries in the order of their digests.
@@ -350,7 +485,7 @@ impl Map {
         &self,
         transaction: &'t ShardTransaction<'_>,
     ) -> impl Iterator<Item = Result<MapEntry, CollectionError>> + use<'t> {
-        let rows = RowReader::new(transaction, self.range_from(0), Direction::Forward, self.len());
+        let rows = self.rows(transaction, 0, None, self.len());
         rows.map(|row| MapEntry::decode(row?.1))
     }
 
@@ -398,28 +533,29 @@ impl Map {
         count: usize,
         max_bytes: usize,
     ) -> Result<MapPage, CollectionError> {
-        let mut page = MapPage::default();
         if cursor >> CURSOR_BITS != 0 {
-            return Ok(page);
+            return Ok(MapPage::default());
         }
-        let keys = self.range_from(cursor << (u64::BITS - CURSOR_BITS));
-        let mut page_bytes = 0;
-        let mut last_cursor = None;
-        for row in RowReader::new(transaction, keys, Direction::Forward, self.len()) {
-            let (key, row) = row?;
-            let row_cursor = position_of(&key)? >> (u64::BITS - CURSOR_BITS);
-            let is_full = page.entries.len() >= count || page_bytes >= max_bytes;
-            if is_full && last_cursor.is_some_and(|last_cursor| last_cursor != row_cursor) {
-                page.next_cursor = row_cursor;
-                break;
-            }
-            last_cursor = Some(row_cursor);
-            let entry = MapEntry::decode(row)?;
-            page_bytes += entry.size_bytes();
-            page.entries.push(entry);
-        }
-        page.entries.sort_unstable_by_key(|entry| entry.sequence);
-        Ok(page)
+        // The length is no bound on the number of rows, because a sorted set may have stale ones.
+        let mut rows = self.rows(transaction, cursor << (u64::BITS - CURSOR_BITS), None, u64::MAX);
+        MapPage::collect(&mut rows, count, max_bytes)
+    }
+
+    /// Like [`page`](Self::page), but reads only the rows with the given digests.
+    pub(super) fn page_of(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        digests: &BTreeSet<Digest>,
+        cursor: u64,
+        count: usize,
+        max_bytes: usize,
+    ) -> Result<MapPage, CollectionError> {
+        let mut rows = digests.iter().filter(|digest| cursor_of(digest) >= cursor).map(|digest| {
+            let key = self.row_key(*digest);
+            let row = transaction.get_element(&key)?.ok_or(MISSING_ENTRY)?;
+            Ok((key, row))
+        });
+        MapPage::collect(&mut rows, count, max_bytes)
     }
 
     /// Returns `count` distinct random entries, or all entries in insertion order if the map has
@@ -453,13 +589,7 @@ impl Map {
                 }
             }
         }
-        // Floyd's algorithm (Bentley, "A Sample of Brilliance", 1987).
-        let mut ranks = BTreeSet::new();
-        for highest in self.len() - count..self.len() {
-            if !ranks.insert(rng.random_below(highest + 1)) {
-                ranks.insert(highest);
-            }
-        }
+        let ranks = distinct_ranks(&mut rng, self.len(), count);
         Ok(self.read_ranks(transaction, &ranks)?.into_values().collect())
     }
 
@@ -488,19 +618,68 @@ impl Map {
         budget.collect(picks, MapEntry::size_bytes)
     }
 
-    /// Copies the rows to a new ID, unless they are too large, so that scans no longer step over the
-    /// tombstones of removed entries. The digests stay the same, so cursors remain valid.
-    fn move_to_new_id(
+    /// Returns the write cost that may be spent on moving rows.
+    fn move_budget_bytes(&self, transaction: &ShardTransaction<'_>) -> usize {
+        if transaction.environment().disk_space() != DiskSpace::Available {
+            return 0;
+        }
+        maintenance_budget_bytes(transaction, self.unstored_removals as usize * ROW_COST_BYTES)
+    }
+
+    /// Advances the frontier past `pops` entries, which are removed and returned, and past up to
+    /// `moves` entries, which move to the next generation. The two kinds are interleaved at random.
+    fn advance_frontier(
         &mut self,
         transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
-        self.removals = 0;
-        let rows = RowReader::new(transaction, self.range_from(0), Direction::Forward, self.len());
-        if let Some(rows) = rows.collect_within(maintenance_budget_bytes(transaction))? {
-            self.header.id = CollectionId::generate(transaction);
-            self.id().put_copies(transaction, rows)?;
+        mut pops: u64,
+        mut moves: u64,
+    ) -> Result<Vec<MapEntry>, CollectionError> {
+        let id = self.id();
+        let mut rng = SplitMix64(transaction.rng().next_u64());
+        let mut read_budget = ReadBudget::new(transaction);
+        let mut budget_bytes = self.move_budget_bytes(transaction);
+        let mut popped = Vec::new();
+        let mut moved = Vec::new();
+        // Unless it stops at a row, the frontier advances by a whole generation.
+        let mut frontier = self.frontier.in_next_generation();
+        let max_rows = self.len().min(pops.saturating_add(moves + 1));
+        for row in RowReader::new(transaction, self.row_range(), Direction::Forward, max_rows) {
+            let (key, row) = row?;
+            let address = RowAddress::parse(&key)?;
+            // Selection sampling (Knuth, TAOCP volume 2, section 3.4.2).
+            if moves > 0 && rng.random_below(pops + moves) < moves {
+                // A row counts even if it does not fit, so that it is not read by every write.
+                let weight = 1 + (row.len() / BYTES_PER_MOVE) as u64;
+                moves = moves.saturating_sub(weight);
+                self.pending_moves = self.pending_moves.saturating_sub(weight);
+                if let Some(rest) = budget_bytes.checked_sub(2 * ROW_COST_BYTES + row.len()) {
+                    transaction.reserve_memory(budget_bytes - rest)?;
+                    budget_bytes = rest;
+                    moved.push((address, row));
+                    continue;
+                }
+            }
+            if pops == 0 {
+                frontier = address;
+                break;
+            }
+            pops -= 1;
+            let entry = MapEntry::decode(row)?;
+            read_budget.charge(entry.size_bytes())?;
+            popped.push(entry);
         }
-        Ok(())
+        for (address, row) in moved {
+            transaction.delete_element(address.key(id))?;
+            transaction.put_element(address.in_next_generation().key(id), row)?;
+        }
+        if !popped.is_empty() {
+            let suffix = |address: RowAddress| Key::new(CollectionId::strip(&address.key(id)));
+            let skipped = KeyRange { start: suffix(self.frontier), end: Some(suffix(frontier)) };
+            DiscardRecord::Range(skipped).add(transaction, id)?;
+            self.count_discarded(popped.len() as u64);
+        }
+        self.frontier = frontier;
+        Ok(popped)
     }
 
     /// Returns the entries that have the given ranks in digest order.
@@ -538,23 +717,19 @@ impl Map {
             let slot = rng.random_below(WINDOW_SLOTS) as usize;
             // A window that passes the highest digest continues at the lowest.
             let (end, wraps) = start.overflowing_add(width);
-            let end = Some(self.position_key(end));
             let windows = match wraps {
-                false => vec![KeyRange { end, ..self.range_from(start) }],
-                true => vec![self.range_from(start), KeyRange { end, ..self.range_from(0) }],
+                false => vec![(start, Some(end))],
+                true => vec![(start, None), (0, Some(end))],
             };
-            let mut rows = windows.into_iter().flat_map(|window| {
-                RowReader::new(transaction, window, Direction::Forward, slot as u64 + 1)
-            });
+            let read = |(start, end)| self.rows(transaction, start, end, slot as u64 + 1);
+            let mut rows = windows.into_iter().flat_map(read);
             if let Some(row) = rows.nth(slot) {
                 return MapEntry::decode(row?.1);
             }
         }
         // The digests are clustered, because a client has removed entries in scan order.
-        let ranges = [self.range_from(rng.next_u64()), self.range_from(0)];
-        let mut rows = ranges
-            .into_iter()
-            .flat_map(|keys| RowReader::new(transaction, keys, Direction::Forward, 1));
+        let starts = [rng.next_u64(), 0].into_iter();
+        let mut rows = starts.flat_map(|start| self.rows(transaction, start, None, 1));
         MapEntry::decode(rows.next().ok_or(MISSING_ENTRY)??.1)
     }
 
@@ -571,25 +746,75 @@ impl Map {
 
     /// Returns the key of a member's row.
     pub(crate) fn entry_key(&self, member: &[u8]) -> Key {
-        digest_key(self.id(), &self.digest(member))
+        self.row_key(self.digest(member))
     }
 
-    /// Returns the lowest key whose digest starts with the 64 bits of `position`.
-    fn position_key(&self, position: u64) -> Key {
-        self.id().element_key(&[ENTRY_TAG, &position.to_be_bytes()])
+    fn row_key(&self, digest: Digest) -> Key {
+        let address = RowAddress { digest, ..self.frontier };
+        let has_moved = digest < self.frontier.digest;
+        if has_moved { address.in_next_generation().key(self.id()) } else { address.key(self.id()) }
     }
 
-    fn range_from(&self, position: u64) -> KeyRange {
-        let entries = KeyRange::with_prefix(self.id().element_key(&[ENTRY_TAG]).as_bytes());
-        KeyRange { start: self.position_key(position), ..entries }
+    /// Iterates over the first `max_rows` rows, in the order of their digests, for which the first
+    /// 64 bits of the digest are at least `start` and below `end`.
+    fn rows<'t>(
+        &self,
+        transaction: &'t ShardTransaction<'_>,
+        start: u64,
+        end: Option<u64>,
+        max_rows: u64,
+    ) -> impl Iterator<Item = Result<(Key, Bytes), CollectionError>> + use<'t> {
+        let id = self.id();
+        let next = self.frontier.in_next_generation();
+        let live = KeyRange { start: self.frontier.key(id), end: Some(next.key(id)) };
+        let read = |generation: u64| -> RowReader<'t> {
+            let key = |position: u64| generation_key(id, generation, &position.to_be_bytes());
+            let above_all = || generation_key(id, generation, &[u8::MAX; DIGEST_BYTES + 1]);
+            let keys = KeyRange { start: key(start), end: Some(end.map_or_else(above_all, key)) };
+            let keys = keys.intersection(&live);
+            let is_unused = generation == next.generation && next.digest == Digest::default();
+            let max_rows = if is_unused || keys.is_empty() { 0 } else { max_rows };
+            RowReader::new(transaction, keys, Direction::Forward, max_rows)
+        };
+        read(next.generation).chain(read(self.frontier.generation)).take(max_rows as usize)
     }
 }
 
 const MISSING_ENTRY: CollectionError = CollectionError::Corrupt("a map entry is missing");
 
-/// Returns the key of the entry with `digest` in the map `id`.
+/// Returns the digest of a member in a map whose hash key is `seed`.
+pub(super) fn member_digest(seed: u128, member: &[u8]) -> Digest {
+    let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
+    hasher.update(&seed.to_le_bytes());
+    hasher.update(member);
+    let mut digest = [0; DIGEST_BYTES];
+    digest.copy_from_slice(&hasher.finish().as_ref()[..DIGEST_BYTES]);
+    digest
+}
+
+/// Returns `count` distinct random numbers below `len`, using Floyd's algorithm (Bentley, "A Sample
+/// of Brilliance", 1987).
+pub(super) fn distinct_ranks(rng: &mut SplitMix64, len: u64, count: u64) -> BTreeSet<u64> {
+    let mut ranks = BTreeSet::new();
+    for highest in len - count..len {
+        if !ranks.insert(rng.random_below(highest + 1)) {
+            ranks.insert(highest);
+        }
+    }
+    ranks
+}
+
+/// Returns the key in `generation` for a digest, or for a bound on digests.
+fn generation_key(id: CollectionId, generation: u64, digest: &[u8]) -> Key {
+    match generation {
+        0 => id.element_key(&[ENTRY_TAG, digest]),
+        _ => id.element_key(&[GENERATION_TAG, &generation.to_be_bytes(), digest]),
+    }
+}
+
+/// Returns the key of the entry with `digest` in the sorted set `id`, whose rows never move.
 pub(super) fn digest_key(id: CollectionId, digest: &Digest) -> Key {
-    id.element_key(&[ENTRY_TAG, digest])
+    generation_key(id, 0, digest)
 }
 
 /// Parses the row key of a map entry into the collection ID and the digest. Returns `None` if the
@@ -599,11 +824,9 @@ pub(super) fn parse_digest_key(key: &Key) -> Option<(CollectionId, Digest)> {
     Some((CollectionId::of_element_key(key)?, digest.try_into().ok()?))
 }
 
-/// Returns the first 64 bits of the digest in an entry's key.
-fn position_of(key: &Key) -> Result<u64, CollectionError> {
-    let mut digest =
-        key.as_bytes().get(CollectionId::BYTES + ENTRY_TAG.len()..).unwrap_or_default();
-    digest.try_get_u64().map_err(|_| CollectionError::Corrupt("malformed map key"))
+/// Returns the scan cursor of the entry with `digest`.
+fn cursor_of(digest: &Digest) -> u64 {
+    digest.as_slice().get_u64() >> (u64::BITS - CURSOR_BITS)
 }
 
 #[cfg(test)]
@@ -613,7 +836,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::shard::collection::garbage::tests::{reclaim_all, reclaim_once};
     use crate::shard::procedure::memory::MemoryShard;
+    use crate::shard::procedure::rows::Table;
 
     /// Uses the map at a fixed key in one call.
     fn update<T>(
@@ -685,7 +910,6 @@ mod tests {
     fn scan_returns_stable_entries_once_while_others_change() {
         let mut shard = MemoryShard::default();
         insert_all(&mut shard, 0..600);
-        let first_id = update(&mut shard, |map, _| map.id());
         let mut found = Vec::new();
         let mut cursor = 0;
         for round in 1.. {
@@ -701,23 +925,80 @@ mod tests {
         }
         found.sort_unstable();
         assert_eq!(found, (0..600).collect::<Vec<_>>());
-        assert_ne!(update(&mut shard, |map, _| map.id()), first_id, "the map should have moved");
+        assert_ne!(
+            update(&mut shard, |map, _| map.frontier.generation),
+            0,
+            "the map should have moved"
+        );
+    }
+
+    fn assert_scan_is_cheap(shard: &mut MemoryShard, len: u64) {
+        let map = update(shard, |map, _| map.clone());
+        shard.rows_read.set(0);
+        assert_eq!(shard.transact(|transaction| map.iter(transaction).count() as u64), Ok(len));
+        let rows = shard.rows_read.get();
+        assert!(rows < 2 * (len + MIN_REMOVALS_BEFORE_MOVE), "{rows} rows for {len} entries");
+        assert_eq!(shard.row_count(Table::Elements) as u64, len);
     }
 
     #[test]
     fn scan_cost_does_not_grow_with_removals() {
-        let mut shard = MemoryShard::default();
-        insert_all(&mut shard, 0..5);
-        for start in (100..5000).step_by(100) {
-            insert_all(&mut shard, start..start + 100);
-            remove_all(&mut shard, start..start + 100);
+        for len in [5, 5000] {
+            let mut shard = MemoryShard::default();
+            insert_all(&mut shard, 0..len);
+            for start in (0..2000 + 3 * len).step_by(100) {
+                insert_all(&mut shard, len + start..len + start + 100);
+                remove_all(&mut shard, start..start + 100);
+            }
+            assert_scan_is_cheap(&mut shard, len);
         }
-        shard.rows_read.set(0);
-        assert_eq!(
-            update(&mut shard, |map, transaction| map.entries(transaction)).unwrap().len(),
-            5
-        );
-        assert!(shard.rows_read.get() < 2 * MIN_REMOVALS_BEFORE_MOVE);
+    }
+
+    #[test]
+    fn scan_is_cheap_after_one_bulk_removal() {
+        let mut shard = MemoryShard::default();
+        insert_all(&mut shard, 0..4500);
+        shard.limits.max_write_bytes /= 10;
+        remove_all(&mut shard, 500..4500);
+        assert_scan_is_cheap(&mut shard, 500);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(8))]
+
+        #[test]
+        fn pops_and_moves_neither_lose_nor_leak_entries(
+            rounds in prop::collection::vec((0..600_u64, any::<bool>()), 12),
+        ) {
+            let number = |entry: MapEntry| (&entry.member[..]).get_u64();
+            let mut shard = MemoryShard::default();
+            for (count, is_disk_full) in rounds {
+                insert_all(&mut shard, 0..900);
+                // This limit stops moves early, and is too low for deleting many popped rows.
+                shard.limits.max_write_bytes = 40_000;
+                if is_disk_full {
+                    shard.disk_space = DiskSpace::DeletesOnly;
+                }
+                remove_all(&mut shard, 600..900);
+                let mut entries = update(&mut shard, |map, it| map.pop(it, count)).unwrap();
+                prop_assert_eq!(entries.len() as u64, count);
+                reclaim_once(&mut shard);
+                update(&mut shard, |map, transaction| {
+                    for entry in &entries {
+                        assert_eq!(map.get(transaction, &entry.member), Ok(None));
+                    }
+                    entries.extend(map.entries(transaction).unwrap());
+                });
+                let mut numbers: Vec<u64> = entries.into_iter().map(number).collect();
+                numbers.sort_unstable();
+                prop_assert!(numbers.into_iter().eq(0..600));
+                shard.limits = MemoryShard::default().limits;
+                shard.disk_space = DiskSpace::Available;
+            }
+            reclaim_all(&mut shard);
+            let len = update(&mut shard, |map, _| map.len());
+            prop_assert_eq!(shard.row_count(Table::Elements) as u64, len);
+        }
     }
 
     /// Row keys are readable on an encrypted disk, and the collection ID in a row key reveals the

@@ -11,10 +11,12 @@
 
 pub mod backup_format_3;
 mod counted_tree;
+mod discarded;
 pub mod elements;
 pub mod garbage;
 pub mod header;
 pub mod list;
+mod list_index;
 pub mod map;
 pub mod reader;
 pub mod requests;

@@ -6,7 +6,7 @@ use crate::listing::{Direction, KeyRange};
 use crate::shard::collection::header::CollectionError;
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::procedure::working_memory::WorkingMemory;
-use crate::types::{Key, ROW_OVERHEAD_BYTES};
+use crate::types::Key;
 
 /// The number of rows in the first page of a [`RowReader`]. The page is small because many callers
 /// stop early.
@@ -15,14 +15,20 @@ const MIN_PAGE_ROWS: usize = 16;
 /// The maximum number of rows in a page.
 const MAX_PAGE_ROWS: usize = 1024;
 
-/// Optional writes use at most one in this many bytes of the call's remaining write limit.
+/// The optional writes of a call use at most one in this many bytes of its write limit.
 const MAINTENANCE_DIVISOR: usize = 4;
 
-/// Returns the write cost that an operation may spend on work that it could also skip, such as
-/// deleting stale rows.
-pub(super) fn maintenance_budget_bytes(transaction: &ShardTransaction<'_>) -> usize {
+/// Returns the write cost that an operation may spend on work that it could also skip. All earlier
+/// writes of the call count as optional, except for `required_bytes`.
+pub(super) fn maintenance_budget_bytes(
+    transaction: &ShardTransaction<'_>,
+    required_bytes: usize,
+) -> usize {
     let max_bytes = transaction.environment().limits().max_write_bytes;
-    max_bytes.saturating_sub(transaction.writes().cost_bytes()) / MAINTENANCE_DIVISOR
+    let used_bytes = transaction.writes().cost_bytes();
+    let optional_bytes = used_bytes.saturating_sub(required_bytes);
+    let budget = (max_bytes / MAINTENANCE_DIVISOR).saturating_sub(optional_bytes);
+    budget.min(max_bytes.saturating_sub(used_bytes) / 2)
 }
 
 /// An iterator over a range of element rows, which reads them from storage in pages.
@@ -53,27 +59,6 @@ impl<'t> RowReader<'t> {
             page_rows: MIN_PAGE_ROWS,
             page: Vec::new().into_iter(),
         }
-    }
-
-    /// Returns all rows, or `None` if writing them would cost more than `max_bytes`.
-    pub(super) fn collect_within(
-        self,
-        max_bytes: usize,
-    ) -> Result<Option<Vec<(Key, Bytes)>>, CollectionError> {
-        let transaction = self.transaction;
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        for row in self {
-            let (key, value) = row?;
-            let row_bytes = key.as_bytes().len() + value.len() + ROW_OVERHEAD_BYTES;
-            bytes += row_bytes;
-            if bytes > max_bytes {
-                return Ok(None);
-            }
-            transaction.reserve_memory(row_bytes)?;
-            rows.push((key, value));
-        }
-        Ok(Some(rows))
     }
 
     fn read_page(&mut self) -> Result<(), CollectionError> {

@@ -6,15 +6,19 @@
 //! member in the set's map. Nodes therefore stay small, and a long member is stored only once. A
 //! search reads a long member from the map only if the search key starts with the stored prefix.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 
 use crate::listing::Direction;
-use crate::shard::collection::counted_tree::CountedTree;
+use crate::shard::collection::counted_tree::{CountedTree, Cursor};
+use crate::shard::collection::discarded::OwnedRows;
 use crate::shard::collection::header::{CollectionError, CollectionId};
-use crate::shard::collection::map::{DIGEST_BYTES, Digest, MapEntry, digest_key};
+use crate::shard::collection::map::{DIGEST_BYTES, Digest, MapEntry, digest_key, member_digest};
 use crate::shard::procedure::transaction::ShardTransaction;
+
+const TREE_NAME: &[u8] = b"n";
 
 const SIGN_BIT: u64 = 1 << 63;
 
@@ -58,7 +62,7 @@ fn to_entry(sort_key: &[u8], digest: impl FnOnce() -> Digest) -> Bytes {
 }
 
 /// The part of an entry that identifies its member.
-pub(super) enum IndexedMember<'e> {
+enum IndexedMember<'e> {
     /// The bytes of a short member.
     Inline(&'e [u8]),
     /// The digest of a long member.
@@ -66,11 +70,19 @@ pub(super) enum IndexedMember<'e> {
 }
 
 impl IndexedMember<'_> {
-    pub(super) fn of_entry(entry: &[u8]) -> IndexedMember<'_> {
+    fn of_entry(entry: &[u8]) -> IndexedMember<'_> {
         match entry.last_chunk().filter(|_| entry.len() > MAX_INLINE_BYTES) {
             Some(digest) => IndexedMember::Digest(digest),
             None => IndexedMember::Inline(entry.get(SCORE_BYTES..).unwrap_or_default()),
         }
+    }
+}
+
+/// Returns the digest of an entry's member in the map whose hash key is `seed`.
+pub(super) fn entry_digest(seed: u128, entry: &[u8]) -> Digest {
+    match IndexedMember::of_entry(entry) {
+        IndexedMember::Inline(member) => member_digest(seed, member),
+        IndexedMember::Digest(digest) => *digest,
     }
 }
 
@@ -87,7 +99,7 @@ pub(super) struct ScoreIndex {
 impl ScoreIndex {
     /// Opens the index of a sorted set. It is empty if the set is new.
     pub(super) fn open(id: CollectionId) -> ScoreIndex {
-        ScoreIndex { id, tree: CountedTree::open(id) }
+        ScoreIndex { id, tree: CountedTree::open(id, TREE_NAME) }
     }
 
     /// Returns the number of members whose sort keys are less than `bound`.
@@ -97,6 +109,25 @@ impl ScoreIndex {
         bound: &[u8],
     ) -> Result<u64, CollectionError> {
         self.tree.partition_point(transaction, &|entry| self.is_below(transaction, entry, bound))
+    }
+
+    /// Returns whether the index has `member` with the encoded `score`.
+    pub(super) fn contains(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        member: &[u8],
+        digest: &dyn Fn() -> Digest,
+        score: &[u8],
+    ) -> Result<bool, CollectionError> {
+        let key = [score, member].concat();
+        let own = to_entry(&key, digest);
+        // A binary search always examines the entry at the rank that it returns.
+        let is_found = Cell::new(false);
+        self.tree.partition_point(transaction, &|entry| {
+            is_found.set(is_found.get() || entry == &own[..]);
+            Ok(!is_found.get() && self.is_below(transaction, entry, &key)?)
+        })?;
+        Ok(is_found.get())
     }
 
     /// Changes the score of a member from `from` to `to`.
@@ -121,7 +152,7 @@ impl ScoreIndex {
             let rank = self.tree.partition_point(transaction, &|entry| {
                 Ok(entry != &own[..] && self.is_below(transaction, entry, &key)?)
             })?;
-            if self.tree.remove(transaction, rank..rank + 1)? != [own] {
+            if self.tree.remove_or_hide(transaction, rank)? != own {
                 return Err(MISSING_ENTRY);
             }
         }
@@ -140,6 +171,22 @@ impl ScoreIndex {
         ranks: Range<u64>,
     ) -> Result<Vec<Bytes>, CollectionError> {
         self.tree.remove(transaction, ranks)
+    }
+
+    /// Removes the entries with the given ranks. Their rows in the map, whose hash key is `seed`,
+    /// are deleted in the background.
+    pub(super) fn detach_ranks(
+        &mut self,
+        transaction: &mut ShardTransaction<'_>,
+        ranks: Range<u64>,
+        seed: u128,
+    ) -> Result<(), CollectionError> {
+        self.tree.detach(transaction, ranks, OwnedRows::Member { seed })
+    }
+
+    /// Returns a cursor for reading entries by rank.
+    pub(super) fn cursor<'t>(&'t self, transaction: &'t ShardTransaction<'_>) -> Cursor<'t> {
+        self.tree.cursor(transaction)
     }
 
     /// Iterates over the entries with the given ranks.

@@ -48,11 +48,6 @@ impl Set {
         self.len() == 0
     }
 
-    /// Returns the expiry time, or `None` if the set has no TTL.
-    pub fn expires_at(&self) -> Option<Expiry> {
-        self.map.as_ref()?.to_header().expires_at
-    }
-
     /// Returns whether the set contains `member`.
     ///
     /// # Errors

@@ -5,23 +5,27 @@
 //! an insertion and a removal each access a logarithmic number of rows. Members and scores are
 //! stored only in row values, which encryption at rest covers. See decision 0115 in
 //! `docs/decisions`.
+//!
+//! A large range removal changes only the index. Until the discarded rows have been reclaimed, a row
+//! of the map is *stale* unless the index has its member (decision 0127).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range, RangeBounds};
 
 use bytes::Bytes;
 
 use crate::listing::Direction;
+use crate::shard::collection::discarded::{has_discarded_rows, is_eager};
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
-use crate::shard::collection::map::{Map, MapEntry};
+use crate::shard::collection::map::{
+    MAX_SCAN_PAGE_BYTES, MAX_SMALL_MAP_LEN, Map, MapEntry, MapPage, distinct_ranks,
+};
 use crate::shard::collection::reader::ReadBudget;
 use crate::shard::collection::score_index::{
-    IndexedMember, ScoreIndex, decode_score, encode_score, sort_key,
+    ScoreIndex, decode_score, encode_score, entry_digest, sort_key,
 };
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::{Key, ROW_OVERHEAD_BYTES};
-
-/// The maximum number of index entries that a range removal processes in one batch.
-const REMOVAL_BATCH_ENTRIES: u64 = 1024;
+use crate::types::Key;
 
 /// A member and its score.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,7 +37,7 @@ pub struct ScoredMember {
 }
 
 impl ScoredMember {
-    /// Converts an entry of a set's [member map](SortedSet::members).
+    /// Converts an entry of a [scan](SortedSet::scan).
     ///
     /// # Errors
     /// Fails if the entry's value is not a score.
@@ -127,10 +131,86 @@ impl SortedSet {
         self.members.is_empty()
     }
 
-    /// Returns the map from members to scores, for cursor scans and random samples. Convert its
-    /// entries with [`ScoredMember::from_map_entry`].
-    pub fn members(&self) -> &Map {
-        &self.members
+    /// Like [`Map::scan`]. Convert the entries with [`ScoredMember::from_map_entry`].
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub fn scan(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        cursor: u64,
+        count: usize,
+    ) -> Result<MapPage, CollectionError> {
+        let count = if self.len() <= MAX_SMALL_MAP_LEN { usize::MAX } else { count };
+        self.page(transaction, cursor, count, MAX_SCAN_PAGE_BYTES)
+    }
+
+    /// Like [`Map::page`], but without stale rows. Only the last page can be empty.
+    pub(super) fn page(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        mut cursor: u64,
+        count: usize,
+        max_bytes: usize,
+    ) -> Result<MapPage, CollectionError> {
+        if self.len() <= MAX_SMALL_MAP_LEN {
+            // The few members may be among any number of stale rows and tombstones.
+            let mut digests = BTreeSet::new();
+            for entry in self.order.entries(transaction, 0..self.len(), Direction::Forward) {
+                digests.insert(entry_digest(self.members.seed(), &entry?));
+            }
+            return self.members.page_of(transaction, &digests, cursor, count, max_bytes);
+        }
+        if !has_discarded_rows(transaction, self.members.id())? {
+            return self.members.page(transaction, cursor, count, max_bytes);
+        }
+        loop {
+            let mut page = self.members.page(transaction, cursor, count, max_bytes)?;
+            for entry in std::mem::take(&mut page.entries) {
+                if self.is_indexed(transaction, &entry.member, &entry.value)? {
+                    page.entries.push(entry);
+                }
+            }
+            if !page.entries.is_empty() || page.next_cursor == 0 {
+                return Ok(page);
+            }
+            cursor = page.next_cursor;
+        }
+    }
+
+    /// Returns `count` random members of a set that is not empty. Without `allows_repeats`, they are
+    /// distinct, and fewer if the set is smaller.
+    ///
+    /// # Errors
+    /// Fails if the members cannot be read, or exceed the [`ReadBudget`].
+    pub fn sample(
+        &self,
+        transaction: &mut ShardTransaction<'_>,
+        count: u64,
+        allows_repeats: bool,
+    ) -> Result<Vec<ScoredMember>, CollectionError> {
+        let count = if allows_repeats { count } else { count.min(self.len()) };
+        let mut budget = ReadBudget::new(transaction);
+        budget.check_count(count)?;
+        let rng = transaction.rng();
+        let ranks: Vec<u64> = match allows_repeats {
+            true => (0..count).map(|_| rng.random_below(self.len())).collect(),
+            false => distinct_ranks(rng, self.len(), count).into_iter().collect(),
+        };
+        // In ascending order, each node is read once.
+        let mut cursor = self.order.cursor(transaction);
+        let mut members = BTreeMap::new();
+        for rank in ranks.iter().collect::<BTreeSet<_>>() {
+            let (_, entry) = cursor.seek(*rank)?;
+            let member = self.order.read_member(transaction, &entry)?;
+            budget.charge(member.len())?;
+            members.insert(rank, ScoredMember { member, score: decode_score(&entry)? });
+        }
+        if !allows_repeats {
+            return Ok(members.into_values().collect());
+        }
+        let picks = ranks.iter().filter_map(|rank| members.get(rank).cloned()).map(Ok);
+        ReadBudget::new(transaction).collect(picks, |pick| pick.member.len())
     }
 
     /// Returns the score of a member.
@@ -142,7 +222,33 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
     ) -> Result<Option<f64>, CollectionError> {
-        self.members.get(transaction, member)?.as_deref().map(decode_score).transpose()
+        let row = self.members.get(transaction, member)?;
+        self.live_score(transaction, member, row.as_deref())
+    }
+
+    /// Decodes the value of a member's row. Returns `None` if the row is absent or stale.
+    fn live_score(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        member: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Option<f64>, CollectionError> {
+        let Some(score) = value else { return Ok(None) };
+        if has_discarded_rows(transaction, self.members.id())?
+            && !self.is_indexed(transaction, member, score)?
+        {
+            return Ok(None);
+        }
+        decode_score(score).map(Some)
+    }
+
+    fn is_indexed(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        member: &[u8],
+        score: &[u8],
+    ) -> Result<bool, CollectionError> {
+        self.order.contains(transaction, member, &|| self.members.digest(member), score)
     }
 
     /// Adds a member or changes its score, and returns the previous score.
@@ -158,9 +264,12 @@ impl SortedSet {
         if score.is_nan() {
             return Err(CollectionError::Corrupt("a score is not a number"));
         }
-        let previous =
-            self.members.insert(transaction, member, &encode_score(score).to_be_bytes())?;
-        let previous = previous.as_deref().map(decode_score).transpose()?;
+        let row = self.members.insert(transaction, member, &encode_score(score).to_be_bytes())?;
+        let previous = self.live_score(transaction, member, row.as_deref())?;
+        if row.is_some() && previous.is_none() {
+            // The map took the stale row for an existing member.
+            self.members.count_insertion();
+        }
         let digest = || self.members.digest(member);
         self.order.update(transaction, member, &digest, previous, Some(score))?;
         Ok(previous)
@@ -175,9 +284,12 @@ impl SortedSet {
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
     ) -> Result<Option<f64>, CollectionError> {
-        let previous = self.members.remove(transaction, member)?;
-        let previous = previous.as_deref().map(decode_score).transpose()?;
-        self.order.update(transaction, member, &|| self.members.digest(member), previous, None)?;
+        let previous = self.score(transaction, member)?;
+        if previous.is_some() {
+            let digest = self.members.digest(member);
+            self.members.remove_by_digest(transaction, &digest)?;
+            self.order.update(transaction, member, &|| digest, previous, None)?;
+        }
         Ok(previous)
     }
 
@@ -192,55 +304,31 @@ impl SortedSet {
     ) -> Result<u64, CollectionError> {
         let ranks = self.clamp(ranks);
         let count = ranks.end - ranks.start;
-        if count > 2 * (self.len() - count) && self.try_rebuild_without(transaction, &ranks)? {
-            return Ok(count);
-        }
-        let mut end = ranks.end;
-        while end > ranks.start {
-            let start = end.saturating_sub(REMOVAL_BATCH_ENTRIES).max(ranks.start);
-            for entry in self.order.remove_ranks(transaction, start..end)? {
-                let digest = match IndexedMember::of_entry(&entry) {
-                    IndexedMember::Inline(member) => self.members.digest(member),
-                    IndexedMember::Digest(digest) => *digest,
-                };
-                self.members.remove_by_digest(transaction, &digest)?;
+        let seed = self.members.seed();
+        if is_eager(transaction, count) {
+            for entry in self.order.remove_ranks(transaction, ranks)? {
+                self.members.remove_by_digest(transaction, &entry_digest(seed, &entry))?;
             }
-            end = start;
+        } else {
+            self.order.detach_ranks(transaction, ranks, seed)?;
+            self.members.count_discarded(count);
         }
         Ok(count)
     }
 
-    /// Rebuilds the set under a new collection ID, without the ranks in `removed`. The old rows are
-    /// left to garbage collection.
-    ///
-    /// Returns `false` and leaves the set unchanged if deleting the members would write fewer
-    /// bytes.
-    fn try_rebuild_without(
-        &mut self,
+    /// Copies the members into a set with a new ID, and returns its header.
+    pub(super) fn copy(
+        &self,
         transaction: &mut ShardTransaction<'_>,
-        removed: &Range<u64>,
-    ) -> Result<bool, CollectionError> {
-        let deletion_bytes =
-            (removed.end - removed.start).saturating_mul(ROW_OVERHEAD_BYTES as u64);
-        let mut copy_bytes = 0;
-        let mut remaining = Vec::new();
-        let mut budget = ReadBudget::new(transaction);
-        for ranks in [0..removed.start, removed.end..self.len()] {
-            for entry in self.iter(transaction, ranks, Direction::Forward) {
-                let entry = entry?;
-                copy_bytes += entry.member.len() as u64;
-                if copy_bytes > deletion_bytes {
-                    return Ok(false);
-                }
-                budget.charge(entry.member.len())?;
-                remaining.push(entry);
-            }
+    ) -> Result<CollectionHeader, CollectionError> {
+        let mut copy = SortedSet::new(transaction);
+        for rank in 0..self.len() {
+            let (_, entry) = self.order.cursor(transaction).seek(rank)?;
+            let member = self.order.read_member(transaction, &entry)?;
+            copy.insert(transaction, &member, decode_score(&entry)?)?;
         }
-        *self = SortedSet::from_map(self.members.empty_replacement(transaction));
-        for entry in remaining {
-            self.insert(transaction, &entry.member, entry.score)?;
-        }
-        Ok(true)
+        let expires_at = self.members.to_header().expires_at;
+        Ok(CollectionHeader { expires_at, ..copy.flush(transaction)? })
     }
 
     /// Iterates over the members with the given ranks. `direction` determines the iteration order,
@@ -406,13 +494,13 @@ impl SortedSet {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
     use proptest::sample::select;
 
     use super::*;
     use crate::load::disk_space::DiskSpace;
+    use crate::shard::collection::elements;
+    use crate::shard::collection::garbage::tests::{reclaim_all, reclaim_once};
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::Table;
 
@@ -703,30 +791,114 @@ mod tests {
     }
 
     #[test]
-    fn removing_most_members_writes_only_the_remaining_ones() {
-        let mut shard = shard_with_set(2000, short_member);
-        shard.limits.max_write_bytes = 10_000;
-        let removed =
-            with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, 0..1995));
-        assert_eq!(removed, 1995);
-        assert_eq!(pop(&mut shard, Direction::Forward), short_member(1995));
+    fn range_removal_of_any_size_is_small_and_possible_on_a_full_disk() {
+        for (len, member) in [(3000, short_member as fn(u32) -> Vec<u8>), (300, large_member)] {
+            let mut shard = shard_with_set(len, member);
+            shard.limits.max_write_bytes = 15_000;
+            shard.disk_space = DiskSpace::DeletesOnly;
+            // The first range is exactly three leaves, so that no leaf shrinks.
+            for ranks in [32..128, 1..u64::from(len) - 97] {
+                with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, ranks));
+            }
+            reclaim_all(&mut shard);
+            assert_eq!(pop(&mut shard, Direction::Forward), member(0));
+            assert_eq!(pop(&mut shard, Direction::Forward), member(len - 1));
+            assert_eq!(shard.row_count(Table::Elements), 0);
+        }
     }
 
     #[test]
-    fn removing_most_members_does_not_copy_large_ones() {
-        let mut shard = shard_with_set(100, large_member);
-        shard.limits.max_write_bytes = 20_000;
-        with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, 0..90));
-        assert_eq!(pop(&mut shard, Direction::Forward), large_member(90));
+    fn scattered_removals_do_not_rewrite_a_leaf_for_each_member() {
+        let member = |number| short_member(number).repeat(12);
+        let mut shard = shard_with_set(3200, member);
+        shard.limits.max_write_bytes = 100 * 300;
+        shard.disk_space = DiskSpace::DeletesOnly;
+        with_set(&mut shard, |set, transaction| {
+            (0..100).try_for_each(|leaf| set.remove(transaction, &member(leaf * 32)).map(drop))
+        });
+        let rank = with_set(&mut shard, |set, it| set.rank(it, &member(3199), 3199.0));
+        assert_eq!(rank, 3099);
+    }
+
+    #[test]
+    fn copy_omits_discarded_rows() {
+        let mut shard = shard_with_set(1000, short_member);
+        shard.limits.max_write_bytes = 10_000;
+        with_set(&mut shard, |set, transaction| {
+            set.remove_ranks(transaction, 0..998)?;
+            let header = set.flush(transaction)?;
+            let copy = SortedSet::from_header(elements::copy(transaction, &header)?)?;
+            let expected = set.select_ranks(transaction, Direction::Forward, 0..2)?;
+            assert_range_holds(&copy, transaction, 0..copy.len(), expected)
+        });
+    }
+
+    /// Checks the reads that use the map or choose members at random.
+    fn assert_members_match(shard: &mut MemoryShard, model: &BTreeMap<Bytes, f64>) {
+        with_set(shard, |set, transaction| {
+            let mut page = set.scan(transaction, 0, 20)?;
+            let mut scanned = page.entries;
+            while page.next_cursor != 0 {
+                page = set.scan(transaction, page.next_cursor, 20)?;
+                scanned.extend(page.entries);
+            }
+            scanned.sort_by(|left, right| left.member.cmp(&right.member));
+            assert!(scanned.iter().map(|entry| &entry.member).eq(model.keys()));
+            for pick in set.sample(transaction, 10, true)? {
+                assert_eq!(model.get(&pick.member), Some(&pick.score));
+            }
+            Ok(())
+        });
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(6))]
+
+        #[test]
+        fn stale_rows_are_invisible_and_members_that_return_survive_reclamation(
+            rounds in proptest::collection::vec((1..500_u64, 65..400_u64, 0..7_u32), 4),
+        ) {
+            let member = |n: u32| [vec![0; n as usize % 2 * 60], short_member(n)].concat();
+            let mut shard = shard_with_set(1000, member);
+            let mut model: BTreeMap<Bytes, f64> =
+                (0..1000).map(|n| (member(n).into(), n.into())).collect();
+            for (start, count, offset) in rounds {
+                with_set(&mut shard, |set, transaction| {
+                    let removal = Operation::RemoveRanks(start, start + count);
+                    apply(set, transaction, &mut model, removal)?;
+                    for number in (offset..1000).step_by(7) {
+                        let member = Bytes::from(member(number));
+                        assert_eq!(set.score(transaction, &member)?, model.get(&member).copied());
+                        if number % 3 == 0 {
+                            assert_eq!(set.remove(transaction, &member)?, model.remove(&member));
+                            continue;
+                        }
+                        let score = if number % 3 == 1 { number.into() } else { 300.0 };
+                        let previous = set.insert(transaction, &member, score)?;
+                        assert_eq!(previous, model.insert(member, score));
+                    }
+                    Ok(())
+                });
+                assert_members_match(&mut shard, &model);
+                if offset % 2 == 0 {
+                    reclaim_once(&mut shard);
+                }
+            }
+            reclaim_all(&mut shard);
+            assert_members_match(&mut shard, &model);
+            with_set(&mut shard, |set, transaction| set.remove_ranks(transaction, 0..u64::MAX));
+            reclaim_all(&mut shard);
+            prop_assert_eq!(shard.row_count(Table::Elements), 0);
+        }
     }
 
     #[test]
     fn scan_continues_after_most_members_are_removed() {
         let mut shard = shard_with_set(1000, short_member);
         let found = with_set(&mut shard, |set, transaction| {
-            let first = set.members().page(transaction, 0, 500, usize::MAX)?;
+            let first = set.page(transaction, 0, 500, usize::MAX)?;
             set.remove_ranks(transaction, 100..1000)?;
-            let rest = set.members().page(transaction, first.next_cursor, 500, usize::MAX)?;
+            let rest = set.page(transaction, first.next_cursor, 500, usize::MAX)?;
             Ok([first.entries, rest.entries].concat())
         });
         for member in (0..100).map(short_member) {

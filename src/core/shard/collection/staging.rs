@@ -18,6 +18,7 @@ use bytes::Bytes;
 use crate::codec::{DecodeError, Format, Reader, codec_enum};
 use crate::listing::Direction;
 use crate::shard::collection::backup_format_3::convert_rows;
+use crate::shard::collection::discarded::mark_copied_records;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::procedure::rows::{Modified, Value};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
@@ -182,6 +183,7 @@ fn publish(
         Modified::At(_) | Modified::Pending => return Err(StagingOutcome::Fenced),
     }
     transaction.delete_element(id.staging_key())?;
+    mark_copied_records(transaction, id)?;
     // An expired header is not stored, so the state machine would never mark its elements.
     if !header.is_live_at(transaction.environment().time_ms()) {
         transaction.put_element(id.garbage_key(), Bytes::new())?;
@@ -206,6 +208,7 @@ fn discard_batch(transaction: &mut ShardTransaction<'_>) -> Result<StagingOutcom
 mod tests {
     use super::StagingOutcome::{Discarded, Done, Fenced, Rejected, Unfinished};
     use super::*;
+    use crate::shard::collection::discarded::discard_prefix;
     use crate::shard::collection::garbage::ReclaimGarbage;
     use crate::shard::collection::header::{CollectionHeader, CollectionType};
     use crate::shard::procedure::memory::MemoryShard;
@@ -262,6 +265,19 @@ mod tests {
         assert_eq!(run(&mut shard, &write_step()), Discarded);
         assert_eq!(run(&mut shard, &publish_step(0, None)), Discarded);
         assert_eq!(remaining_rows(&mut shard), [0, 0]);
+    }
+
+    #[test]
+    fn rows_that_were_discarded_before_the_backup_are_reclaimed() {
+        let mut shard = shard_with_staged_collection();
+        let restore_record = shard.transact(|transaction| {
+            discard_prefix(transaction, ID, b"b").unwrap();
+            // A backup contains no markers.
+            transaction.delete_element(ID.discard_marker_key()).unwrap();
+        });
+        restore_record.unwrap();
+        assert_eq!(run(&mut shard, &publish_step(0, None)), Done);
+        assert_eq!(remaining_rows(&mut shard), [1, 0]);
     }
 
     #[test]

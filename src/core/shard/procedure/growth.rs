@@ -9,7 +9,10 @@ use std::collections::BTreeSet;
 
 use crate::listing::{Direction, KeyRange};
 use crate::load::disk_space::DiskSpace;
-use crate::shard::procedure::rows::{ReadFailed, ShardRows, Table, Value};
+use crate::shard::procedure::rows::{
+    COLLECTION_ID_BYTES, DISCARD_RECORD_TAG, GARBAGE_PREFIX, LIST_INDEX_TAG, ReadFailed, ShardRows,
+    Table, Value,
+};
 use crate::types::{Key, ROW_OVERHEAD_BYTES};
 
 /// The number of elements of a removed collection that are read at a time.
@@ -17,6 +20,13 @@ const PAGE_ROWS: usize = 16;
 
 /// The number of bytes of each key name that do not count as data.
 const UNCOUNTED_KEY_BYTES: usize = 128;
+
+/// Only this much of an element's key counts, so that a map entry has one size in all generations.
+const MAX_COUNTED_ELEMENT_KEY_BYTES: usize = 30;
+
+/// The size of the rows that a new discard record is assumed to free. It exceeds the amount by which
+/// a removal can lengthen the branches of a tree.
+const DISCARDED_BYTES: usize = 512;
 
 /// The values of one row before and after a group of writes.
 pub(super) struct RowChange<'a> {
@@ -40,6 +50,12 @@ pub(super) fn required_disk_space(
     let mut removed = 0;
     let mut removes_rows = false;
     for RowChange { table, key, before, after } in changes {
+        if *table == Table::Elements && supports_removal(key) {
+            if row_tag(key) == Some(DISCARD_RECORD_TAG) && before.is_none() && after.is_some() {
+                removed += DISCARDED_BYTES;
+            }
+            continue;
+        }
         if before.as_ref().map(|value| &value.bytes) != after.as_ref().map(|value| &value.bytes) {
             added += after.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removed += before.as_ref().map_or(0, |value| data_bytes(*table, key, value));
@@ -77,6 +93,20 @@ pub(super) fn required_disk_space(
     })
 }
 
+/// Returns whether an element row is one that a removal may have to write. Such rows do not count
+/// as data. Their size is bounded by the number of rows that do.
+fn supports_removal(key: &Key) -> bool {
+    key.as_bytes().starts_with(&[GARBAGE_PREFIX])
+        || matches!(row_tag(key), Some(DISCARD_RECORD_TAG | LIST_INDEX_TAG))
+}
+
+/// Returns the byte after the collection ID in the key of an element row, or `None` for a marker.
+fn row_tag(key: &Key) -> Option<u8> {
+    // An ID starts with a 63-bit time, and a marker with a byte whose highest bit is set.
+    let key = key.as_bytes();
+    key.get(COLLECTION_ID_BYTES).copied().filter(|_| key[0] < 0x80)
+}
+
 /// Returns the size of the data in a row.
 ///
 /// Short key names and collection headers are not counted, so that a value can be moved to a longer
@@ -87,6 +117,10 @@ fn data_bytes(table: Table, key: &Key, value: &Value) -> usize {
     match table {
         Table::Keys if value.element_prefix().is_some() => name_bytes,
         Table::Keys => name_bytes + value.bytes.len() + ROW_OVERHEAD_BYTES,
-        Table::Elements => key.as_bytes().len() + value.bytes.len() + ROW_OVERHEAD_BYTES,
+        Table::Elements => {
+            key.as_bytes().len().min(MAX_COUNTED_ELEMENT_KEY_BYTES)
+                + value.bytes.len()
+                + ROW_OVERHEAD_BYTES
+        }
     }
 }

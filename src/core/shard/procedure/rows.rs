@@ -73,6 +73,16 @@ impl Value {
 /// The length of a collection's ID.
 pub(crate) const COLLECTION_ID_BYTES: usize = 16;
 
+/// The first byte of a garbage or discard marker's key. No collection ID starts with it, because
+/// IDs start with a time.
+pub(crate) const GARBAGE_PREFIX: u8 = 0xff;
+
+/// The byte that follows the collection ID in the key of a record of discarded rows.
+pub(crate) const DISCARD_RECORD_TAG: u8 = 0xff;
+
+/// The byte that follows the collection ID in the keys of a list's index.
+pub(crate) const LIST_INDEX_TAG: u8 = 0xfe;
+
 /// Returns the ID in the header of a collection, or `None` if the value is not a header.
 pub(crate) fn collection_id_bytes(
     kind: ValueKind,
