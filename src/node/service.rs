@@ -14,6 +14,7 @@ pub mod broadcast;
 pub mod cluster;
 pub mod drain;
 pub mod elements;
+pub mod endpoints;
 pub mod enrollment;
 pub mod inspection;
 mod intact_replicas;

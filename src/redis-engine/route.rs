@@ -34,8 +34,8 @@ pub enum DatabaseCommand {
 #[allow(missing_docs, reason = "the variants are the names of Redis commands")]
 #[rustfmt::skip]
 pub enum ServerCommand {
-    Client, Cluster, Command, Config, Echo, Info, Ping, Publish, Pubsub, RoutingMode, Script,
-    Spublish, Time, Unwatch, Wait,
+    Client, Cluster, Command, Config, Echo, Info, Ping, Publish, Pubsub, Role, RoutingMode,
+    Script, Sentinel, Spublish, Time, Unwatch, Wait,
 }
 
 /// A command that changes the state of the connection.

@@ -152,7 +152,7 @@ mod tests {
         COMMAND, CLIENT GETNAME, CLIENT ID, CLIENT INFO, CLIENT LIST, CLIENT NO-EVICT, \
         CLIENT NO-TOUCH, CLIENT SETINFO, CLIENT SETNAME, CLUSTER INFO, CLUSTER KEYSLOT, \
         CLUSTER MYID, CLUSTER NODES, CLUSTER SHARDS, CLUSTER SLOTS, CONFIG GET, SCRIPT EXISTS, \
-        SCRIPT HELP";
+        SCRIPT HELP, ROLE, SENTINEL";
 
     /// For each command with subcommands, its source file and the function that dispatches them.
     const DISPATCHERS: [[&str; 3]; 4] = [

@@ -311,8 +311,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         Ok(error_reply(RequestError::not_serving("the node is shutting down")))
     }
 
-    /// Sends `replies`. If the node is drained or shutting down and the pipeline has ended, also
-    /// closes the connection.
+    /// Sends `replies`. Also closes the connection if the node is drained or shutting down and the
+    /// pipeline has ended, or if a command has failed because the node is cut off.
     async fn send_replies(
         &mut self,
         replies: ReplyBuffer,
@@ -321,6 +321,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let node = self.node;
         let env = &node.local.env;
         let is_stopping = self.is_shutting_down || node.draining().check_not_drained().is_err();
+        // Most clients look for another node only when they lose their connection. After a write,
+        // closing it could make the client repeat that write.
+        let must_move = replies.has_loading_error()
+            && !self.session.tracker.has_effect()
+            && self.session.is_cut_off();
         let tracker = &mut self.session.tracker;
         let mut has_more = has_more_commands || self.socket.has_input();
         let mut is_finished = false;
@@ -342,7 +347,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let EncodedReplies { bytes, must_close } = tracker.encode(replies, has_more);
         self.send(bytes).await?;
         self.session.tracker.on_replies_sent(env.now());
-        if is_finished || must_close {
+        if is_finished || must_close || must_move {
             self.socket.close_gracefully().await;
             return Err(None);
         }

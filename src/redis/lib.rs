@@ -23,7 +23,7 @@
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
 //! `clients`, `info`, `command_info` and `server_info`. `state` holds the state that is shared
 //! between connections. `records` describes commands for the metrics and the audit log, and
-//! `admin_events` logs administrative commands.
+//! `admin_events` logs administrative commands. `sentinel` directs clients to a healthy node.
 
 mod abandonment;
 mod admin_events;
@@ -47,6 +47,7 @@ mod reply_budget;
 mod routing;
 mod scan;
 mod scripts;
+mod sentinel;
 mod server_info;
 mod session;
 mod shard;

@@ -72,6 +72,10 @@ impl ReplyBuffer {
         }
     }
 
+    pub(crate) fn has_loading_error(&self) -> bool {
+        self.deferred.iter().any(|one| contains_error(&one.reply, LOADING))
+    }
+
     /// Returns the bytes to send. If `may_retry` is `false`, the prefix of each retryable error is
     /// replaced with `ERR`.
     fn encode(self, may_retry: bool) -> Vec<u8> {
@@ -238,7 +242,7 @@ impl PipelineTracker {
         // `LOADING`, the client moves to another node, so closing the connection guarantees this.
         // In a transaction, the error aborts the remaining commands, and the client resends only
         // that transaction.
-        let is_loading = replies.deferred.iter().any(|one| contains_error(&one.reply, LOADING));
+        let is_loading = replies.has_loading_error();
         let may_retry = !self.has_effect && (is_loading || self.has_transaction || !may_continue);
         let must_close = may_retry && is_loading && may_continue;
         EncodedReplies { bytes: replies.encode(may_retry), must_close }

@@ -3,7 +3,7 @@
 //! Channels are shared by all databases, as in Redis. Grants always name a keyspace, so a channel
 //! requires the same grant as the key of that name in database 0: `write` to publish and `read` to
 //! subscribe. A pattern requires the grant for its literal prefix, which covers every channel that
-//! it can match.
+//! it can match. The [channels of Sentinel](is_event_channel) are an exception.
 //!
 //! Shard channels (`SSUBSCRIBE`, `SPUBLISH`) are a separate namespace, and otherwise work like
 //! ordinary channels.
@@ -25,6 +25,7 @@ use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
 use coterie_redis_engine::reply::RespValue;
 
 use crate::errors::{error_reply, unknown_subcommand};
+use crate::sentinel::{SWITCH_CHANNEL, SwitchAnnouncer, is_event_channel};
 
 const CHANNEL_NAMESPACE: Namespace = Namespace(1);
 const SHARD_CHANNEL_NAMESPACE: Namespace = Namespace(2);
@@ -103,7 +104,13 @@ impl PubSub {
         message: &TopicMessage,
     ) -> Result<(), RespValue> {
         self.node.broadcasts().check_message_size(message).map_err(error_reply)?;
-        self.authorize(caller, TopicAction::Publish, message.topic.as_bytes())
+        self.authorize(caller, TopicAction::Publish, message.topic.as_bytes())?;
+        if is_event_channel(message.topic.as_bytes()) {
+            return Err(RespValue::error(
+                "ERR this channel is reserved for Sentinel events; use another name",
+            ));
+        }
+        Ok(())
     }
 
     /// Publishes messages in order, and returns for each its number of receivers or an error.
@@ -238,6 +245,10 @@ impl PubSub {
         scope: Scope,
         name: &[u8],
     ) -> Result<(), RespValue> {
+        if scope == CHANNELS && is_event_channel(name) {
+            let user = self.node.access().authorize(Some(caller), RequiredAccess::Authenticated);
+            return user.map(drop).map_err(error_reply);
+        }
         let prefix = if scope == PATTERNS { literal_prefix(name) } else { name };
         self.authorize(caller, TopicAction::Subscribe, prefix)
     }
@@ -256,6 +267,8 @@ struct Subscriptions {
     caller: Arc<Caller>,
     /// The system state in which `caller` was last found to have those permissions.
     checked_state: Option<Arc<SystemState>>,
+    /// Set while the connection is subscribed to [`SWITCH_CHANNEL`].
+    announcer: Option<Box<SwitchAnnouncer>>,
 }
 
 impl Subscriber {
@@ -299,6 +312,11 @@ impl Subscriber {
     pub(crate) async fn next_messages(&mut self) -> Result<Vec<RespValue>, RespValue> {
         let Some(active) = &mut self.active else { return std::future::pending().await };
         loop {
+            // This precedes the wait, which starts again whenever the client sends a command.
+            let switches = active.take_switch_frames(&self.pubsub.node);
+            if !switches.is_empty() {
+                return active.check_permissions(&self.pubsub).map(|()| switches);
+            }
             let _is_idle =
                 tokio::time::timeout(IDLE_CHECK_INTERVAL, active.subscriber.ready()).await;
             self.pubsub.node.draining().check_not_drained().map_err(error_reply)?;
@@ -330,6 +348,7 @@ impl Subscriber {
                 .subscriber(pubsub.node.access().user_id(Some(caller)), glob_match),
             caller: Arc::clone(caller),
             checked_state: None,
+            announcer: None,
         });
         if !Arc::ptr_eq(&active.caller, caller) {
             active.caller = Arc::clone(caller);
@@ -337,6 +356,9 @@ impl Subscriber {
         }
         for name in names.iter().map(to_key) {
             active.subscriber.subscribe(scope, &name).map_err(error_reply)?;
+            if is_switch_channel(scope, &name) {
+                active.announcer.get_or_insert_default();
+            }
             out.push(confirmation(label, bulk_name(&name), active.reported_count(scope)));
         }
         Ok(())
@@ -362,6 +384,9 @@ impl Subscriber {
             }
             for name in names.drain(..) {
                 active.subscriber.unsubscribe(scope, &name);
+                if is_switch_channel(scope, &name) {
+                    active.announcer = None;
+                }
                 let count = active.reported_count(scope);
                 confirmations.push(confirmation(label, bulk_name(&name), count));
             }
@@ -412,10 +437,23 @@ impl Subscriptions {
         Ok(())
     }
 
+    fn take_switch_frames(&mut self, node: &Node) -> Vec<RespValue> {
+        let Some(announcer) = &mut self.announcer else { return Vec::new() };
+        let frame = |text: String| {
+            let message = TopicMessage { topic: Key::from(SWITCH_CHANNEL), payload: text.into() };
+            message_frame(Delivery { namespace: CHANNEL_NAMESPACE, pattern: None, message })
+        };
+        announcer.poll(node).into_iter().map(frame).collect()
+    }
+
     fn take_frames(&self, max_bytes: usize) -> Result<Vec<RespValue>, RespValue> {
         let deliveries = self.subscriber.take(max_bytes).map_err(CommandError::invalid)?;
         Ok(deliveries.into_iter().map(message_frame).collect())
     }
+}
+
+fn is_switch_channel(scope: Scope, name: &Key) -> bool {
+    scope == CHANNELS && name.as_bytes() == SWITCH_CHANNEL.as_bytes()
 }
 
 fn bulk_name(name: &Key) -> RespValue {

@@ -17,6 +17,7 @@ use coterie_node::frontend::admission::{check_connection_limit, memory_budget_ex
 use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
 };
+use coterie_node::service::endpoints::Endpoints;
 use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, CommandError, Effect, Publication};
@@ -38,7 +39,7 @@ use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
 use crate::transaction::Transaction;
-use crate::{command_info, routing, scan, server_info};
+use crate::{command_info, routing, scan, sentinel, server_info};
 
 /// Maximum memory of the arguments of a command such as `AUTH` or `CLIENT`. The limit is small
 /// because such arguments are short names, which the session may store or repeat in a reply.
@@ -209,6 +210,12 @@ impl<'a> Session<'a> {
 
     pub(crate) fn is_subscribed(&self) -> bool {
         has_subscriptions(self.subscriber.counts())
+    }
+
+    /// Returns whether this node reaches too few nodes to serve the selected database.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        Endpoints::new(self.server.node.cluster())
+            .is_ok_and(|endpoints| endpoints.is_cut_off(&self.database.keyspace))
     }
 
     /// Returns whether a command requires the connection to be closed after the pending replies.
@@ -591,11 +598,13 @@ impl<'a> Session<'a> {
             (ServerCommand::Pubsub, _) => {
                 server.pubsub.run_pubsub_command(&self.caller, arguments).await
             }
+            (ServerCommand::Role, _) => sentinel::role_reply(),
             // Cluster clients send these to avoid redirects. Every node serves every key anyway.
             (ServerCommand::RoutingMode, _) => OK,
             (ServerCommand::Script, _) => {
                 server.scripts.run_script_command(&self.caller, arguments).await
             }
+            (ServerCommand::Sentinel, _) => sentinel::run_sentinel_command(node, arguments)?,
             (ServerCommand::Time, _) => {
                 let time_ms = node.local.clock.corrected_wall_ms();
                 let parts = [time_ms / 1000, time_ms % 1000 * 1000];
@@ -871,11 +880,12 @@ fn to_publication(channel: &Argument, message: &Argument) -> Publication {
 }
 
 fn is_limited_to_small_arguments(route: Route) -> bool {
-    use ServerCommand::{Client, Cluster, Config, Info};
+    use ServerCommand::{Client, Cluster, Config, Info, Sentinel};
     use SessionCommand::{Auth, Hello, Select};
     matches!(
         route,
-        Route::Server(Client | Cluster | Config | Info) | Route::Session(Auth | Hello | Select)
+        Route::Server(Client | Cluster | Config | Info | Sentinel)
+            | Route::Session(Auth | Hello | Select)
     )
 }
 

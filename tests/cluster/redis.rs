@@ -16,6 +16,7 @@ mod rejections;
 mod retries;
 mod scripts;
 pub(crate) mod secure_node;
+mod sentinel;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

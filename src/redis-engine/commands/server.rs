@@ -17,6 +17,8 @@ pub(crate) const SERVER_COMMANDS: &[Command] = &[
     Command::local("command", -1, Server(ServerCommand::Command)),
     Command::local("config", -2, Server(ServerCommand::Config)),
     Command::local("info", -1, Server(ServerCommand::Info)),
+    Command::local("role", 1, Server(ServerCommand::Role)),
+    Command::local("sentinel", -2, Server(ServerCommand::Sentinel)),
     Command::new("time", 1, Read, KeySpec::None, time).with_route(Server(ServerCommand::Time)),
     Command::local("wait", 3, Server(ServerCommand::Wait)),
 ];

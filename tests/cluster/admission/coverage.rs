@@ -45,7 +45,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     (
         "They report on the node or manage its script cache.",
-        "CLUSTER, COMMAND, CONFIG, INFO, SCRIPT, TIME, WAIT",
+        "CLUSTER, COMMAND, CONFIG, INFO, ROLE, SCRIPT, SENTINEL, TIME, WAIT",
     ),
     (
         "Messages are not stored and belong to no keyspace. `redis/pubsub.rs` tests their limits.",

@@ -102,7 +102,9 @@ fn flushdb_without_a_majority_does_not_deny_a_later_effect() {
     followers.iter().for_each(|index| cluster.nodes[*index].kill());
     cluster.nodes[followers[0]].start();
     let count = wait_for("the database has a leader", WAIT_TIMEOUT, || {
-        client.pipeline("EXISTS k").parse::<u32>()
+        RespConnection::open(cluster.nodes[leader].spec.client_address)
+            .pipeline("EXISTS k")
+            .parse::<u32>()
     });
     assert_eq!(count, 1, "the key was deleted after the reply {reply}");
 }

@@ -23,6 +23,8 @@ pub(super) const EXCLUDED: &[(&str, &str)] = &[
     ("config", "the servers have different settings"),
     ("info", "the reply describes the server"),
     ("quit", "it closes the connection"),
+    ("role", "the reply describes the server"),
+    ("sentinel", "the Redis server is not a Sentinel"),
     ("wait", "the reply is the number of replicas, and the Redis server has none"),
     ("auth", "both servers run without users; other tests cover authentication"),
 ];

@@ -1,0 +1,109 @@
+//! Tests Sentinel's discovery commands and events. `applications/failover.py` runs real clients.
+
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
+
+use super::RespConnection;
+use super::blocking::leader_of_database;
+use super::secure_node::SecureNode;
+
+const LOOKUP: &str = "SENTINEL get-master-addr-by-name mymaster";
+
+fn connect(node: &NodeProcess) -> RespConnection {
+    RespConnection::open(node.spec.client_address)
+}
+
+fn address(node: &NodeProcess) -> String {
+    format!("{} {}", node.spec.client_address.ip(), node.spec.client_address.port())
+}
+
+/// Waits until the nodes with these indexes all recommend the same one of them, and returns it.
+fn agreed_master(cluster: &Cluster, indexes: &[usize]) -> usize {
+    wait_for("the nodes agree", WAIT_TIMEOUT, || {
+        let replies: Vec<String> =
+            indexes.iter().map(|index| connect(&cluster.nodes[*index]).pipeline(LOOKUP)).collect();
+        let master = indexes.iter().copied().find(|index| {
+            replies.iter().all(|reply| *reply == format!("[{}]", address(&cluster.nodes[*index])))
+        });
+        master.ok_or(replies)
+    })
+}
+
+#[test]
+fn sentinel_names_the_leader_and_moves_clients_from_drained_and_isolated_nodes() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", "--redis-databases=1=default"]);
+    let first = agreed_master(&cluster, &[0, 1, 2]);
+    let mut client = connect(&cluster.nodes[first]);
+    assert_eq!(client.pipeline("ROLE; SET jobs 1"), "[master 0 []]; OK");
+    let leader = wait_for("the master is the leader", WAIT_TIMEOUT, || {
+        let master = agreed_master(&cluster, &[0, 1, 2]);
+        (master == leader_of_database(&cluster)).then_some(master).ok_or(master)
+    });
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let survivor = others[0];
+    let mut subscriber = connect(&cluster.nodes[survivor]);
+    wait_until("both peers are listed", WAIT_TIMEOUT, || {
+        let peers = subscriber.pipeline("SENTINEL sentinels redis-0");
+        (peers.matches("flags sentinel").count() == 2).then_some(()).ok_or(peers)
+    });
+    assert_eq!(subscriber.pipeline("SUBSCRIBE +switch-master"), "[subscribe +switch-master 1]");
+    assert_eq!(subscriber.pipeline("PING"), "[pong ]");
+
+    let (code, _, error) = run_coterie_cli(&cluster.nodes[leader], &["node", "drain"]);
+    assert_eq!(code, 0, "{error}");
+    let old = address(&cluster.nodes[leader]);
+    let expected = others.map(|new| {
+        format!("[message +switch-master mymaster {old} {}]", address(&cluster.nodes[new]))
+    });
+    wait_until("the switch is announced", WAIT_TIMEOUT, || {
+        let message = subscriber.read_reply().summary();
+        expected.contains(&message).then_some(()).ok_or(message)
+    });
+    agreed_master(&cluster, &others);
+    assert_eq!(connect(&cluster.nodes[leader]).pipeline(LOOKUP), "LOADING");
+
+    // The last node cannot distinguish this from a network partition.
+    cluster.nodes[leader].kill();
+    cluster.nodes[others[1]].kill();
+    let mut client = connect(&cluster.nodes[survivor]);
+    wait_until("the node recommends no node", WAIT_TIMEOUT, || {
+        let replies = client.pipeline("SENTINEL masters; SENTINEL ckquorum mymaster");
+        (replies == "[]; NOQUORUM").then_some(()).ok_or(replies)
+    });
+    assert_eq!(connect(&cluster.nodes[survivor]).pipeline(LOOKUP), "LOADING");
+    assert_eq!(client.pipeline("SELECT 1; GET jobs"), "OK; LOADING");
+    assert_eq!(client.pipeline("PING"), "closed", "the client must look for another node");
+}
+
+#[test]
+fn sentinel_needs_only_authentication_and_its_events_cannot_be_forged() {
+    let node = SecureNode::start();
+    node.run("user create guest");
+    let mut guest = node.log_in("guest");
+    // No database exists yet.
+    assert_eq!(guest.pipeline("SENTINEL masters").matches("flags master").count(), 17);
+    let cases = [
+        ("SENTINEL ckquorum redis-15; SENTINEL replicas mymaster", "OK; []"),
+        ("SENTINEL get-master-addr-by-name redis-16; SENTINEL master other", "nil; ERR"),
+        ("SENTINEL master; SENTINEL myid x; SENTINEL failover mymaster", "ERR; ERR; ERR"),
+        ("SUBSCRIBE +switch-masters; PSUBSCRIBE +switch-master*", "NOPERM; NOPERM"),
+        ("SUBSCRIBE +switch-master", "[subscribe +switch-master 1]"),
+        ("RESET; SENTINEL masters; ROLE", "RESET; NOAUTH; NOAUTH"),
+        ("SUBSCRIBE +switch-master", "NOAUTH"),
+    ];
+    for (commands, replies) in cases {
+        assert_eq!(guest.pipeline(commands), replies, "{commands}");
+    }
+
+    node.run("keyspace create redis-0 --mode strong --shards 1");
+    node.run("role create app");
+    node.run("role grant app read,write --keyspace redis-0");
+    node.run("user create app --role app");
+    let mut subscriber = node.log_in("app");
+    subscriber.pipeline("SUBSCRIBE +switch-master; SUBSCRIBE news");
+    let forgeries = "PUBLISH +switch-master forged; \
+                     EVAL redis.call('publish','+switch-master','forged') 0; PUBLISH news real";
+    assert_eq!(node.log_in("app").pipeline(forgeries), "ERR; nil; 1");
+    assert_eq!(subscriber.read_reply().summary(), "[message news real]");
+}
