@@ -239,8 +239,8 @@ with_defaults! {
     pub struct Limits {
         /// The maximum key size.
         pub max_key_bytes: usize = 2 * 1024,
-        /// The maximum value size.
-        pub max_value_bytes: usize = 1024 * 1024,
+        /// The maximum value size. Procedures have [their own](Limits::max_call_value_bytes).
+        pub max_value_bytes: usize = Limits::DEFAULT_MAX_VALUE_BYTES,
         /// The value size at which the node logs a warning.
         pub warn_value_bytes: usize = 128 * 1024,
         /// The maximum number of keys in a batch request.
@@ -326,6 +326,25 @@ impl Config {
 }
 
 impl Limits {
+    /// The default of `max_value_bytes`.
+    pub const DEFAULT_MAX_VALUE_BYTES: usize = 1 << 20;
+
+    /// The default of [`Self::max_call_value_bytes`]: 8 MiB, plus headroom for the metadata that a
+    /// job queue's worker adds to a message of that size.
+    const DEFAULT_MAX_CALL_VALUE_BYTES: usize = (8 << 20) + (64 << 10);
+
+    /// Returns the maximum size of a value that a procedure, such as a Redis command, writes. This
+    /// is also the largest value that a read from a strong keyspace must expect.
+    ///
+    /// An operator who lowers `max_value_bytes` wants small values, so such a limit applies to
+    /// procedures too. See decision 0132.
+    pub fn max_call_value_bytes(&self) -> usize {
+        if self.max_value_bytes < Limits::DEFAULT_MAX_VALUE_BYTES {
+            return self.max_value_bytes;
+        }
+        self.max_value_bytes.max(Limits::DEFAULT_MAX_CALL_VALUE_BYTES)
+    }
+
     /// Returns the effective limit on the bytes buffered for partially received requests and unread
     /// responses. The limit is `max_pending_bytes`, raised if necessary to fit two values of the
     /// maximum size.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coterie_core::shard::procedure::rows::Modified;
-use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::transaction::{CallLimits, ShardTransaction, TransactionError};
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput};
 use coterie_core::types::Key;
 
@@ -36,6 +36,13 @@ const CHEAP_COMMANDS: &[&str] = &[
     "decr", "decrby", "del", "exists", "expire", "get", "incr", "incrby", "pexpire", "psetex",
     "pttl", "set", "setex", "setnx", "ttl",
 ];
+
+/// The commands with which a producer adds a message to a queue. See [`check_message_size`].
+const ENQUEUE_COMMANDS: &[&str] = &["lpush", "lpushx", "rpush", "rpushx", "xadd"];
+
+/// A new message must leave one part in this many of the value size limit unused. With the default
+/// limit, that is 64 KiB beside a message of 8 MiB.
+const HEADROOM_DIVISOR: usize = 129;
 
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
@@ -187,7 +194,10 @@ fn execute_unit(
     let savepoint = context.transaction.savepoint();
     let publication_count = context.publications.len();
     let result = match unit {
-        Unit::Command(arguments) => report.run(context, 0, arguments),
+        Unit::Command(arguments) => {
+            check_message_size(context.transaction.environment().limits(), arguments)?;
+            report.run(context, 0, arguments)
+        }
         Unit::Transaction { watched, commands } => {
             for key in watched {
                 if has_changed(context.transaction, key)? {
@@ -212,6 +222,23 @@ fn execute_unit(
         context.publications.truncate(publication_count);
     }
     result
+}
+
+/// Rejects a new message for a queue unless it leaves headroom below the size limits.
+///
+/// A worker pops a message, and then stores a copy with some metadata. If that copy were rejected,
+/// the message would be lost. Transactions and scripts are exempt, because workers use them to
+/// return such a copy to its queue.
+fn check_message_size(limits: CallLimits, arguments: &[Argument]) -> Result<(), TransactionError> {
+    let max_stored_bytes = limits.max_value_bytes.min(limits.max_write_bytes);
+    let max_bytes = max_stored_bytes - max_stored_bytes / HEADROOM_DIVISOR;
+    let is_command = |name: &&str| name.as_bytes().eq_ignore_ascii_case(&arguments[0]);
+    match arguments.iter().skip(2).find(|argument| argument.len() > max_bytes) {
+        Some(message) if ENQUEUE_COMMANDS.iter().any(is_command) => {
+            Err(TransactionError::ValueTooLarge { bytes: message.len(), max_bytes })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Executes the commands of a transaction.

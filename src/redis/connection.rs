@@ -13,14 +13,15 @@
 //! the meantime belongs to the same pipeline.
 //!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
-//! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
+//! `TRYAGAIN`. Closing the connection instead would leave the client without a reply. A command
+//! with a [large value](crate::large_values) first waits for memory.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
@@ -36,6 +37,7 @@ use tokio::sync::Notify;
 
 use crate::abandonment::Abandonment;
 use crate::errors::error_reply;
+use crate::large_values::{is_large_value, reserve_in_advance};
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
 use crate::pipeline::{EncodedReplies, MAX_PIPELINE_GAP, ReplyBuffer};
 use crate::reply_budget::MAX_SMALL_BYTES;
@@ -265,7 +267,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 .await?;
             if let Some(command) = progress.blocked {
                 let reply = Box::pin(self.wait_while_blocked(&command)).await?;
-                self.session.report_activity(false);
+                self.session.finish_waiting();
                 self.session.tracker.record_write(&reply);
                 self.send_replies(self.session.buffer_reply(reply), has_more_commands).await?;
             }
@@ -488,6 +490,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         self.wait_for_input().await?;
         let read_commands = async {
             let mut reserved = 0;
+            let mut has_large_value = false;
             loop {
                 // A read of short arguments takes twenty times its size once it is parsed. If the
                 // input does not fit, commands are therefore parsed and admitted one at a time.
@@ -499,24 +502,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 let commands = self.parse_commands(max_bytes, max_commands)?;
                 let is_complete = !commands.is_empty();
                 let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
-                if is_exhausted && parsed > MAX_SMALL_BYTES {
+                if is_exhausted && parsed > MAX_SMALL_BYTES.max(reserved) {
                     let name = Some(&commands[0][0]).filter(|name| name.len() <= MAX_SMALL_BYTES);
                     return Ok(Input::Discarded(name.cloned().unwrap_or_default()));
                 }
                 let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
                 if let Some(share) = &mut share {
                     let added = bytes.saturating_sub(reserved);
+                    let large_bytes = (self.parser.next_argument_bytes(&self.buffer))
+                        .filter(|bytes| is_large_value(*bytes) && !is_complete && !has_large_value);
                     // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
                     // after it would run in the wrong keyspace or outside of their transaction.
                     // An inline command has a small limit of its own.
-                    if is_complete || bytes <= MAX_SMALL_BYTES || !self.parser.has_partial_command()
+                    if is_complete
+                        || bytes <= MAX_SMALL_BYTES
+                        || !self.parser.has_partial_command()
+                        || large_bytes.is_some()
                     {
                         share.force_grow(added);
-                    } else if !share.try_grow(added) {
+                    } else if added > 0 && !share.try_grow(added) {
                         share.release(reserved);
                         return self.discard_command().await.map(Input::Discarded);
                     }
                     reserved += added;
+                    // Reserve a large value as a whole. Otherwise several clients could each get a
+                    // part of the budget, and all fail. The margin is for the input that follows.
+                    if let Some(value_bytes) = large_bytes {
+                        has_large_value = true;
+                        let advance_bytes = value_bytes + MAX_SMALL_BYTES;
+                        if Box::pin(reserve_in_advance(share, advance_bytes)).await {
+                            reserved += advance_bytes;
+                        }
+                    }
                 }
                 if is_complete {
                     return Ok(Input::Commands(commands));
@@ -573,7 +590,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         // Reserve about as much space as is already buffered, so that a large command is read in
         // progressively larger chunks.
         self.buffer.reserve(self.buffer.len().clamp(self.read_bytes, READ_SIZE_RANGE.1));
-        match self.stream.read_buf(&mut self.buffer).await {
+        match self.stream.read_buf(&mut (&mut self.buffer).limit(READ_SIZE_RANGE.1)).await {
             Ok(0) | Err(_) => Err(None),
             Ok(bytes) => {
                 self.read_bytes = match bytes >= self.read_bytes {
@@ -607,6 +624,27 @@ mod tests {
         let mut share = ByteBudget::new(budget_bytes).new_reservation();
         let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;
         matches!(input.expect("a valid command"), Input::Discarded(_))
+    }
+
+    #[tokio::test]
+    async fn command_with_a_large_value_waits_for_memory() {
+        const LARGE_BYTES: usize = 2 << 20;
+        let value = "x".repeat(LARGE_BYTES);
+        let command = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n{value}\r\n");
+        let mut socket = RespConnection {
+            stream: std::io::Cursor::new(command.into_bytes()),
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+        };
+        let budget = ByteBudget::new(LARGE_BYTES * 3 / 2);
+        let mut other_client = budget.new_reservation();
+        other_client.force_grow(LARGE_BYTES);
+        let mut share = budget.new_reservation();
+        let mut input = pin!(socket.receive_commands(Some(&mut share), Duration::from_secs(60)));
+        assert!(input.as_mut().now_or_never().is_none());
+        drop(other_client);
+        assert!(matches!(input.await, Ok(Input::Commands(_))));
     }
 
     #[tokio::test]

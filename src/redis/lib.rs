@@ -38,6 +38,7 @@ mod errors;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod info;
+mod large_values;
 mod parser;
 mod pipeline;
 mod pubsub;

@@ -9,6 +9,8 @@ use bytes::{Buf, BytesMut};
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::Argument;
 
+use crate::large_values::is_large_value;
+
 /// Maximum size of an inline command, as in Redis.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
@@ -74,6 +76,12 @@ impl CommandParser {
     /// Returns the name of the partial command, if it has been received.
     pub(crate) fn partial_command_name(&self) -> Option<&Argument> {
         self.arguments.first()
+    }
+
+    /// Returns the declared size of the incomplete argument at the start of `buffer`, if it is known.
+    pub(crate) fn next_argument_bytes(&self, buffer: &[u8]) -> Option<usize> {
+        let (bytes, _) = parse_length_line(buffer, b'$').ok()??;
+        usize::try_from(bytes).ok().filter(|_| self.has_partial_command())
     }
 
     /// Drops the partial command, and consumes the rest of it from `buffer` without storing it.
@@ -150,6 +158,10 @@ impl CommandParser {
             // allocated.
             self.arguments.push(Argument::new(&buffer[start..end]));
             buffer.advance(end + 2);
+            if is_large_value(bytes) {
+                // The memory budget covers only the copy, so release the grown buffer.
+                *buffer = BytesMut::from(&buffer[..]);
+            }
             self.remaining -= 1;
             self.bytes = total_bytes;
         }

@@ -11,6 +11,7 @@ use coterie_redis_engine::reply::RespValue;
 use parking_lot::Mutex;
 
 use crate::errors::error_reply;
+use crate::large_values::is_large_value;
 
 /// Maximum size of a command, of a transaction or of a connection's replies that is accepted even if
 /// the memory budget is exhausted. The connection limit bounds the total.
@@ -53,11 +54,9 @@ impl ReplyBudget {
         if bytes <= if reply.error_text().is_some() { MAX_ERROR_BYTES } else { MAX_TINY_BYTES } {
             return reply;
         }
-        let max_bytes = self.budget.max_bytes;
         let mut reservation = self.reservation.lock();
         let is_small = reservation.bytes() + bytes <= MAX_SMALL_BYTES;
-        let fits_twice = self.budget.used_bytes() + bytes <= max_bytes.saturating_mul(2);
-        if is_small || (!is_read_only && fits_twice) {
+        if is_small || (!is_read_only && self.fits_twice(bytes)) {
             reservation.force_grow(bytes);
         } else if !reservation.try_grow(bytes) {
             let max_bytes = self.budget.max_message_bytes();
@@ -69,6 +68,22 @@ impl ReplyBudget {
         // delay other requests.
         reservation.force_grow(reply.memory_bytes().saturating_sub(bytes));
         reply
+    }
+
+    /// Fails if the connection holds large replies, and a further one of `reply_bytes` would be
+    /// dropped. A pipeline of pops is thus rejected before it removes an element that it cannot return.
+    pub(crate) fn check_write(&self, reply_bytes: usize) -> Result<(), RequestError> {
+        let max_bytes = self.budget.max_bytes;
+        if is_large_value(self.reservation.lock().bytes())
+            && !self.fits_twice(reply_bytes.min(max_bytes))
+        {
+            return Err(memory_budget_exhausted_error(max_bytes));
+        }
+        Ok(())
+    }
+
+    fn fits_twice(&self, bytes: usize) -> bool {
+        self.budget.used_bytes() + bytes <= self.budget.max_bytes.saturating_mul(2)
     }
 
     /// Returns an empty reservation for values that a read holds until its reply is complete.

@@ -35,7 +35,7 @@ pub(crate) fn config_reply(node: &Node, arguments: &[Argument]) -> RespValue {
                 ("maxmemory", "0".to_owned()),
                 ("maxmemory-policy", "noeviction".to_owned()),
                 ("notify-keyspace-events", String::new()),
-                ("proto-max-bulk-len", node.limits().max_value_bytes.to_string()),
+                ("proto-max-bulk-len", node.limits().max_call_value_bytes().to_string()),
                 ("save", String::new()),
                 ("timeout", "0".to_owned()),
             ];

@@ -352,6 +352,12 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Ends the wait of a blocked command. The connection charges the encoded reply itself.
+    pub(crate) fn finish_waiting(&mut self) {
+        self.replies.release();
+        self.report_activity(false);
+    }
+
     /// Validates a command, and then queues it, adds it to the pipeline or executes it.
     async fn dispatch(
         &mut self,

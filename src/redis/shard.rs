@@ -20,6 +20,7 @@ use crate::command_info::call_mode;
 use crate::compiler::script_limits;
 use crate::database::Database;
 use crate::errors::{error_reply, is_transient, read_error_reply};
+use crate::large_values;
 
 /// The size at which a batch takes no further units. The first unit may be larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -35,8 +36,8 @@ const MAX_WAIT_PER_CALL: Duration = Duration::from_secs(2);
 /// The time that each argument of a batch adds to its timeout.
 const TIMEOUT_PER_ARGUMENT: Duration = Duration::from_micros(200);
 
-/// How long a blocking command waits before it retries a call that failed without effect.
-const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a command waits before it retries a call that failed without effect.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A blocking command that has found nothing to do so far.
 pub(crate) struct BlockedCommand {
@@ -65,6 +66,8 @@ pub(crate) async fn execute(
     shard: PartitionId,
     mut units: &[Unit],
 ) -> Vec<RespValue> {
+    let env = &database.client.node.local.env;
+    let mut retry_until = None;
     let mut replies = Vec::new();
     while !units.is_empty() {
         let mut bytes = 0;
@@ -78,6 +81,12 @@ pub(crate) async fn execute(
             // One call usually executes all units, so its vector is reused.
             Ok(reply) if replies.is_empty() => replies = reply.replies,
             Ok(reply) => replies.extend(reply.replies),
+            Err(error)
+                if large_values::should_retry(&batch[0], &error)
+                    && env.now() < *retry_until.get_or_insert(env.now() + database.timeout()) =>
+            {
+                env.sleep_until(env.now() + RETRY_DELAY).await;
+            }
             Err(error) => replies.extend(batch.iter().map(|unit| match is_read_only(unit) {
                 true => read_error_reply(error.clone()),
                 false => error_reply(error.clone()),
@@ -138,7 +147,7 @@ pub(crate) async fn wait(
         Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => Ok(None),
         Ok(mut reply) => Ok(Some(reply.replies.swap_remove(0))),
         Err(error) if is_transient(&error) && !remaining().is_zero() => {
-            env.sleep_until(env.now() + BLOCKING_RETRY_DELAY.min(remaining())).await;
+            env.sleep_until(env.now() + RETRY_DELAY.min(remaining())).await;
             Ok(None)
         }
         Err(error) => pop_error_reply(error).map(Some),
@@ -175,6 +184,14 @@ async fn call(
         return Err(error);
     }
     let call = build_call(database, shard, units, max_wait);
+    if call.mode != CallMode::ReadOnly
+        && let Err(error) = client.replies.check_write(client.node.limits().max_call_value_bytes())
+    {
+        for unit in units {
+            database.recorder().reject_unit(unit, error_reply(error.clone()));
+        }
+        return Err(error);
+    }
     let decoded = OnceLock::new();
     let parts = |output: Option<&Bytes>| {
         let reply = output.and_then(|output| BatchReply::decode(output.clone()));

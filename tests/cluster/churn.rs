@@ -210,7 +210,7 @@ fn cpu_per_call(node: &NodeProcess, call: impl Fn()) -> Duration {
 }
 
 /// Returns the value of a time series, given its name and labels.
-fn metric(node: &NodeProcess, series: &str) -> u64 {
+pub(crate) fn metric(node: &NodeProcess, series: &str) -> u64 {
     let text = node.get("/metrics").expect_status(200).text();
     let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no value of {series}"))

@@ -9,6 +9,7 @@ mod databases;
 mod default_ttl;
 mod differential;
 mod failures;
+mod large_values;
 mod order;
 mod pubsub;
 mod records;

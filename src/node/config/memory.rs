@@ -61,12 +61,18 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
     DerivedSetting {
         setting: "max-watch-history-size",
         set: |config, memory| {
-            lower_limit_to(&mut config.groups.watch_history.max_bytes, memory / 64)
+            // One large value must not evict the changes that the node's watches have yet to read.
+            let bytes = (memory / 64).max(largest_value_with_margin(config));
+            lower_limit_to(&mut config.groups.watch_history.max_bytes, bytes);
         },
     },
     DerivedSetting {
         setting: "max-session-memory",
-        set: |config, memory| lower_limit_to(&mut config.groups.sessions.max_bytes, memory / 32),
+        set: |config, memory| {
+            // The cached reply to a pop must not expire its own session, which a retry needs.
+            let bytes = (memory / 32).max(largest_value_with_margin(config));
+            lower_limit_to(&mut config.groups.sessions.max_bytes, bytes);
+        },
     },
     DerivedSetting {
         setting: "max-raft-log-size",
@@ -95,6 +101,11 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
 
 fn above_baseline(memory: u64) -> u64 {
     memory.saturating_sub(BASELINE_BYTES)
+}
+
+/// Returns the size of a table that holds a value of the maximum size beside its small entries.
+fn largest_value_with_margin(config: &Config) -> u64 {
+    (config.limits.max_call_value_bytes() as u64 / MIB + 2).saturating_mul(MIB)
 }
 
 fn lower_limit_to(limit: &mut usize, max: u64) {
@@ -171,6 +182,17 @@ mod tests {
             }
             assert_eq!(machine_memory_bytes(root.path()), Some(expected), "{file}");
         }
+    }
+
+    #[test]
+    fn smallest_node_retains_a_reply_and_a_change_with_the_largest_value() {
+        let mut config = Config::default();
+        for derived in &DERIVED_SETTINGS {
+            (derived.set)(&mut config, MIN_MEMORY_BYTES);
+        }
+        let needed_bytes = config.limits.max_call_value_bytes() + (1 << 20);
+        assert!(config.groups.sessions.max_bytes > needed_bytes);
+        assert!(config.groups.watch_history.max_bytes > needed_bytes);
     }
 
     #[test]

@@ -272,7 +272,8 @@ settings! {
         "max-key-size" "SIZE" config.limits.max_key_bytes as MEMORY_SIZE,
             "Reject keys larger than this";
         "max-value-size" "SIZE" config.limits.max_value_bytes as MEMORY_SIZE,
-            "Reject values larger than this. At 4MiB or more, gRPC clients must also raise their \
+            "Reject values larger than this. Redis commands in strong keyspaces accept at least \
+             8MiB, unless this is below 1MiB. At 4MiB or more, gRPC clients must also raise their \
              message size limit";
         "warn-value-size" "SIZE" config.limits.warn_value_bytes as MEMORY_SIZE,
             "Log a warning for values that reach this size";

@@ -22,7 +22,7 @@ use crate::context::tasks::NodeTasks;
 use crate::telemetry::Metrics;
 
 /// Maximum number of concurrent blocking reads. The limit leaves threads free for WAL commits.
-const MAX_CONCURRENT_READS: usize = 64;
+pub(crate) const MAX_CONCURRENT_READS: usize = 64;
 
 /// The capacity of the read queue, as a multiple of the limit on concurrent reads. Reads are
 /// rejected when the queue is full.
@@ -59,16 +59,18 @@ pub(crate) struct BlockingReadLimiter {
 }
 
 impl BlockingReadLimiter {
+    /// Creates a limiter that runs up to `concurrency` reads at once.
     pub(crate) fn new(
         env: &Arc<dyn Env>,
         tasks: &Arc<NodeTasks>,
         metrics: &Arc<Metrics>,
+        concurrency: usize,
     ) -> Arc<BlockingReadLimiter> {
         Arc::new(BlockingReadLimiter {
             env: Arc::clone(env),
             tasks: Arc::clone(tasks),
             metrics: Arc::clone(metrics),
-            running: Semaphore::new(MAX_CONCURRENT_READS),
+            running: Semaphore::new(concurrency),
             queue: Arc::new(Semaphore::new(MAX_CONCURRENT_READS * QUEUE_DEPTH_PER_READ)),
             newest_batch: Mutex::new(Weak::new()),
         })
@@ -205,7 +207,8 @@ mod tests {
 
     fn new_limiter(env: &Arc<CountingEnv>) -> Arc<BlockingReadLimiter> {
         let env: Arc<dyn Env> = Arc::<CountingEnv>::clone(env);
-        BlockingReadLimiter::new(&env, &Arc::new(NodeTasks::new()), &Arc::new(Metrics::default()))
+        let tasks = Arc::new(NodeTasks::new());
+        BlockingReadLimiter::new(&env, &tasks, &Arc::default(), MAX_CONCURRENT_READS)
     }
 
     /// Queues `count` reads that each take `read_us` microseconds, and checks that each result is

@@ -14,8 +14,8 @@ use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
 use coterie_storage::wal::WalRecord;
 
-use crate::config::{Config, GroupOptions};
-use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::config::{Config, GroupOptions, Limits};
+use crate::context::blocking_reads::{BlockingReadLimiter, MAX_CONCURRENT_READS};
 use crate::context::observer::ObserverContext;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
@@ -90,7 +90,12 @@ pub(crate) fn start_groups(
         topology: Arc::clone(topology),
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
-        blocking_reads: BlockingReadLimiter::new(&local.env, tasks, &local.metrics),
+        blocking_reads: BlockingReadLimiter::new(
+            &local.env,
+            tasks,
+            &local.metrics,
+            read_concurrency(&config.limits),
+        ),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
         write_pacer: Arc::clone(&write_pacer),
         tasks: Arc::clone(tasks),
@@ -192,4 +197,14 @@ fn raft_options(lease_reads: bool) -> RaftOptions {
         max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
         lease_reads,
     }
+}
+
+/// Returns the number of disk reads that the node's Raft groups may run at once.
+///
+/// A value is charged to the memory budget only after it has been read. The limit keeps the values
+/// that are being read within about twice that budget.
+fn read_concurrency(limits: &Limits) -> usize {
+    const MIN_CONCURRENT_READS: usize = 4;
+    let values = limits.effective_max_pending_bytes().div_ceil(limits.max_call_value_bytes());
+    values.saturating_mul(2).clamp(MIN_CONCURRENT_READS, MAX_CONCURRENT_READS)
 }

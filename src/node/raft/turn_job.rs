@@ -130,7 +130,7 @@ impl TurnRunner {
             procedures,
             limits: CallLimits {
                 max_key_bytes: limits.max_key_bytes,
-                max_value_bytes: limits.max_value_bytes,
+                max_value_bytes: limits.max_call_value_bytes(),
                 max_write_bytes: MAX_CALL_WRITE_BYTES,
                 max_reply_bytes: MAX_CALL_REPLY_BYTES,
             },

@@ -22,7 +22,7 @@ use coterie_core::types::{
 };
 use tokio::sync::oneshot;
 
-use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::context::blocking_reads::{BlockingReadLimiter, MAX_CONCURRENT_READS};
 use crate::context::env::{Env, run_blocking};
 use crate::context::tasks::NodeTasks;
 use crate::replica::committer::{self, ReplyTo};
@@ -60,7 +60,12 @@ impl OwnershipCheckedReplica {
             fence: ReapFence::new(replica, reap_after),
             env: Arc::clone(&replica.env),
             tasks: Arc::clone(tasks),
-            blocking_reads: BlockingReadLimiter::new(&replica.env, tasks, &replica.metrics),
+            blocking_reads: BlockingReadLimiter::new(
+                &replica.env,
+                tasks,
+                &replica.metrics,
+                MAX_CONCURRENT_READS,
+            ),
         }
     }
 

@@ -100,7 +100,7 @@ impl BroadcastService {
             cluster: Arc::clone(&shared.cluster),
             access: Arc::clone(access),
             audit: Arc::clone(audit),
-            max_payload_bytes: limits.max_value_bytes.max(MIN_PAYLOAD_LIMIT_BYTES),
+            max_payload_bytes: limits.max_call_value_bytes().max(MIN_PAYLOAD_LIMIT_BYTES),
             lagging: Arc::default(),
         }
     }

@@ -174,7 +174,8 @@ pub struct ListingService {
     /// The memory for pages that are being read. One permit is one KiB.
     read_memory: Semaphore,
     max_read_kib: u32,
-    max_value_bytes: usize,
+    max_quorum_value_bytes: usize,
+    max_strong_value_bytes: usize,
 }
 
 impl ListingService {
@@ -186,7 +187,8 @@ impl ListingService {
         ListingService {
             read_memory: Semaphore::new(max_read_kib as usize),
             max_read_kib,
-            max_value_bytes: limits.max_value_bytes,
+            max_quorum_value_bytes: limits.max_value_bytes,
+            max_strong_value_bytes: limits.max_call_value_bytes(),
             local: Arc::clone(&shared.local),
             tasks: Arc::clone(&shared.tasks),
             requests: Arc::clone(requests),
@@ -318,7 +320,11 @@ impl ListingService {
         read: &ListRange,
     ) -> Result<SemaphorePermit<'_>, RequestError> {
         // The last row of a page may exceed its size limit.
-        let last_row_bytes = if read.keys_only { 0 } else { self.max_value_bytes };
+        let last_row_bytes = match context.admitted.keyspace {
+            _ if read.keys_only => 0,
+            ResolvedKeyspace::Quorum(_) => self.max_quorum_value_bytes,
+            ResolvedKeyspace::Strong(_) => self.max_strong_value_bytes,
+        };
         let kib = (read.max_bytes as usize + last_row_bytes).div_ceil(1024);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX).min(self.max_read_kib);
         if let Ok(permit) = self.read_memory.try_acquire_many(kib) {

@@ -69,6 +69,9 @@ use crate::telemetry::OperationKind;
 /// keys and values.
 const OPERATION_MEMORY_BYTES: u64 = 384;
 
+/// The maximum memory that admission reserves for the copy of a call's input.
+const MAX_CALL_COPY_BYTES: u64 = 1 << 20;
+
 /// Admits and records the requests of all data services.
 pub struct RequestService {
     config: Arc<Config>,
@@ -355,8 +358,15 @@ impl RequestService {
         cost: RequestCost,
         may_wait: bool,
     ) -> Result<Option<ByteReservation>, RequestError> {
-        // A Raft group holds each value twice: in the log entry and in the resulting row.
-        let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
+        // A Raft group holds each value twice: in the log entry and in the resulting row. The
+        // working memory of its turn covers the copies of a large call. If they were charged here
+        // too, one call could use up the budget, and its own reply would be rejected.
+        let copied_bytes = match scope {
+            Scope::Call { .. } => cost.bytes.min(MAX_CALL_COPY_BYTES),
+            _ if mode == Mode::Strong => cost.bytes,
+            _ => 0,
+        };
+        let bytes = cost.bytes + copied_bytes;
         // The operations of a call stay encoded, whereas those of other requests are decoded.
         let operations = match scope {
             Scope::KeyValue(request) => match &request.operation {

@@ -160,7 +160,7 @@ async fn check_watch_aborts_transaction(cluster: &Cluster) {
 /// Checks that a rejected command is not partially applied and does not affect adjacent commands.
 async fn check_rejected_command_is_atomic(cluster: &Cluster) {
     let mut client = connect_plaintext(&cluster.nodes[0]).await;
-    let too_large = "x".repeat((1 << 20) + 1);
+    let too_large = "x".repeat((8 << 20) + (64 << 10) + 1);
     let commands = format!("SET {{p}}a 1; MSET {{p}}b 1 {{p}}c {too_large}; SET {{p}}d 1");
     assert_eq!(client.run_pipeline(&commands).await, "OK; ERR; OK");
     assert_eq!(client.run_pipeline("MGET {p}a {p}b {p}c {p}d").await, "[1 nil nil 1]");

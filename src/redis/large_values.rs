@@ -1,0 +1,52 @@
+//! Backpressure for commands with large values (decision 0132).
+//!
+//! A few such commands fill the memory budgets of a small node, so they would be rejected under an
+//! ordinary load. A job queue's worker does not retry the command that stores its copy of a popped
+//! message, and would lose that message. These commands therefore wait for a limited time instead.
+
+use std::time::Duration;
+
+use coterie_core::kv::{Outcome, RequestError};
+use coterie_net::budget::ByteReservation;
+use coterie_node::config::Limits;
+use coterie_redis_engine::batch::Unit;
+
+/// How long a command waits for the memory to receive a large value.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+
+/// How often a waiting command checks for free memory.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The largest amount of memory that is reserved before its data has arrived.
+const MAX_ADVANCE_BYTES: usize = 12 << 20;
+
+/// Returns whether an argument of this size makes its command wait instead of being rejected.
+pub(crate) fn is_large_value(bytes: usize) -> bool {
+    bytes > Limits::DEFAULT_MAX_VALUE_BYTES
+}
+
+/// Waits until `reservation` can grow by `bytes`, and returns whether it has grown.
+///
+/// A connection that already holds much memory does not wait, because two of them could deadlock.
+pub(crate) async fn reserve_in_advance(reservation: &mut ByteReservation, bytes: usize) -> bool {
+    if bytes > MAX_ADVANCE_BYTES
+        || reservation.bytes() + bytes > reservation.budget().max_message_bytes()
+        || is_large_value(reservation.bytes())
+    {
+        return false;
+    }
+    let wait = async {
+        // The first check keeps a wait from being counted as a rejection.
+        while reservation.would_exceed_budget(bytes) || !reservation.try_grow(bytes) {
+            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(MAX_MEMORY_WAIT, wait).await.is_ok()
+}
+
+/// Returns whether `unit` has a large value, and has failed without effect because of overload.
+pub(crate) fn should_retry(unit: &Unit, error: &RequestError) -> bool {
+    error.code() == "overloaded"
+        && error.outcome() != Outcome::Unknown
+        && unit.commands().iter().flatten().any(|argument| is_large_value(argument.len()))
+}
