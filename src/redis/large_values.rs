@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::kv::RequestError;
+use coterie_core::kv::error::OVERLOADED;
 use coterie_net::budget::ByteReservation;
 use coterie_node::config::Limits;
 use coterie_redis_engine::batch::Unit;
@@ -46,7 +47,6 @@ pub(crate) async fn reserve_in_advance(reservation: &mut ByteReservation, bytes:
 
 /// Returns whether `unit` has a large value, and has failed without effect because of overload.
 pub(crate) fn should_retry(unit: &Unit, error: &RequestError) -> bool {
-    error.code() == "overloaded"
-        && error.outcome() != Outcome::Unknown
+    error.code() == OVERLOADED
         && unit.commands().iter().flatten().any(|argument| is_large_value(argument.len()))
 }
