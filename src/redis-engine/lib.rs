@@ -22,6 +22,7 @@ mod commands;
 pub mod counts;
 mod executor;
 pub mod glob;
+mod hyperloglog;
 pub mod options;
 pub mod ranges;
 pub mod reply;

@@ -7,7 +7,9 @@
 use std::sync::LazyLock;
 
 use crate::command::{Argument, Command, CommandError};
-use crate::commands::{expiry, hashes, keys, lists, server, sets, sort, sorted_sets, strings};
+use crate::commands::{
+    bitmaps, expiry, hashes, hyperloglogs, keys, lists, server, sets, sort, sorted_sets, strings,
+};
 use crate::script;
 
 /// A group of related commands, as in the Redis documentation.
@@ -22,6 +24,8 @@ pub struct Family {
 /// All commands, by family.
 pub static FAMILIES: &[Family] = &[
     Family { title: "Strings", commands: strings::COMMANDS },
+    Family { title: "Bitmaps", commands: bitmaps::COMMANDS },
+    Family { title: "HyperLogLog", commands: hyperloglogs::COMMANDS },
     Family { title: "Keys", commands: keys::COMMANDS },
     Family { title: "Expiry", commands: expiry::COMMANDS },
     Family { title: "Hashes", commands: hashes::COMMANDS },

@@ -51,7 +51,10 @@ pub(crate) const COMMANDS: &[Command] = &[
 ];
 
 /// Reads a key that must be absent or hold a string.
-fn read_string(context: &Context<'_, '_>, key: &Key) -> Result<Option<Value>, CommandError> {
+pub(super) fn read_string(
+    context: &Context<'_, '_>,
+    key: &Key,
+) -> Result<Option<Value>, CommandError> {
     match context.transaction.get(key)? {
         Some(value) if value.kind != ValueKind::String => Err(CommandError::WrongType),
         value => Ok(value),
@@ -64,7 +67,7 @@ fn string_reply(value: Option<Value>) -> RespValue {
 
 /// Replaces the bytes of `current`, the value of `key`, and keeps its TTL. A missing key gets the
 /// default TTL.
-fn update(
+pub(super) fn update(
     context: &mut Context<'_, '_>,
     key: &Key,
     current: Option<&Value>,
@@ -72,6 +75,24 @@ fn update(
 ) -> Result<(), CommandError> {
     let expires_at = current.map_or(context.transaction.default_expiry(), |value| value.expires_at);
     Ok(context.transaction.put(key, Value { expires_at, ..Value::string(bytes) })?)
+}
+
+/// Copies a string, and extends the copy with zeros to at least `min_len` bytes.
+///
+/// The length comes from an arbitrary offset, so the limits are checked before allocating.
+pub(super) fn padded_copy(
+    context: &Context<'_, '_>,
+    value: Option<&Value>,
+    min_len: usize,
+) -> Result<Vec<u8>, CommandError> {
+    let prefix = value.map_or(&[][..], |value| &value.bytes);
+    let length = prefix.len().max(min_len);
+    context.transaction.check_value_size(length)?;
+    context.transaction.reserve_memory(length)?;
+    context.transaction.charge_work(length - prefix.len())?;
+    let mut bytes = vec![0; length];
+    bytes[..prefix.len()].copy_from_slice(prefix);
+    Ok(bytes)
 }
 
 fn get(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -201,15 +222,12 @@ fn setrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandRes
         .map_err(|_| CommandError::invalid("offset is out of range"))?;
     let patch = &arguments[3][..];
     let current = read_string(context, &key)?;
-    let mut bytes = current.as_ref().map_or(Vec::new(), |value| value.bytes.to_vec());
     if patch.is_empty() {
-        return Ok(RespValue::count(bytes.len()));
+        return Ok(RespValue::count(current.map_or(0, |value| value.bytes.len())));
     }
-    // The offset is arbitrary, so check the size before allocating.
     let end = offset.saturating_add(patch.len());
-    context.transaction.check_value_size(end)?;
-    let length = bytes.len().max(end);
-    bytes.resize(length, 0);
+    let mut bytes = padded_copy(context, current.as_ref(), end)?;
+    let length = bytes.len();
     bytes[offset..end].copy_from_slice(patch);
     update(context, &key, current.as_ref(), bytes)?;
     Ok(RespValue::count(length))
