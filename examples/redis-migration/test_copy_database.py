@@ -10,9 +10,9 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 
-def copy(source, target):
+def copy(*arguments):
     script = Path(__file__).with_name("copy_database.py")
-    return subprocess.run([sys.executable, script, source, target], capture_output=True, text=True)
+    return subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True)
 
 
 def fill(client):
@@ -23,6 +23,32 @@ def fill(client):
     client.sadd("set", *range(1200))
     client.zadd("zset", {"third": 1 / 3, "last": float("inf"), "first": -1e300})
     client.expire("zset", 1000)
+    client.rpush("large", *(bytes([number]) * 300_000 for number in range(5)))
+    client.pfadd("sparse", *range(100))
+    client.pfadd("dense", *range(5000))
+
+    for number in range(1, 601):
+        client.xadd("stream", {"number": number}, id=f"{number}-1")
+    client.xgroup_create("stream", "workers", 0)
+    client.xgroup_create("stream", "unused", "$")
+    client.xgroup_createconsumer("stream", "workers", "idle")
+    client.xreadgroup("workers", "first", {"stream": ">"}, count=550)
+    client.xack("stream", "workers", "2-1")
+    client.xclaim("stream", "workers", "second", 0, ["3-1"], idle=10**9)
+    client.xdel("stream", "600-1")
+    client.xadd("trimmed", {"field": "value"}, id="7-7", maxlen=0, approximate=False)
+    client.xgroup_create("new", "workers", 0, mkstream=True)
+
+
+def stream_contents(client, key):
+    info = client.xinfo_stream(key)
+    groups = client.xinfo_groups(key)
+    for group in groups:
+        group["entries"] = client.xpending_range(key, group["name"], "-", "+", 1000)
+        for entry in group["entries"]:
+            entry["time_since_delivered"] //= 10**8
+    counters = ("last-generated-id", "max-deleted-entry-id", "entries-added")
+    return client.xrange(key), groups, [info[name] for name in counters]
 
 
 def contents(client):
@@ -32,6 +58,9 @@ def contents(client):
         "list": client.lrange("list", 0, -1),
         "set": client.smembers("set"),
         "zset": client.zrange("zset", 0, -1, withscores=True),
+        "large": client.lrange("large", 0, -1),
+        "counts": [client.pfcount(key, "absent") for key in ("sparse", "dense")],
+        "streams": [stream_contents(client, key) for key in ("stream", "trimmed", "new")],
         "has_ttl": [0 < client.ttl(key) <= 1001 for key in (b"\xff\x00", "zset", "hash")],
     }
 
@@ -45,17 +74,22 @@ def check(socket, target_url):
     expected = contents(source)
 
     result = copy(source_url, target_url)
-    assert result.stdout == "copied 205 keys, 0 failed\n" and result.returncode == 0, result
-    assert contents(target) == expected and target.dbsize() == 205
+    assert result.stdout == "copied 211 keys, 0 failed\n" and result.returncode == 0, result
+    assert contents(target) == expected and target.dbsize() == 211
 
-    # A second run replaces the first copy, and reports what it cannot copy.
-    source.xadd("stream", {"field": "value"})
+    # A second run replaces the first copy, and reports the keys that are rejected or unusable.
+    source.geoadd("places", (13.4, 52.5, "Berlin"))
+    source.set("k" * 5000, "value")
     result = copy(source_url, target_url)
-    assert "type stream is not supported" in result.stderr and result.returncode == 1, result
+    assert "b'places': looks like a geo index" in result.stderr, result
+    assert result.stdout == "copied 211 keys, 2 failed\n" and result.returncode == 1, result
     assert contents(target) == expected
 
+    result = copy(target_url, target_url)
+    assert "the same database" in result.stderr, result
+
     source.flushdb()
-    result = copy(target_url, source_url)
+    result = copy("--no-geo-check", target_url, source_url)
     assert result.returncode == 0, result
     assert contents(source) == expected
 
