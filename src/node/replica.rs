@@ -85,7 +85,8 @@ pub struct LocalNode {
     /// The turns (batches of procedure calls) that are running on this node.
     pub turns: RunningTurns,
     encryption: EncryptionState,
-    pub(crate) metrics: Arc<Metrics>,
+    /// The metrics of this node.
+    pub metrics: Arc<Metrics>,
     /// The tracer for distributed tracing, or `None` if no trace collector is configured.
     pub tracer: Option<Arc<Tracer>>,
     /// Access to the files in the data directory, other than those that the storage engine manages.

@@ -90,6 +90,11 @@ metrics! {
     client_connections_limit: IntGauge, "Maximum number of client connections";
     client_connections_closed: Counter,
         "Client connections closed by this node: inactive, not reading, or evicted at the limit";
+    redis_received_bytes: Counter, "Bytes received from Redis clients";
+    redis_sent_bytes: Counter, "Bytes sent to Redis clients";
+    redis_key_hits: Counter, "Keys that the read-only commands of this node's Redis clients found";
+    redis_key_misses: Counter,
+        "Keys that the read-only commands of this node's Redis clients did not find";
     pending_bytes: IntGauge,
         "Bytes of partially received requests and unread responses";
     pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
@@ -161,6 +166,7 @@ metrics! {
     transactions_recovered: Counter, "Prepared transactions that this node finished for their coordinator";
     transactions_prepared: IntGauge, "Prepared transactions in the shards that this node leads";
     transaction_conflicts: Counter, "Attempts of writes that conflicted with a transaction across shards";
+    keys_expired: Counter, "Expired keys that this node's replicas of strong keyspaces removed";
     turns: Counter, "Turns in which a shard that this node leads executed calls to procedures";
     turns_discarded: Counter, "Turns whose writes were discarded because the Raft log or the leader changed, or a call was cancelled";
     turn_seconds: Histogram, "Time to execute the calls of one turn";

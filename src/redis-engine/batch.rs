@@ -3,6 +3,7 @@
 //! Both are encoded with [`encode`](Batch::encode) and `decode` methods, because they travel between
 //! nodes, and the output is cached in the client's session.
 
+use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_core::types::{Key, Revision};
 use smallvec::SmallVec;
 
@@ -96,4 +97,6 @@ pub struct BatchReply {
     pub publications: Vec<Publication>,
     /// The reports for the executed units, in order. Units with nothing to report are omitted.
     pub reports: Vec<UnitReport>,
+    /// The hits and misses of the read-only commands, including those that scripts called.
+    pub lookups: KeyLookups,
 }

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use coterie_core::shard::collection::header::CollectionError;
-use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::transaction::{KeyLookups, ShardTransaction, TransactionError};
 use coterie_core::types::Key;
 
 use crate::reply::RespValue;
 use crate::route::{
-    CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, SessionCommand,
+    CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, ServerCommand, SessionCommand,
 };
 
 /// A command name or an argument. Names, options and most keys are short enough to be stored
@@ -194,7 +194,9 @@ impl Command {
 
     /// Returns whether a script can call the command.
     pub fn is_allowed_in_scripts(&self) -> bool {
-        self.handler.is_some() && self.route != Route::Script
+        // The handler of `INFO` supplies only a part of the reply.
+        self.handler.is_some()
+            && !matches!(self.route, Route::Script | Route::Server(ServerCommand::Info))
     }
 
     /// Returns whether the command is allowed before authentication.
@@ -243,7 +245,7 @@ pub enum CommandError {
     /// The command has too few or too many arguments.
     #[error("ERR wrong number of arguments for '{0}' command")]
     WrongArity(&'static str),
-    /// The command is not supported.
+    /// Neither Coterie nor Redis has such a command.
     #[error("ERR unknown command '{0}'")]
     UnknownCommand(String),
     /// The reply would exceed its size limit.
@@ -396,6 +398,8 @@ pub struct Context<'a, 'b> {
     pub(crate) is_audited: bool,
     /// The messages to publish after the commit.
     pub publications: Vec<Publication>,
+    /// The hits and misses of the read-only commands so far.
+    pub(crate) lookups: KeyLookups,
     /// Set by a blocking command that found nothing to do.
     pub(crate) blocked: Option<Blocked>,
     /// The command table. It is a field because the table imports the commands.
@@ -421,6 +425,10 @@ impl Context<'_, '_> {
             self.check_reply_size(reply.size_bytes())?;
             Ok(reply)
         });
+        let lookups = self.transaction.take_lookups();
+        if command.effect == Effect::Read {
+            self.lookups = self.lookups + lookups;
+        }
         if result.is_err() {
             self.transaction.rollback(savepoint);
             self.publications.truncate(publication_count);

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coterie_core::shard::procedure::rows::Modified;
-use coterie_core::shard::procedure::transaction::{CallLimits, ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::transaction::{
+    CallLimits, KeyLookups, ShardTransaction, TransactionError,
+};
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput};
 use coterie_core::types::Key;
 
@@ -104,6 +106,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         script_limits: batch.script_limits,
         is_audited: batch.is_audited,
         publications: Vec::new(),
+        lookups: KeyLookups::default(),
         blocked: None,
         resolve: table::resolve,
     };
@@ -119,6 +122,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         }
         let savepoint = context.transaction.savepoint();
         let publication_count = context.publications.len();
+        let earlier_lookups = context.lookups;
         let mut report = UnitReport { position: replies.len(), ..UnitReport::default() };
         let result = execute_unit(&mut context, unit, &mut report);
         let result = result.inspect_err(|error| report.set_error(error));
@@ -135,6 +139,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         if needs_own_batch && !replies.is_empty() {
             context.transaction.rollback(savepoint);
             context.publications.truncate(publication_count);
+            context.lookups = earlier_lookups;
             break;
         }
         if !report.is_empty() {
@@ -143,7 +148,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         // Every timeout is a null array, even if the command returns a null string in a script.
         replies.push(if blocked.is_some() { RespValue::NullArray } else { reply });
         if blocked.is_some() {
-            return BatchReply { replies, blocked, publications: Vec::new(), reports };
+            return BatchReply { replies, blocked, reports, ..BatchReply::default() };
         }
         let is_aborted = context.transaction.abort_reason().is_some();
         let has_more = replies.len() < batch.units.len();
@@ -156,7 +161,8 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
             ready_keys.extend(written.filter(|key| environment.is_awaited(key)).cloned());
         }
     }
-    BatchReply { replies, blocked: None, publications: context.publications, reports }
+    let Context { publications, lookups, .. } = context;
+    BatchReply { replies, blocked: None, publications, reports, lookups }
 }
 
 /// Returns whether the unit is a blocking command. Those do not block in transactions and scripts.

@@ -7,7 +7,7 @@
 //! the table of all commands, including those that `coterie-redis` executes at the client's node.
 //!
 //! * [`table`] lists the commands, [`command`] defines what a command is, and [`route`] where it is
-//!   executed in each kind of keyspace.
+//!   executed in each kind of keyspace. [`unsupported`] lists the other commands of Redis.
 //! * `commands` implements them, with one module for each family. [`script`] runs Lua scripts.
 //! * [`batch`] defines the input and output of a call, and `executor` executes it. [`report`]
 //!   describes the execution for the metrics and the audit log.
@@ -34,6 +34,7 @@ pub mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod time_unit;
+pub mod unsupported;
 mod wire;
 
 pub use crate::executor::RedisProcedure;

@@ -10,7 +10,7 @@ use crate::command::{Argument, Command, CommandError};
 use crate::commands::{
     bitmaps, expiry, hashes, hyperloglogs, keys, lists, server, sets, sort, sorted_sets, strings,
 };
-use crate::script;
+use crate::{script, unsupported};
 
 /// A group of related commands, as in the Redis documentation.
 #[derive(Debug)]
@@ -76,11 +76,10 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
 /// Looks up the command that the first argument names.
 ///
 /// # Errors
-/// Fails if the command is unknown or has the wrong number of arguments.
+/// Fails if the command is unknown or unsupported, or has the wrong number of arguments.
 pub fn resolve(arguments: &[Argument]) -> Result<&'static Command, CommandError> {
     let name = arguments.first().map_or(&[][..], |name| &name[..name.len().min(64)]);
-    let unknown = || CommandError::UnknownCommand(name.escape_ascii().to_string());
-    let command = find(name).ok_or_else(unknown)?;
+    let command = find(name).ok_or_else(|| unsupported::command_error(name))?;
     if !command.accepts_argument_count(arguments.len()) {
         return Err(CommandError::WrongArity(command.name));
     }
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
     use crate::command::{Effect, KeySpec};
     use crate::route::{QuorumOperation, Route};
-    use crate::testing::parse_command;
+    use crate::testing::{TestDatabase, parse_command};
 
     #[test]
     fn command_lookup_checks_name_and_arity() {
@@ -109,6 +108,21 @@ mod tests {
         }
         let unknown = resolve(&[Argument::new(&[b'\n'; 1000])]).expect_err("unknown");
         assert!(unknown.to_string().len() < 200);
+    }
+
+    #[test]
+    fn errors_distinguish_unsupported_commands_from_misspelled_ones() {
+        let mut database = TestDatabase::default();
+        let unsupported = "!ERR unsupported command 'geoadd': Coterie does not support geo";
+        database.check("geoadd", unsupported);
+        database.check("EVAL redis.call('geoadd') 0", unsupported);
+        database.check("MEMORY doctor", "!ERR unsupported subcommand 'DOCTOR'");
+        database.check("MEMORY nurse", "!ERR unknown subcommand 'NURSE'");
+        assert_eq!(database.run("geoaddx").error_text(), Some("ERR unknown command 'geoaddx'"));
+        // The fallbacks of clients depend on the start of these errors.
+        for name in ["WAITAOF", "HEXPIRE", "ft.search"] {
+            database.check(name, &format!("!ERR unknown command '{name}': Coterie does not"));
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::reply::RespValue;
 use crate::report::{CommandReport, Failure, UnitReport};
 
 const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 4 };
-const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 };
+const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 4 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
 pub(crate) const MAX_REPLY_DEPTH: usize = MAX_DEPTH - 2;
@@ -94,7 +94,7 @@ codec_structs! {
     ScriptLimits { max_time_ms, max_memory_bytes }
     WatchedKey { key, existed, revision }
 
-    BatchReply { replies, blocked, publications, reports }
+    BatchReply { replies, blocked, publications, reports, lookups }
     UnitReport { position, failure, commands }
     CommandReport { position, failure, accesses }
     Blocked { keys, timeout_ms }
@@ -135,6 +135,7 @@ codec_enum! { RespValue {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::shard::procedure::transaction::KeyLookups;
     use coterie_core::types::Revision;
     use coterie_core::types::tampering::any_tampered_copy;
     use proptest::prelude::*;
@@ -179,7 +180,7 @@ mod tests {
         denied.accesses.read.insert("r".into());
         let failure = Some(Failure::Discarded);
         let reports = vec![UnitReport { position: 2, failure, commands: vec![denied] }];
-        BatchReply { replies, blocked, publications, reports }
+        BatchReply { replies, blocked, publications, reports, lookups: KeyLookups::single(true) }
     }
 
     #[test]

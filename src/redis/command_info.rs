@@ -100,7 +100,9 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
         let across_shards = match (command.route, command.keys) {
             (Route::Database(_), _) => Support::Yes,
             (_, KeySpec::None) => Support::NotApplicable,
-            (_, keys) if keys.is_single() => Support::NotApplicable,
+            (_, KeySpec::Range { first, last, .. }) if first as isize == last => {
+                Support::NotApplicable
+            }
             _ => supported_if(command.cross_shard.is_some()),
         };
         let on_quorum_keyspaces = match command.route {
@@ -174,10 +176,10 @@ pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, R
         }
         ("GETKEYS", command) => {
             let spec = table::resolve(command).map_err(|error| match error {
-                CommandError::UnknownCommand(_) => {
-                    CommandError::invalid("Invalid command specified")
+                CommandError::WrongArity(_) => {
+                    CommandError::invalid("Invalid number of arguments specified for command")
                 }
-                _ => CommandError::invalid("Invalid number of arguments specified for command"),
+                _ => CommandError::invalid("Invalid command specified"),
             })?;
             let keys = spec.key_arguments(command).map(|key| RespValue::Bulk(to_value(key)));
             let keys: Vec<RespValue> = keys.collect();

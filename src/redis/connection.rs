@@ -100,6 +100,8 @@ struct RespConnection<S> {
     parser: CommandParser,
     /// The minimum size of the next read.
     read_bytes: usize,
+    /// The bytes that were received since the metric was last updated.
+    uncounted_bytes: usize,
 }
 
 /// Serves the Redis clients of one node.
@@ -122,6 +124,7 @@ impl RedisServer {
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
             read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
         };
         let mut client = ClientLoop {
             node: &self.state.node,
@@ -195,6 +198,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 () = must_close => return Err(None),
                 input = self.socket.receive_commands(share.as_mut(), max_time) => input,
             };
+            let received_bytes = std::mem::take(&mut self.socket.uncounted_bytes);
+            node.local.metrics.redis_received_bytes.inc_by(received_bytes as u64);
             if let Err(Some(error)) = &input {
                 self.session.record_rejected_input(error);
             }
@@ -367,6 +372,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);
+        self.node.local.metrics.redis_sent_bytes.inc_by(out.len() as u64);
         self.socket.write(&out).await.map_err(|_| None)
     }
 }
@@ -468,6 +474,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         match self.stream.read(&mut probe).await {
             Ok(0) | Err(_) => Err(None),
             Ok(bytes) => {
+                self.uncounted_bytes += bytes;
                 self.buffer.extend_from_slice(&probe[..bytes]);
                 Ok(())
             }
@@ -593,6 +600,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         match self.stream.read_buf(&mut (&mut self.buffer).limit(READ_SIZE_RANGE.1)).await {
             Ok(0) | Err(_) => Err(None),
             Ok(bytes) => {
+                self.uncounted_bytes += bytes;
                 self.read_bytes = match bytes >= self.read_bytes {
                     true => (2 * self.read_bytes).min(MAX_PIPELINE_READ_BYTES),
                     false => READ_SIZE_RANGE.0,
@@ -620,6 +628,7 @@ mod tests {
             buffer: BytesMut::from(command.as_bytes()),
             parser: CommandParser::default(),
             read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
         };
         let mut share = ByteBudget::new(budget_bytes).new_reservation();
         let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;

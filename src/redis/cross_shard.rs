@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coterie_core::kv::{Operation, Reply, Request, RequestError};
 use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::cross_shard::{MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS};
+use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId, Revision};
@@ -103,6 +104,11 @@ pub(crate) async fn execute(
         CrossShardOperation::Get => read_values(database, &actions).await,
         _ => run_transaction(database, &actions).await,
     };
+    if is_read_only {
+        for result in results.iter().flatten() {
+            database.recorder().count_lookups(KeyLookups::single(result.existed));
+        }
+    }
     let reply = match results {
         Ok(results) => transaction_reply(operation, results, items.len()),
         Err(RequestError::ConditionFailed { .. }) => RespValue::Integer(0),

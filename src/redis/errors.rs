@@ -6,6 +6,7 @@ use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_redis_engine::command::CommandError;
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::unsupported::subcommand_error;
 
 /// The end of the error message for a write that may have been applied.
 pub(crate) const UNKNOWN_OUTCOME: &str =
@@ -106,9 +107,9 @@ fn error_prefix(error: &RequestError) -> &'static str {
     entry.map_or("ERR", |(_, prefix)| prefix)
 }
 
-/// Returns the error for an unknown subcommand.
+/// Returns the error for an unknown or unsupported subcommand.
 pub(crate) fn unknown_subcommand(command: &str, name: &str) -> RespValue {
-    RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
+    subcommand_error(command, name).into()
 }
 
 /// Combines the replies to the parts of a multi-key command, which were executed independently.

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::ring::partition_ids;
 use coterie_node::telemetry::process::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
@@ -12,8 +13,9 @@ use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
 use crate::database::{Database, DatabaseClient, DatabaseName};
-use crate::scan;
 use crate::state::ServerState;
+use crate::statistics::{CommandTotals, Rate};
+use crate::{scan, shard};
 
 /// The Redis version whose commands and replies are emulated.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
@@ -21,7 +23,7 @@ pub(crate) const REDIS_VERSION: &str = "7.2.0";
 /// How long `INFO` waits for the size of a database before it omits the database.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-const SECTIONS: [&str; 9] = [
+const SECTIONS: [&str; 10] = [
     "Server",
     "Clients",
     "Memory",
@@ -29,6 +31,7 @@ const SECTIONS: [&str; 9] = [
     "Stats",
     "Replication",
     "CPU",
+    "Commandstats",
     "Cluster",
     "Keyspace",
 ];
@@ -40,16 +43,21 @@ pub(crate) async fn run_info_command(
     arguments: &[Argument],
 ) -> RespValue {
     let requested: Vec<String> = arguments[1..].iter().map(|name| to_upper(name)).collect();
-    let wants_all = requested.is_empty()
-        || requested.iter().any(|name| matches!(&**name, "ALL" | "DEFAULT" | "EVERYTHING"));
+    let is_requested = |name: &str| requested.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let wants_all = is_requested("all") || is_requested("everything");
+    let wants_default = requested.is_empty() || is_requested("default");
     let mut sections = Vec::new();
     for title in SECTIONS {
-        if !wants_all && !requested.contains(&title.to_ascii_uppercase()) {
+        if !(wants_all || is_requested(title) || wants_default && title != "Commandstats") {
             continue;
         }
         let mut text = format!("# {title}\r\n");
         for (name, value) in section_fields(server, title) {
             let _infallible = write!(text, "{name}:{value}\r\n");
+        }
+        if title == "Commandstats" {
+            let commands = server.statistics.lock().commands.clone();
+            text.extend(commands.into_iter().map(|(name, totals)| describe_command(name, totals)));
         }
         if title == "Keyspace" {
             let mut lines = Vec::new();
@@ -112,11 +120,22 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
         ],
         "Stats" => {
             let connections = server.connections_received.load(Ordering::Relaxed);
-            let commands = server.commands_processed.load(Ordering::Relaxed);
             let subscriptions = server.pubsub.counts();
+            let metrics = &node.local.metrics;
+            let in_kibibytes = |rate: Rate| format!("{:.2}", rate.per_second / 1024.0);
+            let mut statistics = server.statistics.lock();
+            statistics.update_rates(node.local.env.now(), metrics);
             vec![
                 ("total_connections_received", connections.to_string()),
-                ("total_commands_processed", commands.to_string()),
+                ("total_commands_processed", statistics.total_calls().to_string()),
+                ("instantaneous_ops_per_sec", format!("{:.0}", statistics.command_rate.per_second)),
+                ("total_net_input_bytes", metrics.redis_received_bytes.get().to_string()),
+                ("total_net_output_bytes", metrics.redis_sent_bytes.get().to_string()),
+                ("instantaneous_input_kbps", in_kibibytes(statistics.received_byte_rate)),
+                ("instantaneous_output_kbps", in_kibibytes(statistics.sent_byte_rate)),
+                ("keyspace_hits", metrics.redis_key_hits.get().to_string()),
+                ("keyspace_misses", metrics.redis_key_misses.get().to_string()),
+                ("expired_keys", metrics.keys_expired.get().to_string()),
                 ("evicted_keys", "0".to_owned()),
                 ("pubsub_channels", subscriptions.channels.to_string()),
                 ("pubsub_patterns", subscriptions.patterns.to_string()),
@@ -137,8 +156,15 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
     }
 }
 
+/// Returns the line of a command in the section `commandstats`.
+fn describe_command(name: &str, CommandTotals { calls, time }: CommandTotals) -> String {
+    let total_us = time.as_micros();
+    let mean_us = total_us as f64 / calls as f64;
+    format!("cmdstat_{name}:calls={calls},usec={total_us},usec_per_call={mean_us:.2}\r\n")
+}
+
 /// Returns the line of a database in the keyspace section, if it is a strong keyspace that has keys
-/// and that the caller may read. Keys with a TTL are not counted, but parsers require the fields.
+/// and that the caller may read. The average TTL is not known, but parsers require the field.
 async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> Option<String> {
     // Consult the local state first, because opening an unknown keyspace queries the system group.
     let state = client.node.cluster().system_state()?;
@@ -146,8 +172,19 @@ async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> O
     let mut database = Database::open(client, name).await.ok()??;
     database.authorize_all_keys(false).ok()?;
     database.options.timeout = Some(KEY_COUNT_TIMEOUT);
-    let RespValue::Integer(keys @ 1..) = scan::count_keys(&database).await.ok()? else {
-        return None;
-    };
-    Some(format!("db{}:keys={keys},expires=0,avg_ttl=0\r\n", name.number?))
+    let mut calls = Vec::new();
+    for shard in partition_ids(database.layout.shard_count()) {
+        calls.push(shard::execute_one(&database, shard, scan::bare_command("info")));
+    }
+    let mut keys = 0;
+    let mut expires = 0;
+    for reply in join_all(calls).await {
+        let RespValue::Array(counts) = reply else { return None };
+        let [RespValue::Integer(total), RespValue::Integer(expiring)] = counts[..] else {
+            return None;
+        };
+        keys += total;
+        expires += expiring;
+    }
+    (keys > 0).then_some(format!("db{}:keys={keys},expires={expires},avg_ttl=0\r\n", name.number?))
 }

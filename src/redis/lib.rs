@@ -24,6 +24,7 @@
 //! `clients`, `info`, `command_info` and `server_info`. `state` holds the state that is shared
 //! between connections. `records` describes commands for the metrics and the audit log, and
 //! `admin_events` logs administrative commands. `sentinel` directs clients to a healthy node.
+//! `statistics` counts commands for `INFO`.
 
 mod abandonment;
 mod admin_events;
@@ -53,6 +54,7 @@ mod server_info;
 mod session;
 mod shard;
 mod state;
+mod statistics;
 mod transaction;
 
 pub use crate::command_info::{CommandInfo, Support, commands};

@@ -18,6 +18,7 @@ use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{IntegerBounds, Operation, Reply, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::command::SetUpdate;
+use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::value::decode_set_elements;
 use coterie_core::time::ttl::Ttl;
@@ -248,6 +249,7 @@ async fn execute_read(
     let one = !matches!(read, KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_));
     let get = Operation::Get { one };
     let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
+    database.recorder().count_lookups(KeyLookups::single(current.value.is_some()));
     let reply = read_reply(database, command, read, current).await?;
     Ok(database.client.replies.admit(reply, true))
 }

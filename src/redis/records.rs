@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coterie_core::cluster::access::Caller;
+use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_node::context::audit::{
     OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL, OUTCOME_UNKNOWN,
 };
@@ -64,6 +65,13 @@ impl Recorder<'_> {
             }
         }
         parts
+    }
+
+    /// Counts the hits and misses of read-only commands.
+    pub(crate) fn count_lookups(self, lookups: KeyLookups) {
+        let metrics = &self.node.local.metrics;
+        metrics.redis_key_hits.inc_by(lookups.hits);
+        metrics.redis_key_misses.inc_by(lookups.misses);
     }
 
     /// Logs an event for each `FLUSHDB` that a transaction or script has run.

@@ -346,6 +346,6 @@ fn authorize_all_keys(
 }
 
 /// Returns a command that has no arguments.
-fn bare_command(name: &str) -> Unit {
+pub(crate) fn bare_command(name: &str) -> Unit {
     Unit::Command(std::iter::once(Argument::new(name.as_bytes())).collect())
 }

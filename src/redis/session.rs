@@ -11,6 +11,7 @@ use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
+use coterie_core::types::Moment;
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
@@ -60,6 +61,8 @@ pub(crate) struct Session<'a> {
     abandonment: &'a Abandonment,
     pub(crate) tracker: PipelineTracker,
     last_command: &'static str,
+    /// The names of the accepted commands that are not in the node's statistics yet.
+    uncounted_commands: Vec<&'static str>,
     must_close: bool,
 }
 
@@ -143,6 +146,7 @@ impl<'a> Session<'a> {
             replies: ReplyBudget::new(&server.node.clients.pending),
             abandonment,
             tracker: PipelineTracker::default(),
+            uncounted_commands: Vec::new(),
             must_close: false,
         };
         // A client certificate may already identify the user. Set the user now, because each user
@@ -280,7 +284,7 @@ impl<'a> Session<'a> {
         commands: &mut std::vec::IntoIter<CommandArguments>,
     ) -> Progress {
         self.denial = self.check_may_send_commands().err();
-        let count_before = commands.len();
+        let started_at = self.server.node.local.env.now();
         let mut pipeline = Pipeline::default();
         let mut blocked = None;
         while blocked.is_none()
@@ -304,10 +308,24 @@ impl<'a> Session<'a> {
         }
         self.flush(&mut pipeline).await;
         self.replies.release();
-        let count = count_before - commands.len();
-        self.server.commands_processed.fetch_add(count as u64, Ordering::Relaxed);
+        self.update_statistics(started_at);
         self.report_activity(blocked.is_some());
         Progress { out: pipeline.out, blocked }
+    }
+
+    /// Adds the commands that were executed since `started_at` to the node's statistics.
+    fn update_statistics(&mut self, started_at: Moment) {
+        /// The capacity that an idle connection keeps, so that short pipelines do not allocate.
+        const RETAINED_NAMES: usize = 16;
+
+        let local = &self.server.node.local;
+        let now = local.env.now();
+        let mut statistics = self.server.statistics.lock();
+        statistics.update_rates(now, &local.metrics);
+        statistics.record(&self.uncounted_commands, now.since(started_at));
+        drop(statistics);
+        self.uncounted_commands.clear();
+        self.uncounted_commands.shrink_to(RETAINED_NAMES);
     }
 
     /// Publishes `first` and the messages of the `PUBLISH` commands at the start of `commands`, in
@@ -324,6 +342,7 @@ impl<'a> Session<'a> {
             && name.eq_ignore_ascii_case(b"publish")
         {
             publications.push(to_publication(channel, message));
+            self.uncounted_commands.push("publish");
             commands.next();
         }
         let replies = self.server.pubsub.publish(&self.caller, publications, false).await;
@@ -371,6 +390,7 @@ impl<'a> Session<'a> {
             self.transaction.reject(&arguments[0], rejection)
         })?;
         self.last_command = command.name;
+        self.uncounted_commands.push(command.name);
         if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
             if let Err(rejection) = queued {

@@ -223,6 +223,7 @@ async fn call(
     let mut reply = decoded.into_inner().ok_or_else(|| RequestError::Unfinished {
         reason: "the leader's reply cannot be decoded".to_owned(),
     })?;
+    database.recorder().count_lookups(reply.lookups);
     database.recorder().log_nested_flushes(units, &reply);
     for (reply, unit) in reply.replies.iter_mut().zip(units) {
         *reply = client.replies.admit(std::mem::take(reply), is_read_only(unit));

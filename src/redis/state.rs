@@ -5,12 +5,14 @@ use std::sync::atomic::AtomicU64;
 
 use coterie_core::types::Moment;
 use coterie_node::service::Node;
+use parking_lot::Mutex;
 
 use crate::clients::ClientRegistry;
 use crate::cursors::CursorCache;
 use crate::database::Databases;
 use crate::pubsub::PubSub;
 use crate::scripts::ScriptCache;
+use crate::statistics::Statistics;
 
 /// The state that all Redis connections of a node share.
 pub(crate) struct ServerState {
@@ -22,7 +24,7 @@ pub(crate) struct ServerState {
     pub(crate) cursors: CursorCache,
     pub(crate) started_at: Moment,
     pub(crate) connections_received: AtomicU64,
-    pub(crate) commands_processed: AtomicU64,
+    pub(crate) statistics: Mutex<Statistics>,
 }
 
 impl ServerState {
@@ -35,7 +37,7 @@ impl ServerState {
             cursors: CursorCache::default(),
             started_at: node.local.env.now(),
             connections_received: AtomicU64::new(0),
-            commands_processed: AtomicU64::new(0),
+            statistics: Mutex::new(Statistics::new(node.local.env.now())),
             node,
         }
     }

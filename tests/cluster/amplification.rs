@@ -326,8 +326,9 @@ fn transactions_in_all_databases_share_the_working_memory() {
         call_until_accepted(&mut connect_to_database(node, database), "SET a x");
     }
     let address = node.spec.client_address;
-    let rewrites = encode_command("SETRANGE a 1048575 x").repeat(200);
-    let transaction = [encode_command("MULTI"), rewrites, encode_command("EXEC")].concat();
+    let [multi, grow, get, exec] =
+        ["MULTI", "SETRANGE a 1048575 x", "GET a", "EXEC"].map(encode_command);
+    let transaction = [multi, grow, get.repeat(200), exec].concat();
     thread::scope(|scope| {
         for database in 0..ALL_DATABASES {
             let transaction = &transaction;
@@ -339,11 +340,11 @@ fn transactions_in_all_databases_share_the_working_memory() {
     // A transaction that needs more than the shared pool succeeds when nothing else is running.
     let mut connection = connect_to_database(&cluster.nodes[0], 0);
     assert_eq!(connection.call("MULTI"), "+OK");
-    for _ in 0..40 {
-        assert_eq!(connection.call("SETRANGE a 1048575 x"), "+QUEUED");
+    for key in 0..11 {
+        assert_eq!(connection.call(format!("SETRANGE {key} 1048575 x")), "+QUEUED");
     }
     let reply = connection.call("EXEC");
-    assert!(matches!(&reply, RespReply::Aggregate(_, all) if all.len() == 40), "{reply:?}");
+    assert!(matches!(&reply, RespReply::Aggregate(_, all) if all.len() == 11), "{reply:?}");
 }
 
 #[test]

@@ -187,6 +187,8 @@ fn command_for_collection(collection_type: CollectionType) -> String {
 fn commands_for_family(title: &str) -> Vec<String> {
     let commands: &[&str] = match title {
         "Strings" => &["SET string $", "APPEND string $", "GETSET string $"],
+        "Bitmaps" => &["SET bits $", "SETBIT bits 50000 1", "BITOP OR combined bits"],
+        "HyperLogLog" => &["PFADD sketch $", "PFMERGE merged sketch"],
         "Keys" => &["SET source $", "COPY source copy", "RENAME copy renamed"],
         "Expiry" => &["SET expiring $", "EXPIRE expiring 1000"],
         "Hashes" => &["HSETNX fields $ $"],

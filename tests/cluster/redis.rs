@@ -18,6 +18,7 @@ mod retries;
 mod scripts;
 pub(crate) mod secure_node;
 mod sentinel;
+mod statistics;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

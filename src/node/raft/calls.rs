@@ -22,7 +22,7 @@ use coterie_core::raft::Raft;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse, MAX_CALL_WAIT};
-use coterie_core::shard::procedure::rows::Table;
+use coterie_core::shard::procedure::rows::{KeyCounts, Table};
 use coterie_core::shard::procedure::scheduler::{CallScheduler, ExecutedCall, PendingCall};
 use coterie_core::shard::procedure::tombstone_runs::TombstoneRuns;
 use coterie_core::shard::procedure::turn::{TurnContext, TurnTime};
@@ -429,7 +429,10 @@ impl GroupReplica {
             },
             calls: turn_calls,
             overlay: self.overlay.clone(),
-            key_count: applied.key_count(),
+            key_counts: KeyCounts {
+                total: applied.key_count(),
+                expiring: applied.digest.expiring.min(applied.key_count()),
+            },
             watermark: applied.tombstones.watermark,
             tombstone_runs: std::mem::take(&mut calls.tombstone_runs),
         })

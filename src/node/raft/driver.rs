@@ -413,6 +413,12 @@ impl RaftDriver {
         for (group, _, rows) in effects.applied.drain(..) {
             self.snapshots.record_changed_rows(group, &rows);
             self.copies.record_changed_rows(group, &rows);
+            // A tombstone has an expiry time only if it replaces an expired value.
+            let tombstones = rows.iter().filter(|row| row.record.value.is_none());
+            let expired = tombstones.filter(|row| row.record.expires_at.is_some()).count();
+            if expired > 0 && group != GroupId::SYSTEM {
+                self.deps.local.metrics.keys_expired.inc_by(expired as u64);
+            }
         }
         if self.write_pause.end().is_some() {
             effects.calls_due.clear();

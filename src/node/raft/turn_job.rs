@@ -16,7 +16,7 @@ use coterie_core::load::shares::UserId;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::procedure::ProcedureRegistry;
 use coterie_core::shard::procedure::rows::{
-    Modified, ReadFailed, RowState, ShardRows, Table, Value,
+    KeyCounts, Modified, ReadFailed, RowState, ShardRows, Table, Value,
 };
 use coterie_core::shard::procedure::transaction::CallLimits;
 use coterie_core::shard::procedure::turn::{
@@ -78,7 +78,7 @@ pub(super) struct TurnJob {
     pub(super) context: TurnContext,
     pub(super) calls: Vec<TurnCall>,
     pub(super) overlay: RowOverlay,
-    pub(super) key_count: u64,
+    pub(super) key_counts: KeyCounts,
     /// The revision up to which tombstones may have been removed.
     pub(super) watermark: Revision,
     pub(super) tombstone_runs: ShardTombstoneRuns,
@@ -234,7 +234,7 @@ impl TurnJob {
             store: &local.store,
             overlay: &self.overlay,
             group,
-            key_count: self.key_count,
+            key_counts: self.key_counts,
             watermark: self.watermark,
             tombstone_runs: RefCell::new(std::mem::take(&mut self.tombstone_runs)),
             read_error: OnceCell::new(),
@@ -309,7 +309,7 @@ struct TurnRows<'a> {
     store: &'a Store,
     overlay: &'a RowOverlay,
     group: GroupId,
-    key_count: u64,
+    key_counts: KeyCounts,
     watermark: Revision,
     tombstone_runs: RefCell<ShardTombstoneRuns>,
     read_error: OnceCell<GroupError>,
@@ -427,8 +427,8 @@ impl ShardRows for TurnRows<'_> {
         values.map_err(|error| self.keep_error(error))
     }
 
-    fn key_count(&self) -> u64 {
-        self.key_count
+    fn key_counts(&self) -> KeyCounts {
+        self.key_counts
     }
 }
 

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use coterie_core::cluster::access::Permission;
 use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::shard::collection::elements::{self, Element};
 use coterie_core::shard::collection::header::CollectionHeader;
 use coterie_core::shard::procedure::rows::{Value, is_full_page};
 use coterie_core::shard::procedure::transaction::TransactionError;
 use coterie_core::shard::stored::ValueKind;
-use coterie_core::types::Key;
+use coterie_core::types::{Key, ROW_OVERHEAD_BYTES};
 
-use crate::arguments::{to_key, to_upper};
+use crate::arguments::{parse_integer, to_key, to_upper};
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::glob::{check_pattern, literal_prefix, match_before_deadline};
@@ -19,6 +20,7 @@ use crate::reply::{OK, RespValue};
 use crate::route::Route::Database;
 use crate::route::{CrossShardOperation, DatabaseCommand, KeyRead, KeyWrite};
 use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
+use crate::unsupported::subcommand_error;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("copy", -3, Write, KeySpec::FIRST_TWO, copy),
@@ -36,6 +38,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         .with_route(Database(DatabaseCommand::Flushdb)),
     Command::new("keys", 2, Read, KeySpec::Database, keys)
         .with_route(Database(DatabaseCommand::Keys)),
+    Command::new("memory", -2, Read, KeySpec::Range { first: 2, last: 2, step: 1 }, memory),
     Command::new("randomkey", 1, Read, KeySpec::Database, randomkey)
         .with_route(Database(DatabaseCommand::Randomkey)),
     Command::new("rename", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
@@ -64,6 +67,13 @@ const PAGE_KEYS: usize = 64;
 /// the client's node receives the error before its call times out. That node then deletes the keys
 /// in batches.
 const MAX_FLUSH_TIME_MS: u64 = 5000;
+
+/// The number of elements that `MEMORY USAGE` reads by default.
+const DEFAULT_SAMPLES: usize = 5;
+
+/// `MEMORY USAGE` stops at these limits, even if `SAMPLES` requests all elements.
+const MAX_SAMPLES: usize = 1000;
+const MAX_SAMPLED_BYTES: usize = 1 << 20;
 
 fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let mut count = 0;
@@ -104,6 +114,40 @@ fn type_name(value: &Value) -> Result<&'static str, CommandError> {
 fn type_of(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let value = context.transaction.get(&to_key(&arguments[1]))?;
     value.as_ref().map_or(Ok("none"), type_name).map(RespValue::simple)
+}
+
+/// Executes `MEMORY USAGE`, which estimates the bytes that one replica stores for a key.
+fn memory(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let (key, options) = match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("USAGE", [key, options @ ..]) => (key, options),
+        ("USAGE", []) => return Err(CommandError::WrongArity("memory|usage")),
+        (other, _) => return Err(subcommand_error("MEMORY", other)),
+    };
+    let samples = parse_samples(options)?;
+    let Some(value) = context.transaction.get(&to_key(key))? else { return Ok(RespValue::Null) };
+    let mut bytes = (ROW_OVERHEAD_BYTES + key.len() + value.bytes.len()) as u64;
+    if value.kind == ValueKind::Collection {
+        let header = CollectionHeader::from_value(&value)?;
+        let page =
+            elements::read_page(context.transaction, &header, 0, samples, MAX_SAMPLED_BYTES)?;
+        let sampled_bytes: usize = page.elements.iter().map(Element::size_bytes).sum();
+        let mean_bytes = sampled_bytes.div_ceil(page.elements.len().max(1));
+        bytes += header.len * (ROW_OVERHEAD_BYTES + mean_bytes) as u64;
+    }
+    Ok(RespValue::count(bytes))
+}
+
+/// Parses the options of `MEMORY USAGE`, and returns the number of elements to read.
+fn parse_samples(options: &[Argument]) -> Result<usize, CommandError> {
+    let mut samples = DEFAULT_SAMPLES;
+    for option in options.chunks(2) {
+        let count = match option {
+            [name, count] if name.eq_ignore_ascii_case(b"SAMPLES") => parse_integer(count)?,
+            _ => return Err(CommandError::Syntax),
+        };
+        samples = usize::try_from(count).map_err(|_| CommandError::Syntax)?;
+    }
+    Ok(if samples == 0 { MAX_SAMPLES } else { samples.min(MAX_SAMPLES) })
 }
 
 /// Moves a value to another key, and returns whether it did. The elements of a collection do not
@@ -152,8 +196,7 @@ fn copy(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     }
     if value.kind == ValueKind::Collection {
         let header = CollectionHeader::from_value(&value)?;
-        value = coterie_core::shard::collection::elements::copy(context.transaction, &header)?
-            .to_value();
+        value = elements::copy(context.transaction, &header)?.to_value();
     }
     context.transaction.put(&destination, value)?;
     Ok(RespValue::Integer(1))
@@ -161,7 +204,7 @@ fn copy(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
 
 fn dbsize(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandResult {
     context.transaction.check_keyspace_access(Permission::Read)?;
-    Ok(RespValue::count(context.transaction.key_count()))
+    Ok(RespValue::count(context.transaction.key_counts().total))
 }
 
 /// Calls `visit` for every key that matches `pattern` and that the caller may read.
@@ -275,6 +318,24 @@ mod tests {
         database.check("COPY a b REPLACE", "1");
         database.check("DEL a a", "1");
         database.check("HGET b f", "2");
+    }
+
+    #[test]
+    fn memory_usage_extrapolates_from_a_bounded_sample() {
+        for command in ["RPUSH", "SADD", "HSET", "ZADD"] {
+            let mut database = TestDatabase::default();
+            database.check("MEMORY USAGE k", "nil");
+            let element = |number: u32| match command {
+                "HSET" | "ZADD" => format!(" {number} {number:0200}"),
+                _ => format!(" {number:0200}"),
+            };
+            let elements: String = (0..2000).map(element).collect();
+            database.check(&format!("{command} k{elements}"), "2000");
+            let usage = database.run("MEMORY USAGE k");
+            assert!(matches!(usage, RespValue::Integer(400_000..800_000)), "{command}: {usage:?}");
+            assert!(database.count_rows_read("MEMORY USAGE k") < 100, "{command}");
+            assert!(database.count_rows_read("MEMORY USAGE k SAMPLES 0") < 1500, "{command}");
+        }
     }
 
     #[test]

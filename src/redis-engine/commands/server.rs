@@ -3,6 +3,8 @@
 //! The client's node executes these commands. The commands that scripts can call also have a
 //! handler in this module.
 
+use coterie_core::cluster::access::Permission;
+
 use crate::arguments::to_value;
 use crate::command::Effect::{Read, Write};
 use crate::command::{
@@ -16,7 +18,8 @@ pub(crate) const SERVER_COMMANDS: &[Command] = &[
     Command::local("cluster", -2, Server(ServerCommand::Cluster)),
     Command::local("command", -1, Server(ServerCommand::Command)),
     Command::local("config", -2, Server(ServerCommand::Config)),
-    Command::local("info", -1, Server(ServerCommand::Info)),
+    Command::new("info", -1, Read, KeySpec::None, count_keys)
+        .with_route(Server(ServerCommand::Info)),
     Command::local("role", 1, Server(ServerCommand::Role)),
     Command::local("sentinel", -2, Server(ServerCommand::Sentinel)),
     Command::new("time", 1, Read, KeySpec::None, time).with_route(Server(ServerCommand::Time)),
@@ -57,6 +60,13 @@ pub(crate) const CONNECTION_COMMANDS: &[Command] = &[
     Command::local("reset", 1, Session(SessionCommand::Reset)),
     Command::local("select", 2, Session(SessionCommand::Select)),
 ];
+
+/// Returns a shard's part of `INFO`: the number of its keys, and of those with a TTL.
+fn count_keys(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandResult {
+    context.transaction.check_keyspace_access(Permission::Read)?;
+    let counts = context.transaction.key_counts();
+    Ok(RespValue::Array([counts.total, counts.expiring].map(RespValue::count).into()))
+}
 
 fn ping(_context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     match arguments {

@@ -211,13 +211,19 @@ fn transaction_does_not_delete_what_it_could_not_return() {
 }
 
 #[test]
-fn transaction_cannot_retain_unlimited_versions_of_a_value() {
+fn transaction_does_not_keep_every_version_of_a_string() {
     let mut database = TestDatabase::default();
-    database.shard.memory = WorkingMemory::with_limit(64 << 20);
-    let rewrites = transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200]);
-    let replies = rendered(&database.execute(vec![rewrites]));
-    assert!(replies[0].starts_with("!ERR the request needs more than"), "{replies:?}");
-    database.check("EXISTS k", "0");
+    database.shard.memory = WorkingMemory::with_limit(8 << 20);
+    database.execute(vec![transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200])]);
+    database.check("STRLEN k", "1048576");
+}
+
+#[test]
+fn only_reads_count_as_hits_and_misses() {
+    let mut database = TestDatabase::default();
+    let lines = ["INCR k", "MGET k a b", "HGET a f", "EVAL_RO redis.call('get','k') 0", "DEL k a"];
+    let reply = database.execute(vec![transaction(Vec::new(), &lines)]);
+    assert_eq!([reply.lookups.hits, reply.lookups.misses], [2, 3]);
 }
 
 #[test]

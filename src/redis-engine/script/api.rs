@@ -210,7 +210,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     }
 
     fn run(&mut self, arguments: &[Argument]) -> CommandResult {
-        self.check_command(arguments).map_err(CommandError::invalid)?;
+        self.check_command(arguments)?;
         // Outside of scripts, the sender of the batch routes or rejects these commands.
         if !self.context.transaction.environment().is_only_shard()
             && matches!((self.context.resolve)(arguments)?.keys, KeySpec::Database)
@@ -229,20 +229,21 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     }
 
     /// Checks that the script may run a command, and otherwise returns the message of Redis.
-    fn check_command(&self, arguments: &[Argument]) -> std::result::Result<(), &'static str> {
-        match (self.context.resolve)(arguments) {
+    fn check_command(&self, arguments: &[Argument]) -> std::result::Result<(), CommandError> {
+        Err(CommandError::invalid(match (self.context.resolve)(arguments) {
             Ok(command) if !command.is_allowed_in_scripts() => {
-                Err("This Redis command is not allowed from script")
+                "This Redis command is not allowed from script"
             }
             Ok(command) if self.is_read_only && command.effect != Effect::Read => {
-                Err("Write commands are not allowed from read-only scripts.")
+                "Write commands are not allowed from read-only scripts."
             }
-            Ok(_) => Ok(()),
+            Ok(_) => return Ok(()),
             Err(CommandError::WrongArity(_)) => {
-                Err("Wrong number of args calling Redis command from script")
+                "Wrong number of args calling Redis command from script"
             }
-            Err(_) => Err("Unknown Redis command called from script"),
-        }
+            Err(CommandError::UnknownCommand(_)) => "Unknown Redis command called from script",
+            Err(unsupported) => return Err(unsupported),
+        }))
     }
 }
 

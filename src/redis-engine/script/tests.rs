@@ -483,7 +483,7 @@ fn memory_limit_aborts_the_script() {
             "local s = ('a'):rep(1e4) s:gsub('.', s)",
             "cjson.decode('[' .. ('{},'):rep(1e5))",
             "cmsgpack.unpack('\\221\\255\\255\\255\\255' .. ('\\144'):rep(2e5))",
-            "local s = ('a'):rep(1e5) while true do redis.call('set', 'a', s) end",
+            "local k = ('a'):rep(1000) while true do redis.call('hincrby', k, 'f', 1) end",
             &format!("{copies} redis.call('del', unpack(t))"),
             &format!("{copies} table.concat(t)"),
             &format!("{copies} cjson.encode(t)"),

@@ -8,6 +8,7 @@
 //! `COTERIE_REDIS_SEED` sets the first seed, and `COTERIE_REDIS_SEEDS` the number of seeds.
 
 mod compare;
+mod fixed_cases;
 mod generate;
 mod keyspace;
 mod replay;
@@ -144,6 +145,8 @@ fn replies_and_contents_match_redis() {
         checked += 1;
     }
     println!("checked {checked} seeds");
+    fixed_cases::check_copied_sketches(nodes[0], redis);
+    fixed_cases::check_no_command_is_unknown(nodes[0], redis);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
 use crate::load::disk_space::DiskSpace;
 use crate::shard::procedure::rows::{
-    MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    KeyCounts, MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
 use crate::shard::procedure::transaction::{
     AbortReason, CallEnvironment, CallLimits, ShardTransaction,
@@ -156,8 +156,9 @@ impl ShardRows for MemoryShard {
         Ok(found)
     }
 
-    fn key_count(&self) -> u64 {
-        self.row_count(Table::Keys) as u64
+    fn key_counts(&self) -> KeyCounts {
+        let expiries = self.keys.values().filter_map(|row| row.value.as_ref()?.expires_at);
+        KeyCounts { total: self.row_count(Table::Keys) as u64, expiring: expiries.count() as u64 }
     }
 }
 

@@ -112,6 +112,15 @@ pub struct RowState {
     pub modified: Modified,
 }
 
+/// The numbers of keys in a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyCounts {
+    /// The keys that have a value.
+    pub total: u64,
+    /// Those among them that have a TTL.
+    pub expiring: u64,
+}
+
 /// Error returned when storage cannot be read. The [`ShardRows`] implementation keeps the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the shard's storage could not be read")]
@@ -140,7 +149,7 @@ pub trait ShardRows {
 
     /// Returns the number of values in [`Table::Keys`], including expired values that have not been
     /// removed yet.
-    fn key_count(&self) -> u64;
+    fn key_counts(&self) -> KeyCounts;
 }
 
 /// Writes that are not committed yet. A value of `None` deletes the row.
@@ -269,14 +278,21 @@ impl ShardRows for PendingRows<'_> {
         Ok(found)
     }
 
-    fn key_count(&self) -> u64 {
-        let mut count = self.base.key_count();
+    fn key_counts(&self) -> KeyCounts {
+        let KeyCounts { mut total, mut expiring } = self.base.key_counts();
+        let ttl_count = |value: &Value| u64::from(value.expires_at.is_some());
         for (key, value) in self.writes.table(Table::Keys) {
-            // A failed read only makes the count inexact.
-            let existed = self.base.get(Table::Keys, key).is_ok_and(|row| row.value.is_some());
-            count = (count + u64::from(value.is_some())).saturating_sub(u64::from(existed));
+            if let Some(value) = value {
+                total += 1;
+                expiring += ttl_count(value);
+            }
+            // A failed read only makes the counts inexact.
+            if let Ok(RowState { value: Some(replaced), .. }) = self.base.get(Table::Keys, key) {
+                total = total.saturating_sub(1);
+                expiring = expiring.saturating_sub(ttl_count(&replaced));
+            }
         }
-        count
+        KeyCounts { total, expiring }
     }
 }
 

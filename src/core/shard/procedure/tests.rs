@@ -49,7 +49,7 @@ proptest! {
             .filter_map(|(key, value)| Some((Key::new(&[key]), Value::string(vec![value?]))))
             .collect();
 
-        prop_assert_eq!(rows.key_count(), model.len() as u64);
+        prop_assert_eq!(rows.key_counts().total, model.len() as u64);
         for key in (0..30).map(|key| Key::new(&[key])) {
             let found = rows.get(Table::Keys, &key).unwrap().value;
             prop_assert_eq!(found.as_ref(), model.get(&key));

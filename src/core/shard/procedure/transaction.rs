@@ -12,8 +12,8 @@ use crate::rng::SplitMix64;
 use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses, MAX_RECORDED_BYTES};
 use crate::shard::procedure::growth::{RowChange, required_disk_space};
 use crate::shard::procedure::rows::{
-    MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
-    is_full_page,
+    KeyCounts, MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table,
+    Value, WriteSet, is_full_page,
 };
 use crate::shard::procedure::working_memory::{MemoryError, MemoryReservation, WorkingMemory};
 use crate::types::{Expiry, Key, Sha256};
@@ -220,6 +220,32 @@ pub struct CallEffects {
     pub saw_expired_value: bool,
 }
 
+/// The numbers of reads of keys that found a value, and that found none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyLookups {
+    /// The reads that found a value.
+    pub hits: u64,
+    /// The reads that found no value.
+    pub misses: u64,
+}
+
+crate::codec::codec_structs! { KeyLookups { hits, misses } }
+
+impl KeyLookups {
+    /// Returns the counts for a single read.
+    pub fn single(is_hit: bool) -> KeyLookups {
+        KeyLookups { hits: is_hit.into(), misses: (!is_hit).into() }
+    }
+}
+
+impl std::ops::Add for KeyLookups {
+    type Output = KeyLookups;
+
+    fn add(self, other: KeyLookups) -> KeyLookups {
+        KeyLookups { hits: self.hits + other.hits, misses: self.misses + other.misses }
+    }
+}
+
 /// The write that a row had before a later one replaced it.
 struct UndoRecord {
     table: Table,
@@ -265,6 +291,7 @@ pub struct ShardTransaction<'a> {
     admitted: Savepoint,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
+    lookups: Cell<KeyLookups>,
     recorder: RefCell<AccessRecorder>,
     deadline_ms: u64,
     cpu_deadline_ms: Option<u64>,
@@ -290,6 +317,7 @@ impl<'a> ShardTransaction<'a> {
             admitted: Savepoint(0),
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
+            lookups: Cell::default(),
             recorder: RefCell::default(),
             deadline_ms: u64::MAX,
             cpu_deadline_ms: None,
@@ -393,7 +421,14 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if the key is not accessible, or if the call is aborted.
     pub fn get(&self, key: &Key) -> Result<Option<Value>, TransactionError> {
-        Ok(self.get_state(key)?.value)
+        let value = self.get_state(key)?.value;
+        self.lookups.set(self.lookups.get() + KeyLookups::single(value.is_some()));
+        Ok(value)
+    }
+
+    /// Returns the hits and misses of [`get`](Self::get) since this method was last called.
+    pub fn take_lookups(&mut self) -> KeyLookups {
+        self.lookups.take()
     }
 
     /// Like [`get`](Self::get), but also returns when the key last changed.
@@ -495,8 +530,8 @@ impl<'a> ShardTransaction<'a> {
     }
 
     /// Returns the number of keys in the shard, including expired keys that are not removed yet.
-    pub fn key_count(&self) -> u64 {
-        self.view().key_count()
+    pub fn key_counts(&self) -> KeyCounts {
+        self.view().key_counts()
     }
 
     /// Returns the value of an element row.
@@ -682,7 +717,7 @@ impl<'a> ShardTransaction<'a> {
         Savepoint(self.undo_log.len())
     }
 
-    /// Returns the keys that were written or deleted since `savepoint`, once for each write.
+    /// Returns the keys that were written or deleted since `savepoint`. A key may be repeated.
     pub fn keys_written_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &Key> {
         let records = self.undo_log.iter().skip(savepoint.0);
         records.filter(|record| record.table == Table::Keys).map(|record| &record.key)
@@ -702,12 +737,13 @@ impl<'a> ShardTransaction<'a> {
         self.write_memory.shrink_to(self.write_memory_bytes());
     }
 
-    /// Discards the undo records of element rows that are not needed to roll back to `savepoint`.
+    /// Discards the undo records that are not needed to roll back to `savepoint`.
     /// This invalidates all later savepoints.
     ///
-    /// Every write to a sorted set rewrites the upper nodes of its index, so call this method
-    /// between the commands of a long transaction or script. The cost is amortized, because the
-    /// undo log is compacted only after it has doubled in size.
+    /// Every write to a sorted set rewrites the upper nodes of its index, and every change to a
+    /// bitmap rewrites its string, so call this method between the commands of a long transaction or
+    /// script. The cost is amortized, because the undo log is compacted only after it has doubled in
+    /// size.
     pub fn compact_undo_log(&mut self, savepoint: Savepoint) {
         if self.undo_bytes <= MIN_COMPACTED_UNDO_BYTES.max(2 * self.compacted_undo_bytes) {
             return;
@@ -718,7 +754,11 @@ impl<'a> ShardTransaction<'a> {
         let mut index = 0;
         self.undo_log.retain(|record| {
             index += 1;
-            index <= start || record.table == Table::Keys || seen.insert(record.key.clone())
+            // `discard_unreachable_elements` needs the headers that were replaced.
+            let previous_value = record.previous_write.as_ref().and_then(Option::as_ref);
+            index <= start
+                || seen.insert((record.table, record.key.clone()))
+                || previous_value.and_then(Value::element_prefix).is_some()
         });
         self.undo_bytes = self.undo_log.iter().map(UndoRecord::size_bytes).sum();
         self.compacted_undo_bytes = self.undo_bytes;

@@ -14,7 +14,7 @@ use crate::listing::{Direction, KeyRange};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::procedure::rows::{
-    PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    KeyCounts, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
 use crate::types::{ClientId, Key, LogIndex, Moment};
 
@@ -198,7 +198,7 @@ impl<'a> UnappliedRows<'a> {
         UnappliedRows { applied, turns, merged, has_miscounted_keys: Cell::new(false) }
     }
 
-    /// Returns whether [`ShardRows::key_count`] has returned a number that may be wrong.
+    /// Returns whether [`ShardRows::key_counts`] has returned a number that may be wrong.
     ///
     /// An exact count needs to know whether each written key existed before its turn. The applied
     /// rows no longer show that once the turn is applied, which can happen at any time.
@@ -231,9 +231,9 @@ impl ShardRows for UnappliedRows<'_> {
         PendingRows { base: self.applied, writes }.scan(table, keys, direction, limit)
     }
 
-    fn key_count(&self) -> u64 {
+    fn key_counts(&self) -> KeyCounts {
         self.has_miscounted_keys.set(!self.turns.is_empty());
-        self.applied.key_count()
+        self.applied.key_counts()
     }
 }
 

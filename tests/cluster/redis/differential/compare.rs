@@ -58,6 +58,8 @@ fn normalize(command: &Command, mut reply: RespReply) -> RespReply {
         ("pubsub", reply) if !command.has_argument("NUMSUB") => sort_groups(reply, 1),
         // Coterie does not repeat the arguments of an unknown command, which may be secret.
         ("nope", Line(error)) => error.truncate(error.find(", with args").unwrap_or(error.len())),
+        // The servers store values differently.
+        ("memory", Line(size)) if size.starts_with(':') => size.truncate(1),
         ("hgetall", reply) => sort_groups(reply, 2),
         ("scan" | "sscan", Aggregate(_, parts)) => sort_groups(&mut parts[1], 1),
         ("hscan" | "zscan", Aggregate(_, parts)) => sort_groups(&mut parts[1], 2),

@@ -20,8 +20,9 @@ pub(super) const CONNECTIONS: usize = 3;
 const LONG_RUN_BYTES: usize = 150;
 
 /// The commands that are sent exactly as their templates say. Without their last argument, `SPOP`
-/// and `SORT` have unspecified results. `ZRANK` accepts an option that Redis 7.0 does not have.
-const NEVER_MUTATED: &[&str] = &["spop", "sort", "zrank", "zrevrank"];
+/// and `SORT` have unspecified results. `ZRANK` accepts an option that Redis 7.0 does not have. Only
+/// Redis rejects an unknown subcommand of `MEMORY` before `EXEC`.
+const NEVER_MUTATED: &[&str] = &["memory", "spop", "sort", "zrank", "zrevrank"];
 
 /// The commands that Redis 7.0 rejects in scripts. Coterie runs them without blocking, as later
 /// versions of Redis do.

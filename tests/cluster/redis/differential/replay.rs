@@ -102,9 +102,10 @@ impl Client {
         let keys = self.run(&[Command::new(&[b"KEYS", b"*"])])?.remove(0);
         // The commands for the other types fail in the same way on both servers.
         let reads = keys_in(&keys).into_iter().flat_map(|key| {
+            let read_string = if key.starts_with(b"k:hll") { "PFCOUNT" } else { "GET" };
             [
                 Command::new(&[b"PEXPIRETIME", &key]),
-                Command::new(&[b"GET", &key]),
+                Command::new(&[read_string.as_bytes(), &key]),
                 Command::new(&[b"HGETALL", &key]),
                 Command::new(&[b"LRANGE", &key, b"0", b"-1"]),
                 Command::new(&[b"SMEMBERS", &key]),

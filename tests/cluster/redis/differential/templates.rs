@@ -11,6 +11,7 @@
 //! * Lexicographic ranges are only applied to `k:lex`, whose scores are all 0.
 //! * `SPOP` removes all members or none, except from `k:one`, which has at most one member.
 //! * Floating-point increments only meet numbers that both servers represent exactly.
+//! * Only HyperLogLog commands read the keys `k:hll*`, because Redis caches counts in their values.
 //! * No key is empty and no value is large, because the servers have different limits.
 
 /// The commands that are not compared, and why.
@@ -48,10 +49,18 @@ pub(super) const DATA: &[&str] = &[
     MSETNX string_value+, APPEND string value, STRLEN string, GETRANGE string index index, \
     SUBSTR string index index, SETRANGE string offset value, INCR string, DECR string, \
     INCRBY string integer, DECRBY string integer, INCRBYFLOAT float_key increment",
+    // Bitmaps
+    "SETBIT string bit_offset bit, GETBIT string bit_offset, BITCOUNT string, \
+    BITCOUNT string bit_index bit_index bit_unit?, BITPOS string bit bit_index?, \
+    BITPOS string bit bit_index bit_index bit_unit?, BITOP bit_operator key string+, \
+    BITFIELD string field_operation+ field_operation+, \
+    BITFIELD_RO string field_read? field_operation?",
+    // HyperLogLog
+    "PFADD sketch member+, PFADD sketch member?, PFCOUNT sketch+, PFMERGE sketch+",
     // Keys
     "DEL key+, UNLINK key+, EXISTS key+, TOUCH key+, TYPE key, RENAME key key, RENAMENX key key, \
     COPY key key REPLACE?, COPY k:lex zset REPLACE, KEYS key_pattern, RANDOMKEY, DBSIZE, \
-    SCAN cursor key_filter? key_filter? COUNT page_size",
+    SCAN cursor key_filter? key_filter? COUNT page_size, MEMORY USAGE key samples?",
     // Expiry. Two relative TTLs are only compared if they are years apart.
     "EXPIRE key seconds presence?, PEXPIRE key ms presence?, EXPIRE key 50000000 GT, \
     PEXPIRE key -1 rule, EXPIREAT key time rule? rule?, PEXPIREAT key time_ms rule?, TTL key, \
@@ -182,6 +191,21 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("index", "0, 0, 1, 2, 4, -1, -1, -2, -3, -100, 100, odd_index"),
     ("odd_index", "1.5, 01, 9223372036854775807, -9223372036854775807"),
     ("offset", "0, 1, 5, 300, -1"),
+    ("bit", "0, 0, 0, 1, 1, 1, 2"),
+    ("bit_offset", "0, 1, 7, 8, 13, 63, 100, 2001, -1, 4294967296"),
+    ("bit_index", "index, index, 7, 8, 21, -9"),
+    ("bit_unit", "BIT, BIT, byte"),
+    ("bit_operator", "AND, OR, xor, NOT"),
+    ("field_operation", "field_read, field_write, field_write, OVERFLOW overflow field_write"),
+    ("field_read", "GET field_type field_offset"),
+    ("field_write", "SET field_type field_offset amount, INCRBY field_type field_offset amount"),
+    ("field_type", "u1, i1, u4, i5, u8, i8, u16, i32, u63, i63, i64, i64, odd_field_type"),
+    ("odd_field_type", "u64, i0, U8, i08, u2, i2"),
+    ("field_offset", "0, 0, 3, #0, #1, #25, bit_offset"),
+    ("amount", "0, 1, -1, 100, -200, 70000, 9223372036854775807, -4611686018427387905"),
+    ("overflow", "WRAP, SAT, sat, FAIL"),
+    ("sketch", "k:hll1, k:hll1, k:hll1, k:hll2, k:hll2, k:hll3, k:text, k:numbers"),
+    ("samples", "SAMPLES count"),
     ("count", "0, 1, 1, 2, 3, 100, -1, 9223372036854775807"),
     ("all_or_none", "100, 0, 0, -1, x"),
     ("sample_size", "0, 1, 2, 100, 100, -1, -7, -9223372036854775808"),

@@ -29,7 +29,7 @@ impl Procedure for Permits {
             b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
             b"large" | b"wide and large" => Some(Value::string(vec![0; 1 << 20])),
             b"medium" => Some(Value::string(vec![0; 16 << 10])),
-            b"count" => Some(Value::string(vec![0; transaction.key_count() as usize])),
+            b"count" => Some(Value::string(vec![0; transaction.key_counts().total as usize])),
             b"panic" => panic!("the procedure has a bug"),
             _ => None,
         };
