@@ -67,6 +67,7 @@ fn parse_element(
         (CollectionType::SortedSet, Some(member), None, Some(score)) if !score.is_nan() => {
             return Ok(Element::Scored { member, score });
         }
+        (CollectionType::Stream, ..) => "an ID and fields",
         (CollectionType::Hash, ..) => "a member and a value",
         (CollectionType::List, ..) => "a value",
         (CollectionType::Set, ..) => "a member",

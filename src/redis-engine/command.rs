@@ -334,7 +334,7 @@ impl From<CollectionError> for CommandError {
             CollectionError::ReadTooLarge { max_bytes } => {
                 CommandError::ReplyTooLarge { max_bytes }
             }
-            corrupt @ CollectionError::Corrupt(_) => CommandError::invalid(corrupt),
+            other => CommandError::invalid(other),
         }
     }
 }

@@ -101,6 +101,7 @@ pub fn read_page(
         CollectionType::Hash => {
             |entry| Ok(Element::Field { name: entry.member, value: entry.value })
         }
+        CollectionType::Stream => return Err(CollectionError::WrongType),
         CollectionType::Set => |entry| Ok(Element::Member(entry.member)),
         CollectionType::SortedSet => |entry| {
             let ScoredMember { member, score } = ScoredMember::from_map_entry(entry)?;
@@ -176,6 +177,7 @@ pub fn append(
             }
             set.flush(transaction)
         }
+        CollectionType::Stream => Err(CollectionError::WrongType),
         map_type @ (CollectionType::Hash | CollectionType::Set) => {
             let mut map = Map::from_header(header)?;
             for element in elements {
@@ -237,7 +239,7 @@ mod tests {
         match collection_type {
             CollectionType::Hash => Element::Field { name: member.clone(), value: member },
             CollectionType::List => Element::Item(member),
-            CollectionType::Set => Element::Member(member),
+            CollectionType::Set | CollectionType::Stream => Element::Member(member),
             CollectionType::SortedSet => Element::Scored { member, score: number.into() },
         }
     }

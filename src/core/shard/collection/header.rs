@@ -22,9 +22,12 @@ pub enum CollectionType {
     Set = 2,
     /// A set of members that are ordered by a score.
     SortedSet = 3,
+    /// A log of entries with increasing IDs.
+    Stream = 4,
 }
 
-names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "zset");
+names!(CollectionType:
+    Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
 
 /// Identifies a collection independently of its key. IDs are never reused.
 ///
@@ -174,6 +177,25 @@ pub enum CollectionError {
         /// The limit.
         max_bytes: usize,
     },
+    /// The ID of a new entry does not exceed the last ID of its stream.
+    #[error("the entry ID must be greater than the last ID of the stream")]
+    EntryIdTooSmall,
+    /// A stream entry has no fields, or too many.
+    #[error("the entry has {count} fields, but must have between 1 and {max}")]
+    FieldCount {
+        /// The number of fields.
+        count: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// The name of a consumer group or of a consumer is too long.
+    #[error("the group or consumer name has {bytes} bytes, but the limit is {max_bytes}")]
+    NameTooLong {
+        /// The length of the name.
+        bytes: usize,
+        /// The limit.
+        max_bytes: usize,
+    },
     /// A read or write failed.
     #[error(transparent)]
     Transaction(#[from] TransactionError),
@@ -186,7 +208,7 @@ pub struct CollectionHeader {
     pub collection_type: CollectionType,
     /// The prefix of the element rows.
     pub id: CollectionId,
-    /// The number of elements. A stored collection is never empty.
+    /// The number of elements. Only a stream can be stored without any.
     pub len: u64,
     /// State that is specific to the type, such as the position of a list's first element.
     pub state: Bytes,
@@ -231,8 +253,8 @@ impl CollectionHeader {
         Ok(header)
     }
 
-    /// Writes the header to `key`, or deletes the key if the collection is empty. This must follow
-    /// every change to the elements, so that watches and permissions apply to the change.
+    /// Writes the header to `key`, or deletes the key if the collection is empty and not a stream.
+    /// This must follow every change to the elements, so that watches and permissions apply to it.
     ///
     /// # Errors
     /// Fails if the key cannot be written.
@@ -241,7 +263,7 @@ impl CollectionHeader {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<(), TransactionError> {
-        if self.len == 0 {
+        if self.len == 0 && self.collection_type != CollectionType::Stream {
             return transaction.delete(key).map(drop);
         }
         transaction.put(key, self.to_value())

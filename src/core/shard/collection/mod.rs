@@ -24,4 +24,5 @@ mod score_index;
 pub mod set;
 pub mod sorted_set;
 pub mod staging;
+pub mod stream;
 pub mod summary;

@@ -281,7 +281,7 @@ mod tests {
             match collection_type {
                 CollectionType::Hash => Element::Field { name: bytes.clone(), value: bytes },
                 CollectionType::List => Element::Item(bytes),
-                CollectionType::Set => Element::Member(bytes),
+                CollectionType::Set | CollectionType::Stream => Element::Member(bytes),
                 CollectionType::SortedSet => {
                     Element::Scored { member: bytes, score: f64::from(number) / 3.0 }
                 }

@@ -34,6 +34,9 @@ pub(super) struct RowChange<'a> {
     pub(super) key: &'a Key,
     pub(super) before: Option<Value>,
     pub(super) after: Option<Value>,
+    /// Whether the row tracks the consumption of other data. It then counts as rewritten even if it
+    /// grows, because a stream could not be drained otherwise.
+    pub(super) is_consumption: bool,
 }
 
 /// Returns how full the disk may be for `changes` to be accepted. Changes that add data need more
@@ -49,14 +52,16 @@ pub(super) fn required_disk_space(
     let mut added = 0;
     let mut removed = 0;
     let mut removes_rows = false;
-    for RowChange { table, key, before, after } in changes {
+    for RowChange { table, key, before, after, is_consumption } in changes {
         if *table == Table::Elements && supports_removal(key) {
             if row_tag(key) == Some(DISCARD_RECORD_TAG) && before.is_none() && after.is_some() {
                 removed += DISCARDED_BYTES;
             }
             continue;
         }
-        if before.as_ref().map(|value| &value.bytes) != after.as_ref().map(|value| &value.bytes) {
+        if !is_consumption
+            && before.as_ref().map(|value| &value.bytes) != after.as_ref().map(|value| &value.bytes)
+        {
             added += after.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removed += before.as_ref().map_or(0, |value| data_bytes(*table, key, value));
             removes_rows |= after.is_none();

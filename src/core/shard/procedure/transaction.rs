@@ -251,6 +251,8 @@ struct UndoRecord {
     table: Table,
     key: Key,
     previous_write: Option<Option<Value>>,
+    /// Whether the later write tracks [consumption](ShardTransaction::mark_as_consumption).
+    is_consumption: bool,
 }
 
 impl UndoRecord {
@@ -691,7 +693,7 @@ impl<'a> ShardTransaction<'a> {
         // The first undo record of a row holds the row's state before these writes.
         let mut previous_writes = BTreeMap::new();
         for undo in &self.undo_log[self.admitted.0..] {
-            previous_writes.entry((undo.table, &undo.key)).or_insert(&undo.previous_write);
+            previous_writes.entry((undo.table, &undo.key)).or_insert(undo);
         }
         let written = |table: Table, key: &Key| self.writes.table(table).get(key)?.clone();
         if previous_writes.is_empty() {
@@ -702,14 +704,22 @@ impl<'a> ShardTransaction<'a> {
             return Ok(DiskSpace::DeletesOnly);
         }
         let mut changes = Vec::with_capacity(previous_writes.len());
-        for ((table, key), previous_write) in previous_writes {
-            let before = match previous_write {
+        for ((table, key), undo) in previous_writes {
+            let before = match &undo.previous_write {
                 Some(value) => value.clone(),
                 None => self.rows.get(table, key)?.value,
             };
-            changes.push(RowChange { table, key, before, after: written(table, key) });
+            let after = written(table, key);
+            let is_consumption = undo.is_consumption;
+            changes.push(RowChange { table, key, before, after, is_consumption });
         }
         required_disk_space(&changes, &self.view())
+    }
+
+    /// Declares that the writes since `savepoint` only track the consumption of stored data. Like a
+    /// move, they may use the disk reserve, so the caller must bound their growth.
+    pub(crate) fn mark_as_consumption(&mut self, savepoint: Savepoint) {
+        self.undo_log.iter_mut().skip(savepoint.0).for_each(|undo| undo.is_consumption = true);
     }
 
     /// Returns the current position in the writes.
@@ -728,7 +738,7 @@ impl<'a> ShardTransaction<'a> {
         let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
         self.admitted = Savepoint(self.admitted.0.min(self.undo_log.len()));
         self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
-        for UndoRecord { table, key, previous_write } in undone.into_iter().rev() {
+        for UndoRecord { table, key, previous_write, .. } in undone.into_iter().rev() {
             match previous_write {
                 Some(value) => self.writes.insert(table, key, value),
                 None => self.writes.remove(table, &key),
@@ -855,7 +865,7 @@ impl<'a> ShardTransaction<'a> {
     ) -> Result<(), TransactionError> {
         let before = self.savepoint();
         let previous_write = self.writes.insert(table, key.clone(), value);
-        let record = UndoRecord { table, key, previous_write };
+        let record = UndoRecord { table, key, previous_write, is_consumption: false };
         self.undo_bytes += record.size_bytes();
         self.undo_log.push(record);
         let max_bytes = self.environment.limits().max_write_bytes;
