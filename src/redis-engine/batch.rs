@@ -67,6 +67,18 @@ impl Unit {
     }
 }
 
+impl Blocked {
+    /// Changes the command that has blocked into the one that later attempts must send.
+    pub fn rewrite(&self, unit: &mut Unit) {
+        let Unit::Command(arguments) = unit else { return };
+        for (position, replacement) in &self.replacements {
+            if let Some(argument) = arguments.get_mut(*position) {
+                argument.clone_from(replacement);
+            }
+        }
+    }
+}
+
 /// A key as `WATCH` saw it.
 ///
 /// `WATCH` is a linearizable read, which reports the shard's revision. Every later write or delete

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use coterie_core::shard::collection::header::CollectionError;
 use coterie_core::shard::procedure::transaction::{KeyLookups, ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::waits::WaitKey;
 use coterie_core::types::Key;
 
 use crate::reply::RespValue;
@@ -31,8 +32,6 @@ pub enum Effect {
     Read,
     /// It may write.
     Write,
-    /// It may write, or block until it can.
-    Blocking,
 }
 
 /// Which arguments of a command are keys. Position 0 is the name.
@@ -109,8 +108,10 @@ pub struct Command {
     pub name: &'static str,
     /// The number of arguments including the name. A negative value `-n` means at least `n`.
     pub arity: i32,
-    /// Whether the command writes or blocks.
+    /// Whether the command writes.
     pub effect: Effect,
+    /// Whether the command may wait for data, outside of a transaction or script.
+    pub is_blocking: bool,
     /// Which arguments are keys.
     pub keys: KeySpec,
     /// How the command is executed outside of a transaction or script.
@@ -121,7 +122,7 @@ pub struct Command {
     /// The operation to perform in a quorum keyspace, or `None` if the command is not supported
     /// there. Set only for commands that are routed by their keys.
     pub quorum: Option<QuorumOperation>,
-    /// Whether the command only adds elements. Such a command cannot consume an element that a
+    /// Whether the command at most adds elements. Such a command cannot consume an element that a
     /// blocked client is waiting for.
     pub(crate) only_adds_elements: bool,
     /// Whether the command derives keys from patterns, as `SORT` does.
@@ -149,6 +150,7 @@ impl Command {
             name,
             arity,
             effect: Effect::Read,
+            is_blocking: false,
             keys: KeySpec::None,
             route,
             cross_shard: None,
@@ -177,6 +179,10 @@ impl Command {
 
     pub(crate) const fn quorum_write(self, write: KeyWrite) -> Command {
         Command { quorum: Some(QuorumOperation::Write(write)), ..self }
+    }
+
+    pub(crate) const fn blocking(self) -> Command {
+        Command { is_blocking: true, ..self }
     }
 
     pub(crate) const fn only_adding_elements(self) -> Command {
@@ -361,12 +367,14 @@ impl Default for ScriptLimits {
 }
 
 /// A request to run a blocking command again later.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Blocked {
     /// The keys whose change may let the command proceed.
-    pub keys: Vec<Key>,
+    pub keys: Vec<WaitKey>,
     /// How long the client is willing to wait in total, or `None` to wait indefinitely.
     pub timeout_ms: Option<u64>,
+    /// The positions and new values of the arguments that later attempts must change.
+    pub replacements: Vec<(usize, Argument)>,
 }
 
 /// A message that a script or transaction publishes once its writes are committed.
@@ -449,7 +457,8 @@ impl Context<'_, '_> {
     /// Records that a blocking command has nothing to pop. The handler then returns the reply for a
     /// timeout. In a transaction or script, that reply is sent immediately.
     pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) {
-        self.blocked = Some(Blocked { keys, timeout_ms });
+        let keys = keys.into_iter().map(WaitKey::from).collect();
+        self.blocked = Some(Blocked { keys, timeout_ms, replacements: Vec::new() });
     }
 
     /// Reserves working memory for a reply, or a part of one, until the innermost scope ends.

@@ -168,7 +168,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
 /// Returns whether the unit is a blocking command. Those do not block in transactions and scripts.
 fn may_block(unit: &Unit) -> bool {
     let Unit::Command(arguments) = unit else { return false };
-    table::resolve(arguments).is_ok_and(|command| command.effect == Effect::Blocking)
+    table::resolve(arguments).is_ok_and(|command| command.is_blocking)
 }
 
 /// Returns whether a unit names one of `keys` in a write that may remove elements.

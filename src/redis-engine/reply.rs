@@ -30,6 +30,8 @@ pub enum RespValue {
     Set(Vec<RespValue>),
     /// A map, stored as alternating keys and values. RESP2 encodes it as an array.
     Map(Vec<RespValue>),
+    /// Like [`Map`](Self::Map), but RESP2 encodes it as an array of two-element arrays.
+    NestedMap(Vec<RespValue>),
     /// Pairs, such as members and their scores, stored as alternating values. RESP3 encodes them as
     /// an array of two-element arrays, and RESP2 as one flat array.
     Pairs(Vec<RespValue>),
@@ -69,7 +71,7 @@ impl RespValue {
     }
 
     /// Creates a map from name-value pairs.
-    pub fn map<const N: usize>(pairs: [(&'static str, RespValue); N]) -> RespValue {
+    pub fn map(pairs: impl IntoIterator<Item = (&'static str, RespValue)>) -> RespValue {
         RespValue::Map(
             pairs.into_iter().flat_map(|(name, value)| [RespValue::bulk(name), value]).collect(),
         )
@@ -94,6 +96,7 @@ impl RespValue {
                 RespValue::Array(values)
                 | RespValue::Set(values)
                 | RespValue::Map(values)
+                | RespValue::NestedMap(values)
                 | RespValue::Pairs(values)
                 | RespValue::Push(values) => values.iter().map(RespValue::size_bytes).sum(),
                 _ => 0,
@@ -113,10 +116,16 @@ impl RespValue {
                 RespValue::Array(values)
                 | RespValue::Set(values)
                 | RespValue::Map(values)
+                | RespValue::NestedMap(values)
                 | RespValue::Pairs(values)
                 | RespValue::Push(values) => values.iter().map(RespValue::memory_bytes).sum(),
                 _ => 0,
             }
+    }
+
+    /// Returns whether the value is encoded as an array of two-element arrays.
+    pub(crate) fn is_array_of_pairs(&self, is_resp3: bool) -> bool {
+        matches!((self, is_resp3), (RespValue::Pairs(_), true) | (RespValue::NestedMap(_), false))
     }
 
     /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.
@@ -139,7 +148,9 @@ impl RespValue {
             RespValue::Null | RespValue::NullArray if is_resp3 => write_line('_', "", out),
             RespValue::Null => write_line('$', -1, out),
             RespValue::NullArray => write_line('*', -1, out),
-            RespValue::Pairs(values) if is_resp3 => {
+            RespValue::Pairs(values) | RespValue::NestedMap(values)
+                if self.is_array_of_pairs(is_resp3) =>
+            {
                 write_line('*', values.len() / 2, out);
                 for pair in values.chunks_exact(2) {
                     write_line('*', 2, out);
@@ -149,10 +160,13 @@ impl RespValue {
             RespValue::Array(values)
             | RespValue::Set(values)
             | RespValue::Map(values)
+            | RespValue::NestedMap(values)
             | RespValue::Pairs(values)
             | RespValue::Push(values) => {
                 match self {
-                    RespValue::Map(_) if is_resp3 => write_line('%', values.len() / 2, out),
+                    RespValue::Map(_) | RespValue::NestedMap(_) if is_resp3 => {
+                        write_line('%', values.len() / 2, out)
+                    }
                     RespValue::Set(_) if is_resp3 => write_line('~', values.len(), out),
                     RespValue::Push(_) if is_resp3 => write_line('>', values.len(), out),
                     _ => write_line('*', values.len(), out),

@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 
 use crate::command::{Argument, Command, CommandError};
 use crate::commands::{
-    bitmaps, expiry, hashes, hyperloglogs, keys, lists, server, sets, sort, sorted_sets, strings,
+    bitmaps, expiry, hashes, hyperloglogs, keys, lists, server, sets, sort, sorted_sets, streams,
+    strings,
 };
 use crate::{script, unsupported};
 
@@ -32,6 +33,7 @@ pub static FAMILIES: &[Family] = &[
     Family { title: "Lists", commands: lists::COMMANDS },
     Family { title: "Sets", commands: sets::COMMANDS },
     Family { title: "Sorted sets", commands: sorted_sets::COMMANDS },
+    Family { title: "Streams", commands: streams::COMMANDS },
     Family { title: "Sorting", commands: sort::COMMANDS },
     Family { title: "Scripting", commands: script::COMMANDS },
     Family { title: "Server", commands: server::SERVER_COMMANDS },
@@ -101,7 +103,7 @@ mod tests {
             ("get a b", false),
             ("set a b nx ex 5", true),
             ("ping", true),
-            ("xadd a * b c", false),
+            ("nope a", false),
         ];
         for (text, is_known) in cases {
             assert_eq!(resolve(&parse_command(text)).is_ok(), is_known, "{text}");

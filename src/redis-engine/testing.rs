@@ -40,6 +40,7 @@ pub fn render(reply: &RespValue) -> String {
         RespValue::Array(values)
         | RespValue::Set(values)
         | RespValue::Map(values)
+        | RespValue::NestedMap(values)
         | RespValue::Pairs(values)
         | RespValue::Push(values) => {
             format!("[{}]", values.iter().map(render).collect::<Vec<_>>().join(", "))

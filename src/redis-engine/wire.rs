@@ -97,7 +97,7 @@ codec_structs! {
     BatchReply { replies, blocked, publications, reports, lookups }
     UnitReport { position, failure, commands }
     CommandReport { position, failure, accesses }
-    Blocked { keys, timeout_ms }
+    Blocked { keys, timeout_ms, replacements }
     Publication { channel, message }
 }
 
@@ -130,14 +130,15 @@ codec_enum! { RespValue {
     b'~' => (RespValue::Set(values)) values;
     b'%' => (RespValue::Map(values)) values;
     b'p' => (RespValue::Pairs(values)) values;
+    b'm' => (RespValue::NestedMap(values)) values;
     b'>' => (RespValue::Push(values)) values;
 } }
 
 #[cfg(test)]
 mod tests {
     use coterie_core::shard::procedure::transaction::KeyLookups;
-    use coterie_core::types::Revision;
     use coterie_core::types::tampering::any_tampered_copy;
+    use coterie_core::types::{Key, Revision};
     use proptest::prelude::*;
 
     use super::*;
@@ -171,9 +172,14 @@ mod tests {
             RespValue::Array(vec![RespValue::Map(values.clone())]),
             RespValue::Set(values.clone()),
             RespValue::Pairs(values.clone()),
+            RespValue::NestedMap(values.clone()),
             RespValue::Push(values),
         ];
-        let blocked = Some(Blocked { keys: vec!["k".into()], timeout_ms: Some(5) });
+        let blocked = Some(Blocked {
+            keys: vec![Key::from("k").into()],
+            timeout_ms: Some(5),
+            replacements: vec![(3, Argument::new(b"1-1"))],
+        });
         let publications = vec![Publication { channel: "c".into(), message: "m".into() }];
         let mut denied = CommandReport { position: 1, ..CommandReport::default() };
         denied.failure = Some(Failure::Denied("k".into()));

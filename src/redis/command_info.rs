@@ -18,7 +18,7 @@ const MAX_DESCRIBED_COMMANDS: usize = 1000;
 pub(crate) fn call_mode(command: &Command) -> CallMode {
     match command.effect {
         Effect::Read => CallMode::ReadOnly,
-        _ => CallMode::Write,
+        Effect::Write => CallMode::Write,
     }
 }
 
@@ -40,7 +40,7 @@ fn info_entry(command: &Command) -> RespValue {
     let flags = [
         ("readonly", is_data_command && command.effect == Effect::Read),
         ("write", is_data_command && command.effect != Effect::Read),
-        ("blocking", command.effect == Effect::Blocking),
+        ("blocking", command.is_blocking),
         ("pubsub", family_of(command) == "Pub/sub"),
         ("noscript", !command.is_allowed_in_scripts()),
         ("no_auth", command.allows_unauthenticated()),
@@ -118,7 +118,7 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
             family: family_of(command),
             arity: command.arity,
             is_write: command.effect != Effect::Read,
-            is_blocking: command.effect == Effect::Blocking,
+            is_blocking: command.is_blocking,
             in_scripts: command.is_allowed_in_scripts(),
             across_shards,
             on_quorum_keyspaces,

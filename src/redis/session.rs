@@ -21,7 +21,7 @@ use coterie_node::frontend::callers::{
 use coterie_node::service::endpoints::Endpoints;
 use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
-use coterie_redis_engine::command::{Argument, Command, CommandError, Effect, Publication};
+use coterie_redis_engine::command::{Argument, Command, CommandError, Publication};
 use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, SessionCommand};
 use coterie_redis_engine::table;
@@ -400,7 +400,7 @@ impl<'a> Session<'a> {
             return Ok(Step::Reply(RespValue::simple("QUEUED")));
         }
         let reply = match command.route {
-            Route::Keys if command.effect == Effect::Blocking => {
+            Route::Keys if command.is_blocking => {
                 self.flush(pipeline).await;
                 return Box::pin(self.try_blocking(arguments)).await;
             }

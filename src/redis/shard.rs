@@ -121,16 +121,17 @@ pub(crate) async fn try_execute_one(
 pub(crate) async fn try_blocking(
     database: &Database<'_>,
     shard: PartitionId,
-    unit: Unit,
+    mut unit: Unit,
 ) -> Result<Attempt, PopOutcomeUnknown> {
     let started = database.client.node.local.env.now();
     match call(database, shard, std::slice::from_ref(&unit), Duration::ZERO).await {
         Ok(BatchReply { blocked: Some(blocked), .. }) => {
+            blocked.rewrite(&mut unit);
             let deadline = blocked.timeout_ms.map(|ms| started + Duration::from_millis(ms));
             Ok(Attempt::Blocked(Box::new(BlockedCommand { unit, shard, deadline })))
         }
         Ok(mut reply) => Ok(Attempt::Finished(reply.replies.swap_remove(0))),
-        Err(error) => pop_error_reply(error).map(Attempt::Finished),
+        Err(error) => pop_error_reply(&unit, error).map(Attempt::Finished),
     }
 }
 
@@ -143,19 +144,25 @@ pub(crate) async fn wait(
     let env = &database.client.node.local.env;
     let remaining = || command.deadline.map_or(Duration::MAX, |deadline| deadline.since(env.now()));
     let max_wait = remaining().min(MAX_WAIT_PER_CALL);
+    let may_retry = |error: &RequestError| {
+        is_transient(error) || error.outcome() == Outcome::Unknown && is_read_only(&command.unit)
+    };
     match call(database, command.shard, std::slice::from_ref(&command.unit), max_wait).await {
         Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => Ok(None),
         Ok(mut reply) => Ok(Some(reply.replies.swap_remove(0))),
-        Err(error) if is_transient(&error) && !remaining().is_zero() => {
+        Err(error) if may_retry(&error) && !remaining().is_zero() => {
             env.sleep_until(env.now() + RETRY_DELAY.min(remaining())).await;
             Ok(None)
         }
-        Err(error) => pop_error_reply(error).map(Some),
+        Err(error) => pop_error_reply(&command.unit, error).map(Some),
     }
 }
 
 /// Returns the reply for a blocking command that has failed without effect.
-fn pop_error_reply(error: RequestError) -> Result<RespValue, PopOutcomeUnknown> {
+fn pop_error_reply(unit: &Unit, error: RequestError) -> Result<RespValue, PopOutcomeUnknown> {
+    if is_read_only(unit) {
+        return Ok(read_error_reply(error));
+    }
     if error.outcome() == Outcome::Unknown {
         tracing::warn!(%error,
             "a blocking pop has an unknown outcome; if it popped an element, no client receives \

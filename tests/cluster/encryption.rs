@@ -174,6 +174,7 @@ fn command_for_collection(collection_type: CollectionType) -> String {
         CollectionType::Hash => "HSET hash $ $".to_owned(),
         CollectionType::List => "RPUSH list $".to_owned(),
         CollectionType::Set => "SADD set $".to_owned(),
+        CollectionType::Stream => "XADD stream * $ $".to_owned(),
         CollectionType::SortedSet => {
             // The last seven bytes of this score are the secret.
             let bytes = format!("A{SECRET}").into_bytes().try_into().expect("eight bytes");
@@ -195,6 +196,11 @@ fn commands_for_family(title: &str) -> Vec<String> {
         "Lists" => &["LPUSH items $", "LMOVE items moved LEFT RIGHT"],
         "Sets" => &["SADD members $", "SUNIONSTORE union members"],
         "Sorted sets" => &["ZINCRBY scores 1 $", "ZUNIONSTORE totals 1 scores", "ZPOPMIN scores"],
+        "Streams" => &[
+            "XGROUP CREATE jobs $ 0 MKSTREAM",
+            "XADD jobs * $ $",
+            "XREADGROUP GROUP $ $ STREAMS jobs >",
+        ],
         "Sorting" => &["RPUSH unsorted $", "SORT unsorted ALPHA STORE sorted"],
         "Scripting" => &["EVAL return(redis.call('set',KEYS[1],'$')) 1 scripted"],
         "Server" | "Transactions" | "Pub/sub" | "Connection" => &[],

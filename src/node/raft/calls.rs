@@ -231,10 +231,10 @@ impl LeaderCalls {
         if self.unapplied_grants.front().is_some_and(|(last_index, _)| *last_index <= index) {
             self.unapplied_grants.pop_front();
         }
-        let values = rows.iter().filter(|row| row.record.value.is_some());
-        let keys = values.clone().filter(|row| row.keyspace == group.keyspace);
-        self.scheduler.on_entry_applied(index, keys.map(|row| &row.key));
-        for row in values {
+        let keys = rows.iter().filter(|row| row.keyspace == group.keyspace);
+        self.scheduler
+            .on_entry_applied(index, keys.map(|row| (&row.key, row.record.value.is_some())));
+        for row in rows.iter().filter(|row| row.record.value.is_some()) {
             let table = match row.keyspace {
                 keyspace if keyspace == group.keyspace => Table::Keys,
                 KeyspaceId::ELEMENTS => Table::Elements,

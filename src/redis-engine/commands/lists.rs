@@ -8,7 +8,7 @@ use coterie_core::shard::collection::reader::ReadBudget;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, parse_timeout_ms, to_key, to_upper};
-use crate::command::Effect::{Blocking, Read, Write};
+use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{MultiPop, parse_at_least, parse_pop_count};
 use crate::ranges::{resolve_index, resolve_range};
@@ -18,11 +18,11 @@ const LMPOP_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: fal
 const BLMPOP_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("blmove", 6, Blocking, KeySpec::FIRST_TWO, blmove),
-    Command::new("blmpop", -5, Blocking, BLMPOP_KEYS, blmpop),
-    Command::new("blpop", -3, Blocking, KeySpec::ALL_BUT_LAST, blpop),
-    Command::new("brpop", -3, Blocking, KeySpec::ALL_BUT_LAST, brpop),
-    Command::new("brpoplpush", 4, Blocking, KeySpec::FIRST_TWO, brpoplpush),
+    Command::new("blmove", 6, Write, KeySpec::FIRST_TWO, blmove).blocking(),
+    Command::new("blmpop", -5, Write, BLMPOP_KEYS, blmpop).blocking(),
+    Command::new("blpop", -3, Write, KeySpec::ALL_BUT_LAST, blpop).blocking(),
+    Command::new("brpop", -3, Write, KeySpec::ALL_BUT_LAST, brpop).blocking(),
+    Command::new("brpoplpush", 4, Write, KeySpec::FIRST_TWO, brpoplpush).blocking(),
     Command::new("lindex", 3, Read, KeySpec::FIRST, lindex),
     Command::new("linsert", 5, Write, KeySpec::FIRST, linsert),
     Command::new("llen", 2, Read, KeySpec::FIRST, llen),

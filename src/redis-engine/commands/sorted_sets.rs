@@ -20,7 +20,7 @@ use coterie_core::types::Key;
 use crate::arguments::{
     parse_double, parse_integer, parse_lenient_double, parse_timeout_ms, to_key, to_upper,
 };
-use crate::command::Effect::{Blocking, Read, Write};
+use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{MultiPop, RandomCount, parse_at_least, parse_pop_count};
 use crate::ranges::resolve_range;
@@ -33,9 +33,11 @@ const TIMEOUT_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destinatio
 const DESTINATION_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: true };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("bzmpop", -5, Blocking, TIMEOUT_AND_KEYS, bzmpop),
-    Command::new("bzpopmax", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse)),
-    Command::new("bzpopmin", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward)),
+    Command::new("bzmpop", -5, Write, TIMEOUT_AND_KEYS, bzmpop).blocking(),
+    Command::new("bzpopmax", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse))
+        .blocking(),
+    Command::new("bzpopmin", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward))
+        .blocking(),
     Command::new("zadd", -4, Write, KEY, |c, a| zadd(c, a, AddOptions::default()))
         .only_adding_elements(),
     Command::new("zcard", 2, Read, KEY, zcard),

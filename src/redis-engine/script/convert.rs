@@ -47,7 +47,7 @@ impl<'a> ReplyToLua<'a> {
             RespValue::Boolean(flag) => Ok(Value::Integer((*flag).into())),
             RespValue::Null | RespValue::NullArray if self.is_resp3 => Ok(Value::Nil),
             RespValue::Null | RespValue::NullArray => Ok(Value::Boolean(false)),
-            RespValue::Map(values) if self.is_resp3 => {
+            RespValue::Map(values) | RespValue::NestedMap(values) if self.is_resp3 => {
                 let map = lua.create_table()?;
                 for pair in values.chunks_exact(2) {
                     map.raw_set(self.convert(&pair[0])?, self.convert(&pair[1])?)?;
@@ -61,7 +61,9 @@ impl<'a> ReplyToLua<'a> {
                 }
                 tagged(lua, "set", set)
             }
-            RespValue::Pairs(values) if self.is_resp3 => {
+            RespValue::Pairs(values) | RespValue::NestedMap(values)
+                if reply.is_array_of_pairs(self.is_resp3) =>
+            {
                 let pairs = lua.create_table_with_capacity(values.len() / 2, 0)?;
                 for pair in values.chunks_exact(2) {
                     pairs.raw_push(self.array(pair)?)?;
@@ -71,6 +73,7 @@ impl<'a> ReplyToLua<'a> {
             RespValue::Array(values)
             | RespValue::Set(values)
             | RespValue::Map(values)
+            | RespValue::NestedMap(values)
             | RespValue::Pairs(values)
             | RespValue::Push(values) => self.array(values),
         }

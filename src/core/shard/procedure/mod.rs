@@ -38,7 +38,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::Key;
+use crate::shard::procedure::waits::WaitKey;
 
 /// Code that reads and writes the rows of one shard atomically.
 pub trait Procedure: Send + Sync {
@@ -79,10 +79,10 @@ pub trait Procedure: Send + Sync {
 pub struct ProcedureOutput {
     /// The reply, which the caller receives once the writes are committed.
     pub reply: Bytes,
-    /// If not empty, the call could not make progress and wrote nothing. The leader may hold it, and
-    /// execute it again when one of these keys is given a value. If it stops waiting, it returns
-    /// `reply`. The leader assumes that the other calls that wait for these keys are blocked too.
-    pub wait_for: Vec<Key>,
+    /// If not empty, the call could not make progress. Unless it wrote something, the leader may
+    /// hold it, and execute it again when one of these keys is written. If the leader stops waiting,
+    /// it returns `reply`.
+    pub wait_for: Vec<WaitKey>,
 }
 
 /// Identifies a procedure in a call. The numbers are part of the peer protocol.

@@ -37,7 +37,7 @@ use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::Table;
 use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
 use crate::shard::procedure::unapplied::{TurnEffects, UnappliedTurns};
-use crate::shard::procedure::waits::{AwaitedKeys, WaitList, Waiter};
+use crate::shard::procedure::waits::{AwaitedKeys, WaitKey, WaitList, Waiter};
 use crate::types::{ClientId, Key, LogIndex, Moment, ROW_OVERHEAD_BYTES};
 
 /// The maximum number of calls in one turn.
@@ -140,7 +140,7 @@ impl<R> ScheduledCall<R> {
 struct RunningCall<R> {
     scheduled: ScheduledCall<R>,
     /// The keys that the call was parked on. Empty if it came from the queue.
-    wait_keys: Vec<Key>,
+    wait_keys: Vec<WaitKey>,
     /// Whether the caller has gone, so that the call must not be parked or executed again.
     is_cancelled: bool,
 }
@@ -293,16 +293,20 @@ impl<R, P> CallScheduler<R, P> {
         now: Moment,
     ) {
         let Some(writes) = self.unapplied.push(effects, base, last, now) else { return };
-        for (key, _) in writes.table(Table::Keys).iter().filter(|(_, value)| value.is_some()) {
-            self.parked.on_key_written(key);
+        for (key, value) in writes.table(Table::Keys) {
+            self.parked.on_key_written(key, value.is_some());
         }
     }
 
-    /// Records that the next entry was applied, and has written values to `keys`. This wakes their
-    /// waiters, unless [`Self::on_turn_appended`] has done so.
-    pub fn on_entry_applied<'a>(&mut self, index: LogIndex, keys: impl Iterator<Item = &'a Key>) {
+    /// Records that the next entry was applied, and wakes the waiters of the keys that it changed,
+    /// unless [`Self::on_turn_appended`] has done so. Each key is paired with whether it has a value.
+    pub fn on_entry_applied<'a>(
+        &mut self,
+        index: LogIndex,
+        keys: impl Iterator<Item = (&'a Key, bool)>,
+    ) {
         if !self.unapplied.on_entry_applied(index) {
-            keys.for_each(|key| self.parked.on_key_written(key));
+            keys.for_each(|(key, has_value)| self.parked.on_key_written(key, has_value));
         }
     }
 
@@ -565,7 +569,7 @@ impl<R, P> CallScheduler<R, P> {
         }
     }
 
-    fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<Key>) {
+    fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<WaitKey>) {
         let waiter = Waiter { deadline: scheduled.pending.wait_until, item: scheduled, keys };
         let user = waiter.item.user();
         let bytes = parked_bytes(&waiter);
@@ -609,6 +613,6 @@ impl<R, P> CallScheduler<R, P> {
 }
 
 fn parked_bytes<R>(waiter: &Waiter<ScheduledCall<R>>) -> usize {
-    let keys = waiter.keys.iter().map(|key| key.as_bytes().len() + ROW_OVERHEAD_BYTES);
+    let keys = waiter.keys.iter().map(|awaited| awaited.key.as_bytes().len() + ROW_OVERHEAD_BYTES);
     waiter.item.input_bytes() + keys.sum::<usize>()
 }

@@ -24,7 +24,7 @@ use crate::shard::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
 use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, UnappliedRows};
-use crate::shard::procedure::waits::AwaitedKeys;
+use crate::shard::procedure::waits::{AwaitedKeys, WaitKey};
 use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
 use crate::types::{ClientId, Key, PartitionId, Timestamp};
@@ -61,7 +61,7 @@ pub struct TurnCall {
     /// Whether the call is parked if it cannot make progress.
     pub may_wait: bool,
     /// The keys whose writes have woken the call. Empty unless the call was parked.
-    pub woken_by: Vec<Key>,
+    pub woken_by: Vec<WaitKey>,
 }
 
 /// The time of a turn, in Unix milliseconds.
@@ -140,7 +140,7 @@ pub enum CallOutcome {
     /// The call had no effect, and the caller can be notified immediately.
     Rejected(Result<CallResponse, ForwardRejection>),
     /// The call cannot make progress until one of these keys is written.
-    Blocked(Vec<Key>),
+    Blocked(Vec<WaitKey>),
     /// The call was woken but not executed, because an earlier call is blocked on the same keys.
     StillBlocked,
     /// The call counted the keys on top of unapplied turns, so its result may be wrong. It had no
@@ -156,7 +156,7 @@ pub struct TurnOutput {
     /// [`CallOutcome::NeedsAppliedLog`]. The list is empty only if the turn ran out of memory.
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
-    pub exhausted_keys: BTreeSet<Key>,
+    pub exhausted_keys: BTreeSet<WaitKey>,
     /// Set if the turn reached its time or size limit.
     pub slow_call: Option<SlowCall>,
     /// The user of each call that wrote more than a [throttled user](TurnContext::throttled_users)
@@ -267,7 +267,7 @@ struct Turn<'a> {
     call_seed: u128,
     /// The writes of the calls so far.
     writes: WriteSet,
-    exhausted_keys: BTreeSet<Key>,
+    exhausted_keys: BTreeSet<WaitKey>,
     /// The sessions in which the entries so far cache a reply.
     sessions: BTreeSet<ClientId>,
     unpaced_writes: Vec<(UserId, usize)>,
@@ -369,7 +369,11 @@ impl Turn<'_> {
     fn add_writes(&mut self, writes: &WriteSet) {
         self.writes.extend(writes);
         for key in writes.table(Table::Keys).keys() {
-            self.exhausted_keys.remove(key);
+            while let Some(found) =
+                self.exhausted_keys.range(WaitKey::range_of(key)).next().cloned()
+            {
+                self.exhausted_keys.remove(&found);
+            }
         }
     }
 

@@ -3,35 +3,74 @@
 //! A write marks its key as *ready*. Each turn wakes the longest waiters of the ready keys, a few at
 //! a time. A key stays ready until a call blocks on it again or it has no more waiters, so a waiter
 //! that leaves without consuming anything does not strand the others.
+//!
+//! The waiters of a key form a separate line for each [condition](WaitKey::with_condition), and the
+//! rules above apply to each line.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use crate::codec::codec_structs;
 use crate::plant;
-use crate::types::Key;
+use crate::types::{Key, Sha256};
 
 /// The maximum number of one key's waiters that a turn wakes. Those that follow the first one that
 /// blocks again are not executed.
 const MAX_WOKEN_PER_KEY: usize = 16;
+
+/// A key and what a call expects from it. If one call is blocked on a wait key, the leader assumes
+/// that all others with an equal wait key are blocked too.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WaitKey {
+    /// The key.
+    pub key: Key,
+    /// The hash of the condition, or `None` if the call waits for the key to be given a value.
+    condition: Option<u64>,
+}
+
+codec_structs! { WaitKey { key, condition } }
+
+impl WaitKey {
+    /// Waits for any change to `key`, including its deletion. The parts of `condition` identify what
+    /// the call needs, such as a new entry for one consumer group.
+    pub fn with_condition(key: Key, condition: &[&[u8]]) -> WaitKey {
+        let hash = Sha256::digest(&condition.concat());
+        let hash = u64::from_le_bytes(std::array::from_fn(|index| hash.0[index]));
+        WaitKey { key, condition: Some(hash) }
+    }
+
+    /// Returns the range of all wait keys for `key`.
+    pub(super) fn range_of(key: &Key) -> RangeInclusive<WaitKey> {
+        WaitKey::from(key.clone())..=WaitKey { key: key.clone(), condition: Some(u64::MAX) }
+    }
+}
+
+/// Waits for the key to be given a value.
+impl From<Key> for WaitKey {
+    fn from(key: Key) -> WaitKey {
+        WaitKey { key, condition: None }
+    }
+}
 
 /// A parked call.
 #[derive(Debug)]
 pub(super) struct Waiter<T> {
     pub(super) item: T,
     /// The keys that the call waits for.
-    pub(super) keys: Vec<Key>,
+    pub(super) keys: Vec<WaitKey>,
     /// The tick at which the call stops waiting.
     pub(super) deadline: u64,
 }
 
 /// A snapshot of the keys that parked calls wait for. Creating one copies no keys.
 #[derive(Clone, Debug, Default)]
-pub struct AwaitedKeys(Arc<BTreeMap<Key, BTreeSet<u64>>>);
+pub struct AwaitedKeys(Arc<BTreeMap<WaitKey, BTreeSet<u64>>>);
 
 impl AwaitedKeys {
     /// Returns whether a call waits for `key`.
     pub fn contains(&self, key: &Key) -> bool {
-        self.0.contains_key(key)
+        self.0.range(WaitKey::range_of(key)).next().is_some()
     }
 }
 
@@ -40,10 +79,10 @@ impl AwaitedKeys {
 pub(super) struct WaitList<T> {
     waiters: BTreeMap<u64, Waiter<T>>,
     /// Shared with the running turn, and copied if it changes during that turn.
-    by_key: Arc<BTreeMap<Key, BTreeSet<u64>>>,
+    by_key: Arc<BTreeMap<WaitKey, BTreeSet<u64>>>,
     by_deadline: BTreeSet<(u64, u64)>,
     /// The keys that were written since a call last blocked on them.
-    ready: BTreeSet<Key>,
+    ready: BTreeSet<WaitKey>,
 }
 
 impl<T> Default for WaitList<T> {
@@ -100,15 +139,16 @@ impl<T> WaitList<T> {
         self.by_deadline.first().copied()
     }
 
-    pub(super) fn on_key_written(&mut self, key: &Key) {
+    /// Records that `key` was given a value, or was deleted if `has_value` is false.
+    pub(super) fn on_key_written(&mut self, key: &Key, has_value: bool) {
         plant!(WaiterNeverWoken, return);
-        if self.by_key.contains_key(key) {
-            self.ready.insert(key.clone());
-        }
+        let awaited = self.by_key.range(WaitKey::range_of(key)).map(|(awaited, _)| awaited);
+        self.ready
+            .extend(awaited.filter(|awaited| has_value || awaited.condition.is_some()).cloned());
     }
 
     /// Records that a call is blocked on `key`, so that waking its other waiters is pointless.
-    pub(super) fn on_key_exhausted(&mut self, key: &Key) {
+    pub(super) fn on_key_exhausted(&mut self, key: &WaitKey) {
         self.ready.remove(key);
     }
 
@@ -117,7 +157,7 @@ impl<T> WaitList<T> {
     }
 
     /// Returns the keys of a waiter that are ready.
-    pub(super) fn ready_keys_of(&self, waiter: &Waiter<T>) -> Vec<Key> {
+    pub(super) fn ready_keys_of(&self, waiter: &Waiter<T>) -> Vec<WaitKey> {
         waiter.keys.iter().filter(|key| self.ready.contains(key)).cloned().collect()
     }
 

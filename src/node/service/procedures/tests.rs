@@ -52,7 +52,7 @@ impl Procedure for TestProcedure {
                     output.reply = value.bytes;
                     transaction.delete(&key).unwrap();
                 }
-                None => output.wait_for.push(key),
+                None => output.wait_for.push(key.into()),
             },
             b"fill" => {
                 let mut header = CollectionHeader::new(CollectionType::Set, transaction);

@@ -34,7 +34,14 @@ impl Procedure for Permits {
             _ => None,
         };
         match (&input[..], &mut value) {
-            (b"take", None) => wait_for.push(key.clone()),
+            (b"take", None) => wait_for.push(key.clone().into()),
+            (b"until empty", _) if before > 0 => {
+                wait_for.push(WaitKey::with_condition(key.clone(), &[input]))
+            }
+            (b"until two", _) if before < 2 => {
+                wait_for.push(WaitKey::with_condition(key.clone(), &[input]))
+            }
+            (b"delete", _) => assert_eq!(transaction.delete(&key), Ok(true)),
             (b"add with ttl", Some(value)) => {
                 value.expires_at = Some(Expiry(transaction.environment().ttl_start_ms() + 10));
             }
@@ -173,7 +180,8 @@ impl Leader {
         self.last.index = self.last.index.next();
         if let Operation::Effects { writes, .. } = Command::decode(entry).unwrap().operation {
             self.shard.apply(&writes);
-            self.scheduler.on_entry_applied(self.last.index, writes.table(Table::Keys).keys());
+            let keys = writes.table(Table::Keys).iter().map(|(key, value)| (key, value.is_some()));
+            self.scheduler.on_entry_applied(self.last.index, keys);
         }
     }
 
@@ -283,7 +291,7 @@ fn waiter_precedes_new_calls_on_top_of_an_unapplied_write() {
     leader.submit(3, "take");
     assert_eq!(leader.append_turn(), [(1, 1)]);
     leader.append_turn();
-    leader.scheduler.on_entry_applied(LogIndex(1), [Key::from("k")].iter());
+    leader.scheduler.on_entry_applied(LogIndex(1), [(&Key::from("k"), true)].into_iter());
     assert!(!leader.scheduler.is_turn_due(), "the same write woke the waiters again");
 }
 
@@ -416,6 +424,19 @@ fn longest_waiters_are_served_first_and_the_others_are_not_executed() {
     let served = leader.run_until_idle().into_iter().map(|(id, _)| id).filter(|id| *id < 200);
     assert_eq!(served.collect::<Vec<_>>(), Vec::from_iter(2..=51));
     assert_eq!(leader.scheduler.parked_count(), 50);
+}
+
+#[test]
+fn each_condition_has_its_own_line_and_notices_deletion() {
+    let mut leader = Leader::new();
+    leader.submit(100, "add");
+    (1..=20).for_each(|id| leader.submit(id, "until empty"));
+    (21..=60).for_each(|id| leader.submit(id, "until two"));
+    assert_eq!(leader.run_until_idle(), [(100, 0)]);
+    leader.submit(101, "add");
+    assert_eq!(leader.run_until_idle()[1..], Vec::from_iter((21..=60).map(|id| (id, 2))));
+    leader.submit(102, "delete");
+    assert_eq!(leader.run_until_idle()[1..], Vec::from_iter((1..=20).map(|id| (id, 0))));
 }
 
 #[test]
