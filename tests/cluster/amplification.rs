@@ -152,6 +152,10 @@ fn fill_database(node: &NodeProcess, database: usize) {
         call(&format!("RPUSH list {large}"));
         call(&format!("HSET hash {number} {large}"));
     }
+    call(&format!("XADD stream 1-* f {large}"));
+    call(&format!("XADD stream 1-*{}", " f v".repeat(500)));
+    call("XGROUP CREATE stream g 0");
+    call("XREADGROUP GROUP g c STREAMS stream >");
     call("RPUSH list last");
     let members: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     // The pattern `strin*` of `SORT` turns the member `g` into the key `string`.

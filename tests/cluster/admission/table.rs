@@ -17,7 +17,7 @@ pub(super) const SCRIPT: &str = "return(redis.call(ARGV[1],KEYS[1],unpack(ARGV,2
 pub(super) const TAGS: [&str; 2] = ["{a}", "{c}"];
 
 /// The names of the placeholders for keys.
-const KEY_NAMES: [&str; 10] = [
+const KEY_NAMES: [&str; 11] = [
     "string",
     "number",
     "expiring",
@@ -25,6 +25,7 @@ const KEY_NAMES: [&str; 10] = [
     "hash",
     "set",
     "zset",
+    "stream",
     "new",
     "remote_string",
     "remote_new",
@@ -229,13 +230,17 @@ impl Cell {
             Some(match (self.kind, name) {
                 (_, "new" | "remote_new") => return None,
                 (Kind::Quorum { merge: "lww" | "siblings" }, "hash" | "set")
-                | (Kind::Quorum { .. }, "list" | "zset") => format!("SET {key} {value}"),
+                | (Kind::Quorum { .. }, "list" | "zset" | "stream") => format!("SET {key} {value}"),
                 (_, "number") => format!("SET {key} 1"),
                 (_, "expiring") => format!("SET {key} {value} EX 3600"),
                 (_, "list") => format!("RPUSH {key} a {value}"),
                 (_, "hash") => format!("HSET {key} a 1 b {value}"),
                 (_, "set") => format!("SADD {key} a {value}"),
                 (_, "zset") => format!("ZADD {key} 1 a 2 {value}"),
+                (_, "stream") => format!(
+                    "XADD {key} 1 a 1; XGROUP CREATE {key} g 0; \
+                     XREADGROUP GROUP g c STREAMS {key} >; XADD {key} 2 b {value}"
+                ),
                 _ => format!("SET {key} {value}"),
             })
         };

@@ -80,6 +80,39 @@ fn blocking_pops_work_through_any_node_and_survive_a_leader_change() {
 }
 
 #[test]
+fn stream_readers_miss_nothing_across_a_leader_change_and_notice_removals() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=20s"]);
+    let create = "XADD jobs 1 n 1; XGROUP CREATE jobs a $; XGROUP CREATE jobs b $";
+    assert_eq!(connect(&cluster.nodes[0]).pipeline(create), "1-0; OK; OK");
+    let leader = leader_of_database(&cluster);
+    let reader_node = (leader + 1) % 3;
+    let mut producer = connect(&cluster.nodes[(leader + 2) % 3]);
+    let read = "XREAD BLOCK 0 STREAMS jobs $";
+    let [read_a, read_b] =
+        ["a", "b"].map(|group| format!("XREADGROUP GROUP {group} c BLOCK 0 STREAMS jobs >"));
+    let readers = [&read_a, read, &read_b, read].map(|command| {
+        let mut reader = connect(&cluster.nodes[reader_node]);
+        reader.send(&encode_command(command));
+        reader
+    });
+    wait_for_blocked_clients(&cluster.nodes[reader_node], readers.len());
+
+    cluster.nodes[leader].kill();
+    assert_eq!(producer.pipeline("XADD jobs 2 n 2"), "2-0");
+    for mut reader in readers {
+        assert_eq!(reader.read_reply().summary(), "[[jobs [[2-0 [n 2]]]]]");
+    }
+    assert_eq!(producer.pipeline("XPENDING jobs a"), "[1 2-0 2-0 [[c 1]]]");
+
+    for (command, removal) in [(read_a, "XGROUP DESTROY jobs a"), (read_b, "DEL jobs")] {
+        wait_for_blocked_clients(&cluster.nodes[reader_node], 0);
+        let mut reader = block(&cluster.nodes[reader_node], &command);
+        assert_eq!(producer.pipeline(removal), "1");
+        assert!(reader.read_reply().summary().contains("NOGROUP"));
+    }
+}
+
+#[test]
 fn commands_sent_to_a_hung_leader_succeed_with_the_default_timeout() {
     let cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=2s"]);
     assert_eq!(connect(&cluster.nodes[0]).pipeline("INCR n"), "1");

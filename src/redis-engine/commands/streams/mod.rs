@@ -8,6 +8,8 @@ mod pending;
 mod progress;
 mod read;
 mod replies;
+#[cfg(test)]
+mod tests;
 
 use crate::command::Effect::{Read, Write};
 use crate::command::{Command, KeySpec};

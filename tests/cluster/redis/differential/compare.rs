@@ -2,7 +2,7 @@
 //!
 //! Replies must be identical, including their RESP types and the text of errors. The exceptions are
 //! what Redis leaves open: the order of unordered elements, random choices, the current time, and
-//! the number of digits with which a score is printed. Two error messages are compared only in part.
+//! the number of digits with which a score is printed. Some error messages are compared only in part.
 
 use super::RespReply::{self, Aggregate, Bulk, Line};
 use super::generate::Command;
@@ -10,6 +10,18 @@ use super::generate::Command;
 /// The largest accepted difference between two TTLs or expiry times. The TTLs in the test are years
 /// apart, and the servers receive a command at slightly different times.
 const MAX_TIME_DIFFERENCE_SECONDS: u64 = 600;
+
+/// The stream errors that clients recognize by their text. Of the others, the code is compared.
+const RECOGNIZED_STREAM_ERRORS: [&str; 4] = [
+    "-BUSYGROUP Consumer Group name already exists",
+    "-ERR no such key",
+    "-ERR The ID specified in XADD",
+    "-ERR The XGROUP subcommand requires the key to exist",
+];
+
+/// The fields of `XINFO` that describe the storage or the time.
+const UNCOMPARED_STREAM_FIELDS: [&str; 6] =
+    ["radix-tree-keys", "radix-tree-nodes", "idle", "inactive", "seen-time", "active-time"];
 
 /// Returns whether `left` and `right` are equivalent replies to `command`.
 pub(super) fn are_equivalent(command: &Command, left: &RespReply, right: &RespReply) -> bool {
@@ -60,6 +72,17 @@ fn normalize(command: &Command, mut reply: RespReply) -> RespReply {
         ("nope", Line(error)) => error.truncate(error.find(", with args").unwrap_or(error.len())),
         // The servers store values differently.
         ("memory", Line(size)) if size.starts_with(':') => size.truncate(1),
+        (name, Line(error)) if name.starts_with('x') && error.starts_with('-') => {
+            let known = RECOGNIZED_STREAM_ERRORS.into_iter().find(|text| error.starts_with(text));
+            error.truncate(known.map(str::len).or(error.find(' ')).unwrap_or(error.len()));
+        }
+        ("xgroup", Line(created)) if command.has_argument("CREATECONSUMER") => created.truncate(1),
+        ("xpending", reply) if command.arguments.len() > 3 => erase_delivery_times(reply),
+        ("xinfo", reply) if command.has_argument("STREAM") => normalize_stream_info(reply),
+        ("xinfo", Aggregate(_, items)) if command.has_argument("GROUPS") => {
+            items.iter_mut().for_each(normalize_stream_info)
+        }
+        ("xinfo", reply) => normalize_consumers(reply),
         ("hgetall", reply) => sort_groups(reply, 2),
         ("scan" | "sscan", Aggregate(_, parts)) => sort_groups(&mut parts[1], 1),
         ("hscan" | "zscan", Aggregate(_, parts)) => sort_groups(&mut parts[1], 2),
@@ -73,6 +96,46 @@ fn normalize(command: &Command, mut reply: RespReply) -> RespReply {
         _ => {}
     }
     reply
+}
+
+/// Normalizes the description of a stream, a group or a consumer.
+fn normalize_stream_info(reply: &mut RespReply) {
+    let Aggregate(_, parts) = reply else { return };
+    let mut fields: Vec<_> = parts.chunks(2).map(<[_]>::to_vec).collect();
+    fields.retain(|field| !UNCOMPARED_STREAM_FIELDS.iter().any(|name| field[0] == *name));
+    for field in &mut fields {
+        match &mut field[..] {
+            [name, value] if *name == "pending" => erase_delivery_times(value),
+            [name, value] if *name == "consumers" => normalize_consumers(value),
+            [name, Aggregate(_, groups)] if *name == "groups" => {
+                groups.iter_mut().for_each(normalize_stream_info)
+            }
+            _ => {}
+        }
+    }
+    // A script returns the fields of a map in any order.
+    fields.sort();
+    *parts = fields.concat();
+}
+
+/// Ignores the consumers without pending entries, and therefore the number of consumers. Unlike
+/// later versions, Redis 7.0 does not create a consumer that receives nothing.
+fn normalize_consumers(reply: &mut RespReply) {
+    let Aggregate(_, consumers) = reply else { return *reply = Line(String::new()) };
+    consumers.iter_mut().for_each(normalize_stream_info);
+    let zero = Line(":0".to_owned());
+    consumers.retain(|consumer| !matches!(consumer, Aggregate(_, parts) if parts.contains(&zero)));
+}
+
+fn erase_delivery_times(pending: &mut RespReply) {
+    let Aggregate(_, entries) = pending else { return };
+    for entry in entries {
+        if let Aggregate(_, parts) = entry
+            && let [.., Line(time), _count] = &mut parts[..]
+        {
+            time.truncate(1);
+        }
+    }
 }
 
 fn for_each_scalar(reply: &mut RespReply, change: &impl Fn(&mut RespReply)) {

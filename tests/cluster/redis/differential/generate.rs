@@ -6,7 +6,8 @@ use std::fmt;
 use coterie_core::rng::SplitMix64;
 
 use super::templates::{
-    DATA, FILLING, FLUSHING, INTERFERING, PLACEHOLDERS, SESSION, SETUP, SUBSCRIBING,
+    DATA, FILLING, FLUSHING, INTERFERING, PLACEHOLDERS, SESSION, SETUP, STREAM_FILLING, STREAMS,
+    SUBSCRIBING,
 };
 
 /// The number of steps in a sequence. A step has about four commands.
@@ -20,9 +21,10 @@ pub(super) const CONNECTIONS: usize = 3;
 const LONG_RUN_BYTES: usize = 150;
 
 /// The commands that are sent exactly as their templates say. Without their last argument, `SPOP`
-/// and `SORT` have unspecified results. `ZRANK` accepts an option that Redis 7.0 does not have. Only
-/// Redis rejects an unknown subcommand of `MEMORY` before `EXEC`.
-const NEVER_MUTATED: &[&str] = &["memory", "spop", "sort", "zrank", "zrevrank"];
+/// and `SORT` have unspecified results. `ZRANK` accepts an option that Redis 7.0 does not have.
+/// Redis ignores extra arguments of `XPENDING`, and validates subcommands before it queues them.
+const NEVER_MUTATED: &[&str] =
+    &["memory", "spop", "sort", "xgroup", "xinfo", "xpending", "zrank", "zrevrank"];
 
 /// The commands that Redis 7.0 rejects in scripts. Coterie runs them without blocking, as later
 /// versions of Redis do.
@@ -124,6 +126,8 @@ pub(super) struct Generator {
     rng: SplitMix64,
     /// The data templates that the keyspace under test supports.
     templates: Vec<&'static str>,
+    /// Whether most commands are for streams, whose groups need many commands to build up state.
+    prefers_streams: bool,
 }
 
 impl Generator {
@@ -132,7 +136,8 @@ impl Generator {
         let templates = DATA.iter().flat_map(|group| alternatives(group));
         let templates =
             templates.filter(|template| names_in(template).all(|name| is_supported(&name)));
-        Generator { rng: SplitMix64(seed), templates: templates.collect() }
+        let prefers_streams = seed.is_multiple_of(3) && is_supported("xreadgroup");
+        Generator { rng: SplitMix64(seed), templates: templates.collect(), prefers_streams }
     }
 
     /// Generates single commands and pipelines.
@@ -189,17 +194,21 @@ impl Generator {
         let script = Some(WRAPPER_SCRIPTS[self.below(WRAPPER_SCRIPTS.len())]);
         let mut commands = self.pipeline();
         for command in &mut commands {
-            command.script = script.filter(|_| !NEVER_SCRIPTED.contains(&command.name().as_str()));
+            let may_block =
+                NEVER_SCRIPTED.contains(&command.name().as_str()) || command.has_argument("BLOCK");
+            command.script = script.filter(|_| !may_block);
         }
         commands
     }
 
     fn data_commands(&mut self) -> Vec<Command> {
+        let is_for_stream = self.prefers_streams && self.below(4) != 0;
         if self.below(4) == 0 {
-            return self.choose_and_expand(FILLING);
+            return self.choose_and_expand(if is_for_stream { STREAM_FILLING } else { FILLING });
         }
         let choice = self.below(self.templates.len());
-        let mut commands = self.expand(self.templates[choice]);
+        let template = if is_for_stream { self.choose(STREAMS) } else { self.templates[choice] };
+        let mut commands = self.expand(template);
         if let [command] = &mut commands[..]
             && !NEVER_MUTATED.contains(&command.name().as_str())
         {

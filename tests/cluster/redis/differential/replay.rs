@@ -109,6 +109,7 @@ impl Client {
                 Command::new(&[b"HGETALL", &key]),
                 Command::new(&[b"LRANGE", &key, b"0", b"-1"]),
                 Command::new(&[b"SMEMBERS", &key]),
+                Command::new(&[b"XINFO", b"STREAM", &key, b"FULL", b"COUNT", b"0"]),
                 Command::new(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"]),
             ]
         });

@@ -12,6 +12,7 @@
 //! * `SPOP` removes all members or none, except from `k:one`, which has at most one member.
 //! * Floating-point increments only meet numbers that both servers represent exactly.
 //! * Only HyperLogLog commands read the keys `k:hll*`, because Redis caches counts in their values.
+//! * Stream IDs do not depend on the clock, and idle times are either 0 or last for days.
 //! * No key is empty and no value is large, because the servers have different limits.
 
 /// The commands that are not compared, and why.
@@ -38,6 +39,25 @@ pub(super) const SETUP: &str = "SET k:text v; RPUSH k:numbers 7 -12 1.5 007 1 7;
 /// Commands that add elements. They are chosen more often, so that collections grow.
 pub(super) const FILLING: &str = "SET string value, HSET hash field_value+, RPUSH list member+, \
     SADD set member+, ZADD zset score_member+, ZADD zset score_member+, ZADD k:lex zero_member+";
+
+/// Commands that create groups, entries and pending entries.
+pub(super) const STREAM_FILLING: &str = "XGROUP CREATE stream_key group 0 MKSTREAM, \
+    XADD stream_key 5-* entry_field+, XADD stream_key 5-* entry_field, \
+    XREADGROUP GROUP group consumer COUNT 2 STREAMS stream_key >";
+
+/// The stream commands. Approximate trimming is only compared where it removes nothing or all.
+pub(super) const STREAMS: &str = "XADD log NOMKSTREAM? trimming? new_id entry_field+, XLEN log, \
+    XRANGE log start_id end_id pop_count?, XREVRANGE log end_id start_id pop_count?, \
+    XDEL log id+, XTRIM log trimming, XSETID log last_id setid_option? setid_option?, \
+    XREAD pop_count? block? STREAMS log read_id, XREAD pop_count? STREAMS log log read_id read_id, \
+    XREADGROUP GROUP group consumer pop_count? block? NOACK? STREAMS log group_id, \
+    XREADGROUP pop_count? GROUP group consumer STREAMS k:x1 k:x\\xfe group_id group_id, \
+    XGROUP CREATE log group read_id MKSTREAM? entries_read?, \
+    XGROUP SETID log group read_id entries_read?, XGROUP group_change, XACK log group id+, \
+    XPENDING log group, XPENDING log group idle_filter? start_id end_id count consumer?, \
+    XCLAIM log group consumer min_idle id+ claim_option? claim_option?, \
+    XAUTOCLAIM log group consumer min_idle start_id pop_count? JUSTID?, XINFO STREAM log, \
+    XINFO STREAM log FULL pop_count?, XINFO GROUPS log, XINFO CONSUMERS log group";
 
 /// Commands that may also appear in transactions and scripts.
 pub(super) const DATA: &[&str] = &[
@@ -120,6 +140,7 @@ pub(super) const DATA: &[&str] = &[
     SORT sortable BY k:weight:* ALPHA DESC? GET k:weight:*, \
     SORT sortable BY nosort sort_option? sort_option? STORE list, \
     SORT ordered_key BY nosort sort_option? sort_option?",
+    STREAMS,
     // Server
     "PING value?, ECHO value, TIME, PUBLISH unheard value, NOPE key",
 ];
@@ -153,7 +174,7 @@ pub(super) const SUBSCRIBING: &str = "SUBSCRIBE channel, UNSUBSCRIBE channel, \
 /// The placeholders and their alternatives. An alternative that is listed twice is chosen twice as
 /// often. All keys start with `k:`.
 pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
-    ("key", "string_key, hash_key, list_key, set_key, zset_key"),
+    ("key", "string_key, hash_key, list_key, set_key, zset_key, stream_key"),
     ("string_key", "k:s1, k:s\\xff\\x00"),
     ("hash_key", "k:h1, k:h\\x0d\\x0a"),
     ("list_key", "k:l1, k:l\\x20\\xfe"),
@@ -240,6 +261,29 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("key_filter", "MATCH key_pattern, TYPE type_name"),
     ("type_name", "stream, STRING, HASH, LIST, SET, ZSET"),
     ("member_filter", "MATCH *, MATCH [a-m], MATCH *7, MATCH ?*a, MATCH \"\""),
+    ("stream_key", "k:x1, k:x1, k:x\\xfe"),
+    ("log", "stream_key, stream_key, stream_key, stream_key, stream_key, stream_key, key"),
+    ("entry_field", "f v, f 7, \\xff\\x00 \"\""),
+    ("group", "g, g, g, \\xffg"),
+    ("consumer", "c, c, b\\xff, \"\""),
+    ("id", "5-0, 5-1, 5-2, 5-3, 5-4, 5-5, 5-7, 5-9, 5-12, 5, 0, odd_id"),
+    ("odd_id", "6, 05-01, 5-, -, 5-1-1, 5-*, 18446744073709551616"),
+    ("new_id", "5-*, 5-*, 5-*, 0-*, 4-1, 5-3, 5-9, 0-0, 5-"),
+    ("last_id", "5-1000, 5-1000, 5-"),
+    ("start_id", "-, -, -, id, id, (5-1, (5, (-, +"),
+    ("end_id", "+, +, +, id, id, (5-4, (5, (0-0, -"),
+    ("read_id", "0, 0, id, id, $, >"),
+    ("group_id", ">, >, >, 0, 0, id, $"),
+    ("block", "BLOCK 1, BLOCK 1, BLOCK 1, BLOCK -1"),
+    ("trimming", "MAXLEN =? count, MAXLEN 8, MINID =? id, MINID id limit, approximate limit?"),
+    ("approximate", "MAXLEN \\x7e 0, MAXLEN \\x7e 1000"),
+    ("setid_option", "ENTRIESADDED small, MAXDELETEDID id"),
+    ("entries_read", "ENTRIESREAD small"),
+    ("group_change", "DESTROY log group, consumer_change log group consumer"),
+    ("consumer_change", "CREATECONSUMER, DELCONSUMER, DELCONSUMER"),
+    ("min_idle", "0, 0, -1, 100000000"),
+    ("idle_filter", "IDLE min_idle"),
+    ("claim_option", "FORCE, JUSTID, IDLE 200000000, TIME 1, RETRYCOUNT small, LASTID id"),
     ("flush_mode", "SYNC, ASYNC"),
     ("bad_database", "16, -1"),
     ("client_name", "worker, a\\x20b, \"\""),

@@ -19,6 +19,8 @@ pub mod entry;
 pub mod group;
 mod index;
 mod records;
+#[cfg(test)]
+mod tests;
 
 use std::ops::RangeInclusive;
 
