@@ -82,7 +82,7 @@ impl Database {
 
     /// Returns the type, the expiry time, the length and the content of every key.
     fn dump(&mut self) -> BTreeMap<Vec<u8>, Vec<RespReply>> {
-        let names = ["hash", "list", "set", "zset", "string", "renamed", "later"];
+        let names = ["hash", "list", "set", "zset", "string", "renamed", "later", "jobs", "idle"];
         let small = (0..10).map(|number| format!("small{number}").into_bytes());
         let keys = names.map(Vec::from).into_iter().chain([b"binary\xff".to_vec()]).chain(small);
         let mut dump = BTreeMap::new();
@@ -102,6 +102,9 @@ impl Database {
                 kind if *kind == "+list" => [read("LLEN", ""), read("LRANGE", " 0 -1")],
                 kind if *kind == "+set" => [read("SCARD", ""), sorted(read("SMEMBERS", ""), 1)],
                 kind if *kind == "+zset" => [read("ZCARD", ""), read("ZRANGE", " 0 -1 WITHSCORES")],
+                kind if *kind == "+stream" => {
+                    [read("XLEN", ""), read("XINFO STREAM", " FULL COUNT 0")]
+                }
                 _ => [read("STRLEN", ""), read("GET", "")],
             };
             let description = [kind, read("PEXPIRETIME", ""), content.concat()].concat();
@@ -150,6 +153,10 @@ fn assert_incremental_backups_restore(nodes: usize, flags: &[&str]) {
     let path = create_destination(&cluster, "backups");
     let mut source = Database::create(node, "source", 1);
     source.fill(SEVERAL_STEPS);
+    source.0.pipeline(&["XADD jobs 1-* f v"; 300].join("; "));
+    source.run("XGROUP CREATE jobs workers 0");
+    source.run("XREADGROUP GROUP workers first COUNT 200 STREAMS jobs >");
+    source.run("XGROUP CREATE idle workers $ MKSTREAM");
     let first = source.dump();
     run_expecting_success(node, &format!("backup create {path} -k source --name first"));
     for command in [
@@ -162,6 +169,10 @@ fn assert_incremental_backups_restore(nodes: usize, flags: &[&str]) {
         "LREM list 0 item150",
         "ZREMRANGEBYRANK zset 100 400",
         "ZINCRBY zset 1000 member5",
+        "XREADGROUP GROUP workers second COUNT 50 STREAMS jobs >",
+        "XACK jobs workers 1-210",
+        "XGROUP DELCONSUMER jobs workers first",
+        "XTRIM jobs MAXLEN 80",
         "DEL small0 string",
         "RPUSH string item",
         "SET small1 string",
