@@ -315,14 +315,8 @@ impl RequestService {
     pub fn record_rejection(&self, request: RejectedRequest, code: &'static str) {
         let RejectedRequest { operation, command, keyspace, keys, caller } = request;
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
-        let reads = !matches!(
-            operation,
-            OperationKind::Put
-                | OperationKind::Delete
-                | OperationKind::Expire
-                | OperationKind::WriteBatch
-        );
-        let access = DataAccess { reads, writes: operation.writes() };
+        // Any write can reveal data, depending on options that may not have been parsed.
+        let access = DataAccess { reads: true, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
         let mut audit_event = self.audit.start_audit_event(operation, access, &options, || keys);
         if let Some(event) = &mut audit_event {

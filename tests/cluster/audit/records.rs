@@ -20,12 +20,17 @@ struct AuditedNode(Cluster);
 
 impl AuditedNode {
     fn start() -> AuditedNode {
+        AuditedNode::auditing_writes_to("*")
+    }
+
+    /// Starts a node that audits all reads, but only the writes to `keyspaces`, which include `s`.
+    fn auditing_writes_to(keyspaces: &str) -> AuditedNode {
         let mut cluster = Cluster::prepare(1, &["--partitions=8", "--redis-databases=0=s"]);
         let log = cluster.root.path().join("audit");
         cluster.nodes[0].spec.arguments.extend([
             format!("--audit-log={}", log.display()),
             "--audit-reads=*".to_owned(),
-            "--audit-writes=*".to_owned(),
+            format!("--audit-writes={keyspaces}"),
             format!("--max-value-size={MAX_VALUE_BYTES}"),
             format!("--warn-value-size={MAX_VALUE_BYTES}"),
         ]);
@@ -122,6 +127,17 @@ fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
     let expected = expected.map(|labels| labels.trim_start_matches("other "));
     assert_eq!(summarize(&events, "keyspace event outcome"), expected);
     assert_eq!(events[0]["key"], "raw");
+}
+
+#[test]
+fn audit_of_reads_includes_writes_that_cannot_be_parsed() {
+    let audited = AuditedNode::auditing_writes_to("s");
+    let node = audited.node();
+    node.put("/kv/key", "value").expect_status(200);
+    node.http_request("POST", "/v1/default/key?op=expire&ttl=soon", &[], b"").expect_status(400);
+    node.put("/kv/key?unknown=1", "value").expect_status(400);
+    let expected = ["expire invalid_argument", "put invalid_argument"];
+    assert_eq!(summarize(&audited.stop(), "event outcome"), expected);
 }
 
 #[test]
