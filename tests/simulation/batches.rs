@@ -121,7 +121,6 @@ impl BatchWorkload {
             for _ in 0..MAX_FINAL_READS {
                 let read = read_keys(cluster, tag).await;
                 let is_final = read.as_deref().is_some_and(batches_are_atomic::are_equal);
-                // Other invariants report a cluster that does not serve reads.
                 values = read.unwrap_or(values);
                 if is_final {
                     break;

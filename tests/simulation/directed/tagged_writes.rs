@@ -110,9 +110,13 @@ impl Model {
     fn is_reaped(&self, cluster: &Cluster) -> bool {
         TAGS.into_iter().all(|tag| {
             let owners = cluster.primary_machines_in(&self.name, &Key::from(key(tag, 0)));
+            if owners.is_empty() {
+                return false;
+            }
             let keys = (0..KEYS_PER_TAG).step_by(2).map(|number| key(tag, number));
             keys.filter(|key| !self.values.contains_key(key)).map(Key::from).all(|key| {
-                owners.iter().filter_map(|machine| cluster.session(*machine)).all(|session| {
+                owners.iter().all(|machine| {
+                    let Some(session) = cluster.session(*machine) else { return false };
                     read_local_record(&session.node, Some(self.name.as_str()), &key) == Ok(None)
                 })
             })
@@ -457,7 +461,7 @@ fn run_seed(seed: u64) -> Checked {
     run_in_virtual_time(async {
         let rng = SimRng::new(seed);
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
-        // Leave room for whole batches.
+        // The default memtable of the simulation is too small for these batches.
         *cluster.max_memtable_bytes.lock() = 256 << 10;
         start_initial_nodes(&cluster).await;
         let mut models = Vec::new();

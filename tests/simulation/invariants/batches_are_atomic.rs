@@ -20,7 +20,9 @@ pub(crate) fn check(
     failed: &BTreeSet<Bytes>,
     is_written: bool,
 ) -> Option<Violation> {
-    let problem = if !are_equal(values) {
+    let problem = if values.is_empty() {
+        "could not be read"
+    } else if !are_equal(values) {
         "have the values of different batches"
     } else if values.iter().flatten().any(|value| failed.contains(value)) {
         "have the value of a failed batch"
@@ -45,5 +47,6 @@ fn partial_failed_and_lost_batches_are_violations() {
     assert_eq!(check(0, &[None, None], &failed, false), None);
     assert!(check(0, &[value("a"), None], &failed, false).is_some());
     assert!(check(0, &[value("failed"), value("failed")], &failed, false).is_some());
+    assert!(check(0, &[], &failed, false).is_some());
     assert!(check(0, &[None, None], &failed, true).is_some());
 }
