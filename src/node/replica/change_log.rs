@@ -137,6 +137,7 @@ impl ChangeLogs {
         rows: impl Iterator<Item = &'r Row>,
         time_ms: impl Fn() -> u64,
     ) -> Vec<WalRecord> {
+        debug_assert!(self.staged.lock().is_none(), "the previous commit was not finished");
         let mut records = Vec::new();
         let unapplied = self.unapplied_topology();
         if unapplied.is_none() && self.is_empty() {

@@ -60,7 +60,7 @@ struct CachedRuns {
 struct Registration {
     location: KeyspacePartition,
     keys: KeyRange,
-    /// The keys in the range that were written during the scan, other than with tombstones.
+    /// The keys in the range that received a value during the scan. Deletes are not recorded.
     written: Vec<Key>,
     /// The runs that the scan has found, or `None` until it ends.
     found: Option<Vec<Run>>,
@@ -215,6 +215,8 @@ impl CacheState {
             let cached = self.partitions.entry(scan.location).or_default();
             self.bytes -= cached.runs.size_bytes();
             for run in found {
+                // Concurrent writes were recorded only within the registered range.
+                debug_assert_eq!(run.keys().intersection(&scan.keys), run.keys());
                 cached.runs.insert(run);
             }
             for key in &scan.written {
