@@ -281,7 +281,7 @@ fn is_temporary(error: &ClientError) -> bool {
         )
 }
 
-/// Rejects a row whose type a keyspace of the given `kind` cannot store.
+/// Checks that keyspaces of the given `kind` support the row's type.
 fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
     let unsupported = |field, feature: &str, supported: &str| {
         let kind = if kind == "lww" { "last-write-wins" } else { kind };

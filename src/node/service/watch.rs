@@ -147,7 +147,7 @@ pub enum WatchLoss {
         .0.partition.0, .0.position.0, .0.oldest.0
     )]
     NotRetained(LostWatchPosition),
-    /// No owner of a partition of a quorum keyspace has all changes that the watch has not seen.
+    /// In a quorum keyspace, every owner of this partition is missing some undelivered changes.
     #[error(
         "no replica retains all changes in partition {} after its position",
         self.position().partition.0

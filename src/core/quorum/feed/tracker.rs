@@ -181,7 +181,7 @@ impl FeedTracker {
         self.reports.retain(|node, _| !removed.contains(node));
     }
 
-    /// Returns the rows whose version is above any that was recently delivered for their key.
+    /// Drops each row if the same or a newer version of its key was recently delivered.
     pub fn remove_duplicates(&mut self, mut rows: Vec<ChangedRow>) -> Vec<ChangedRow> {
         rows.retain(|row| self.delivered.insert_if_newer(&row.key, row.version));
         rows
