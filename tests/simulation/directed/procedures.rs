@@ -6,6 +6,7 @@
 
 mod inline;
 mod model;
+mod streams;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::shard::stored::StoredValue;
-use coterie_core::types::{ClientId, GroupId, Key, KeyspaceId, Row};
+use coterie_core::types::{ClientId, GroupId, Key, KeyspaceId, PartitionId, Row};
 use coterie_node::service::Node;
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
@@ -57,6 +58,44 @@ const COUNTER: &str = "{a}counter";
 const EXPIRING_LIST: &str = "{a}expiring";
 /// The number of digits of an ID in the journal.
 const ID_DIGITS: usize = 5;
+
+/// Redis commands that a shard executes as one call.
+struct RedisCall<'a> {
+    keyspace: &'a str,
+    shard: PartitionId,
+    mode: CallMode,
+    max_wait: Duration,
+    /// Whether the commands are wrapped in `MULTI` and `EXEC`.
+    is_transaction: bool,
+    /// The commands, with spaces between their arguments.
+    commands: &'a [String],
+}
+
+impl RedisCall<'_> {
+    async fn send(self, node: &Node) -> Result<BatchReply, RequestError> {
+        let RedisCall { keyspace, shard, mode, max_wait, is_transaction, commands } = self;
+        let to_argument = |word: &str| Argument::new(word.as_bytes());
+        let parsed = commands.iter().map(|command| command.split(' ').map(to_argument).collect());
+        let units = match is_transaction {
+            true => vec![Unit::Transaction { watched: Vec::new(), commands: parsed.collect() }],
+            false => parsed.map(Unit::Command).collect(),
+        };
+        let batch = Batch { units, script_limits: None, is_audited: false, default_ttl_ms: None };
+        let call = ProcedureCall {
+            procedure: ProcedureId::REDIS,
+            shard,
+            input: batch.encode(),
+            mode,
+            keys: Vec::new(),
+            operations: commands.len() as u64,
+            max_wait,
+            options: RequestOptions { keyspace: Some(keyspace.into()), ..request_options() }.into(),
+            cancellation: None,
+        };
+        let reply = node.procedures().call(&call, &|_| Vec::new()).await?;
+        Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))
+    }
+}
 
 /// A cluster with a keyspace of two shards. The workload's lists are all in one of them.
 struct Fixture {
@@ -108,26 +147,11 @@ impl Fixture {
         max_wait: Duration,
         commands: &[String],
     ) -> Result<BatchReply, RequestError> {
-        let to_argument = |word: &str| Argument::new(word.as_bytes());
-        let parsed = commands.iter().map(|command| command.split(' ').map(to_argument).collect());
-        let units = match self.uses_transactions {
-            true => vec![Unit::Transaction { watched: Vec::new(), commands: parsed.collect() }],
-            false => parsed.map(Unit::Command).collect(),
-        };
-        let batch = Batch { units, script_limits: None, is_audited: false, default_ttl_ms: None };
-        let call = ProcedureCall {
-            procedure: ProcedureId::REDIS,
-            shard: self.group.shard,
-            input: batch.encode(),
-            mode,
-            keys: Vec::new(),
-            operations: commands.len() as u64,
-            max_wait,
-            options: request_options().into(),
-            cancellation: None,
-        };
-        let reply = node.procedures().call(&call, &|_| Vec::new()).await?;
-        Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))
+        let shard = self.group.shard;
+        let is_transaction = self.uses_transactions;
+        RedisCall { keyspace: KEYSPACE, shard, mode, max_wait, is_transaction, commands }
+            .send(node)
+            .await
     }
 
     /// Sends a request to the node on `machine`, which retries it as far as that is safe.
@@ -252,12 +276,7 @@ impl Fixture {
             };
             events.push(retry(&self.cluster, read).await.or(Err("a list is not readable"))?);
         }
-        let node = self.cluster.session(0).ok_or("node 0 is not running")?.node;
-        let read = retry(&self.cluster, || node.get(Key::from(JOURNAL), request_options())).await;
-        let journal = read.map_err(|error| error.to_string())?.value.unwrap_or_default();
-        let parse = |digits| String::from_utf8_lossy(digits).parse().expect("an ID");
-        let journal: Vec<u64> = journal.chunks(ID_DIGITS).map(parse).collect();
-        check_history(&events, &journal)
+        check_history(&events, &read_journal(&self.cluster).await?)
     }
 
     /// Waits until every replica has cleaned up, and all have the same elements.
@@ -273,6 +292,15 @@ impl Fixture {
         wait_until(&self.cluster, CLEANUP_TIMEOUT, || check().is_ok()).await;
         check()
     }
+}
+
+/// Returns the IDs of the writes that have taken effect, in order.
+async fn read_journal(cluster: &Cluster) -> Result<Vec<u64>, String> {
+    let node = cluster.running_nodes().into_iter().next().ok_or("no node is running")?;
+    let read = retry(cluster, || node.get(Key::from(JOURNAL), request_options())).await;
+    let journal = read.map_err(|error| error.to_string())?.value.unwrap_or_default();
+    let parse = |digits| String::from_utf8_lossy(digits).parse().expect("an ID");
+    Ok(journal.chunks(ID_DIGITS).map(parse).collect())
 }
 
 /// Returns options whose timeout allows a node to retry a request after a leader change.

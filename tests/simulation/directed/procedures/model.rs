@@ -6,6 +6,7 @@
 //! the order is consistent with real time, and if a model that follows it gives the same replies.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 
 use coterie_core::types::Moment;
 
@@ -67,9 +68,9 @@ pub(super) enum Response {
 
 /// A request with its response.
 #[derive(Clone, Debug)]
-pub(super) struct Event {
+pub(super) struct Event<R = Request> {
     pub(super) id: u64,
-    pub(super) request: Request,
+    pub(super) request: R,
     pub(super) response: Response,
     pub(super) started: Moment,
     pub(super) ended: Moment,
@@ -163,9 +164,13 @@ pub(super) fn list_key(list: usize) -> String {
     format!("{{a}}list-{list}")
 }
 
-/// Checks that the events are linearizable in the order of `journal`, and that each write took
-/// effect at most once and as its client was told.
-pub(super) fn check_history(events: &[Event], journal: &[u64]) -> Result<(), String> {
+/// Returns the events that took effect, in the order of `journal`. Fails unless that order is
+/// consistent with real time, and each write took effect at most once and as its response reported.
+pub(super) fn order_events<'e, R: Debug>(
+    events: &'e [Event<R>],
+    journal: &[u64],
+    is_read: fn(&R) -> bool,
+) -> Result<Vec<&'e Event<R>>, String> {
     let mut positions = BTreeMap::new();
     for (position, id) in journal.iter().enumerate() {
         if positions.insert(*id, position).is_some() {
@@ -175,7 +180,7 @@ pub(super) fn check_history(events: &[Event], journal: &[u64]) -> Result<(), Str
     // Sort by the journal's length after the request. A write precedes the reads that saw it.
     let mut ordered = Vec::new();
     for event in events {
-        let is_read = matches!(event.request, Request::Read(_));
+        let is_read = is_read(&event.request);
         let journal_len = match (&event.response, positions.get(&event.id)) {
             (Response::Replied { journal_len, .. }, _) if is_read => *journal_len,
             (Response::NoEffect | Response::Unknown, None) => continue,
@@ -186,18 +191,30 @@ pub(super) fn check_history(events: &[Event], journal: &[u64]) -> Result<(), Str
         ordered.push((journal_len, is_read, event));
     }
     ordered.sort_by_key(|(journal_len, is_read, event)| (*journal_len, *is_read, event.started));
-    let mut model = Model::default();
     let mut latest_start = Moment::default();
-    for (expected_len, _, event) in ordered {
+    for &(expected_len, _, event) in &ordered {
         if !matches!(event.response, Response::Unknown) && event.ended < latest_start {
             return Err(format!("{event:?} is ordered after a request that started later"));
         }
         latest_start = latest_start.max(event.started);
-        let expected = model.execute(event.id, event.request).unwrap_or(vec![ERROR.to_owned()]);
-        if let Response::Replied { reply, journal_len } = &event.response
-            && (*reply != expected || *journal_len != expected_len || expected_len > journal.len())
+        if let Response::Replied { journal_len, .. } = event.response
+            && (journal_len != expected_len || expected_len > journal.len())
         {
-            return Err(format!("expected {expected:?} at {expected_len} for {event:?}"));
+            return Err(format!("{event:?} is at {expected_len} of {} writes", journal.len()));
+        }
+    }
+    Ok(ordered.into_iter().map(|(_, _, event)| event).collect())
+}
+
+/// Checks that the events are linearizable in the order of `journal`.
+pub(super) fn check_history(events: &[Event], journal: &[u64]) -> Result<(), String> {
+    let mut model = Model::default();
+    for event in order_events(events, journal, |request| matches!(request, Request::Read(_)))? {
+        let expected = model.execute(event.id, event.request).unwrap_or(vec![ERROR.to_owned()]);
+        if let Response::Replied { reply, .. } = &event.response
+            && *reply != expected
+        {
+            return Err(format!("expected {expected:?} for {event:?}"));
         }
     }
     Ok(())
