@@ -41,6 +41,7 @@ jobs:
           - nightly --only large-cluster
           - nightly --only sim-operations-long
           - nightly --only large-removals
+          - nightly --only sim-streams
           - nightly --only sim-rollbacks
           - nightly --only sim-scale
     steps:

@@ -417,6 +417,18 @@ pub enum PlantedBug {
     SnapshotKeepsUnlistedPosition,
     /// Bug: a Raft snapshot omits the elements of collections.
     ElementsNotInSnapshot,
+    /// Bug: a stream forgets its last ID when all of its entries are trimmed.
+    EmptyStreamForgetsLastId,
+    /// Bug: trimming a stream removes one entry too many.
+    TrimRemovesExtraEntry,
+    /// Bug: trimming a stream removes entries from its index, but never deletes their rows.
+    TrimLeaksEntryRows,
+    /// Bug: an entry is no longer pending once another consumer has claimed it.
+    ClaimAcknowledgesEntry,
+    /// Bug: a restore takes the elements of collections only from the full backup.
+    RestoreSkipsIncrementalElements,
+    /// Bug: rows that were awaiting reclamation during a backup are never reclaimed after a restore.
+    RestoredGarbageNotMarked,
 }
 
 thread_local! {

@@ -217,6 +217,16 @@ pub(crate) const STEPS: &[Step] = &[
             .run_tests()?;
         cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
     }),
+    Step::new(
+        "nightly",
+        "sim-streams",
+        "Simulate streams and their backups with more seeds",
+        || {
+            cargo_test("--test simulation streams_survive -- --nocapture")
+                .env("COTERIE_SIM_STREAM_SEEDS", &env_or("COTERIE_SIM_STREAM_SEEDS", "500"))
+                .run_tests()
+        },
+    ),
     Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
         cargo_test("--test simulation rollbacks:: -- --ignored").run_tests()
     }),

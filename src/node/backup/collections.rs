@@ -26,6 +26,7 @@ use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::Outcome;
 use coterie_core::load::shares::UserId;
+use coterie_core::plant;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::collection::backup_format_3::convert_header;
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
@@ -167,6 +168,7 @@ impl CollectionRestore<'_> {
         for (backup, part) in self.chain {
             let selected = part.chunks.iter().filter(|chunk| chunk.has_elements == has_elements);
             chunks.extend(selected.map(|chunk| (backup.as_str(), chunk)));
+            plant!(RestoreSkipsIncrementalElements if has_elements, break);
         }
         chunks
     }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::codec::{Format, Reader, codec_enum, codec_structs};
 use crate::listing::{Direction, KeyRange};
+use crate::plant;
 use crate::shard::collection::header::{CollectionError, CollectionId};
 use crate::shard::collection::reader::maintenance_budget_bytes;
 use crate::shard::procedure::rows::DISCARD_RECORD_TAG;
@@ -156,6 +157,7 @@ pub(super) fn mark_copied_records(
     transaction: &mut ShardTransaction<'_>,
     id: CollectionId,
 ) -> Result<(), TransactionError> {
+    plant!(RestoredGarbageNotMarked, return Ok(()));
     if first_record(transaction, id)?.is_some() {
         transaction.put_element(id.discard_marker_key(), Bytes::new())?;
     }

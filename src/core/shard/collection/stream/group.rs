@@ -22,6 +22,7 @@ use bytes::Bytes;
 
 use crate::codec::{codec_newtypes, codec_structs};
 use crate::listing::Direction;
+use crate::plant;
 use crate::shard::collection::header::{CollectionError, CollectionId};
 use crate::shard::collection::reader::{ReadBudget, maintenance_budget_bytes};
 use crate::shard::collection::stream::entry::EntryId;
@@ -382,6 +383,10 @@ impl Group {
                 self.owned_mut(owner).remove(transaction, key)?;
             }
             self.owned_mut(entry.consumer).insert(transaction, key, [])?;
+            plant!(
+                ClaimAcknowledgesEntry if previous_owner.is_some(),
+                self.acknowledge(transaction, entry.id)?
+            );
         }
         Ok(())
     }

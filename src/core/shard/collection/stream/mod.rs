@@ -26,6 +26,7 @@ use std::ops::RangeInclusive;
 
 use crate::codec::codec_structs;
 use crate::listing::Direction;
+use crate::plant;
 use crate::shard::collection::discarded::discard_prefix;
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
 use crate::shard::collection::reader::ReadBudget;
@@ -248,8 +249,11 @@ impl Stream {
         transaction: &mut ShardTransaction<'_>,
         count: u64,
     ) -> Result<(), CollectionError> {
+        plant!(TrimRemovesExtraEntry if count > 0, let count = count.saturating_add(1));
         let count = count.min(self.len());
         self.header.len -= count;
+        plant!(EmptyStreamForgetsLastId if self.is_empty(), self.counters.last_id = EntryId::MIN);
+        plant!(TrimLeaksEntryRows, return self.entries.discard(transaction, 0..count, None));
         self.entries.discard(transaction, 0..count, Some(ENTRY_TAG))
     }
 

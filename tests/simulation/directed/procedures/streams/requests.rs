@@ -16,7 +16,7 @@ const CONSUMERS: [&str; 2] = ["c0", "c1"];
 pub(super) const ENTRY_PREFIX: &str = "entry:";
 
 /// The number of elements that [`grow`] adds to each collection. Their removal leaves garbage.
-const BULK_ELEMENTS: u64 = 600;
+const BULK_ELEMENTS: u64 = 300;
 
 /// A `COUNT` that never limits a reply.
 const ALL: u64 = 100_000;
@@ -122,6 +122,7 @@ pub(super) fn read_all_and_clear() -> Request {
         format!("XTRIM {STREAM} MAXLEN 0"),
         format!("ZADD {SORTED_SET} 1000 last"),
         format!("ZREMRANGEBYSCORE {SORTED_SET} 0 999"),
+        format!("RPUSH {LIST} last"),
         format!("LTRIM {LIST} -1 -1"),
     ]);
     Request::write(commands)
