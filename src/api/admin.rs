@@ -21,6 +21,7 @@ use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
+use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
 use coterie_node::config::running::SettingView;
@@ -141,7 +142,12 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn create_keyspace(request: v1::CreateKeyspaceRequest) -> v1::KeyspaceResponse {
-        let limits = to_limit_options(request.limit_operations_per_second, request.limit_bytes_per_second);
+        let limits = LimitOptions {
+            operations_per_second: request.limit_operations_per_second,
+            bytes_per_second: request.limit_bytes_per_second,
+            quota_bytes: request.quota_bytes,
+            quota_policy: request.quota_policy.as_deref().map(parse_quota_policy).transpose()?,
+        };
         let mode = parse_keyspace_mode(&request.mode)?;
         let merge = parse_merge_strategy(&request.merge)?;
         let replication =
@@ -169,7 +175,12 @@ grpc_service! { Admin for AdminService as (node, origin),
     async fn alter_keyspace(request: v1::AlterKeyspaceRequest) -> v1::KeyspaceResponse {
         let replication =
             to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum);
-        let limits = to_limit_options(request.limit_operations_per_second, request.limit_bytes_per_second);
+        let limits = LimitOptions {
+            operations_per_second: request.limit_operations_per_second,
+            bytes_per_second: request.limit_bytes_per_second,
+            quota_bytes: request.quota_bytes,
+            quota_policy: request.quota_policy.as_deref().map(parse_quota_policy).transpose()?,
+        };
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
         let regions = RegionOptions {
             replicas: to_region_replicas(request.replicas),
@@ -181,8 +192,8 @@ grpc_service! { Admin for AdminService as (node, origin),
         let default_ttl_ms = request.default_ttl_ms;
         if keeps_replication && limits == LimitOptions::default() && feed.is_empty() && default_ttl_ms.is_none() {
             let problem = "nothing to change; set the replication factor, a quorum, a level, the \
-                           replicas per region, the leader region, a rate limit, the default TTL \
-                           or the change feed's retention";
+                           replicas per region, the leader region, a rate limit, the quota, the \
+                           default TTL or the change feed's retention";
             return Err(codec::invalid("replication_factor", problem).into());
         }
         check_keyspace_admin(node, &request.name, &origin)?;
@@ -383,7 +394,11 @@ grpc_service! { Admin for AdminService as (node, origin),
 /// Returns all keyspaces, sorted by name.
 pub(crate) fn list_keyspaces(node: &Node) -> Result<v1::ListKeyspacesResponse> {
     let state = node.cluster().require_system_state()?;
-    let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(ToProto::to_proto).collect();
+    let describe = |keyspace: &Keyspace| v1::Keyspace {
+        quota_used_bytes: node.local.quotas.usage(keyspace.id).map(|usage| usage.used_bytes),
+        ..keyspace.to_proto()
+    };
+    let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(describe).collect();
     keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(v1::ListKeyspacesResponse { keyspaces })
 }
@@ -538,12 +553,11 @@ fn parse_default_level(field: &'static str, name: Option<String>) -> Result<Opti
     level.map_err(|error| codec::invalid(field, error.to_string()))
 }
 
-/// Builds the requested rate limits. `Some(0)` removes a limit, and `None` leaves it unchanged.
-fn to_limit_options(
-    operations_per_second: Option<u64>,
-    bytes_per_second: Option<u64>,
-) -> LimitOptions {
-    LimitOptions { operations_per_second, bytes_per_second }
+fn parse_quota_policy(name: &str) -> Result<QuotaPolicy> {
+    QuotaPolicy::named(name).ok_or_else(|| {
+        let problem = format!("unknown policy {name:?}; use \"reject\" or \"evict\"");
+        codec::invalid("quota_policy", problem)
+    })
 }
 
 /// Returns whether each of N, R and W that is set in `requested` has the same value in `current`.
@@ -558,6 +572,8 @@ fn replication_matches_request(current: Replication, requested: ReplicationOptio
 
 impl ToProto<v1::Keyspace> for &Keyspace {
     fn to_proto(self) -> v1::Keyspace {
+        let policy = self.limits.quota_policy;
+        let has_policy = self.limits.quota_bytes.is_some() || !policy.is_default();
         v1::Keyspace {
             name: self.name.clone(),
             id: self.id.number(),
@@ -577,6 +593,9 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             read_level: self.regions.read_level.to_proto(),
             write_level: self.regions.write_level.to_proto(),
             default_ttl_ms: self.default_ttl_ms,
+            quota_bytes: self.limits.quota_bytes,
+            quota_policy: has_policy.then(|| policy.name().to_owned()),
+            quota_used_bytes: None,
         }
     }
 }
@@ -665,7 +684,11 @@ mod tests {
             created: SystemLogEntryRef { index: LogIndex(1), request_id: 2 },
             dropped: None,
             altered_by: Vec::new(),
-            limits: KeyspaceLimits { operations_per_second: Some(9), bytes_per_second: Some(10) },
+            limits: KeyspaceLimits {
+                operations_per_second: Some(9),
+                bytes_per_second: Some(10),
+                ..KeyspaceLimits::default()
+            },
             feed: FeedSettings::default(),
             default_ttl_ms: Some(60_000),
         })

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use coterie_client::Level;
 use coterie_core::cluster::system::regions::RegionReplicas;
-use coterie_node::config::units::{format_duration, format_size, parse_duration, parse_size};
+use coterie_node::config::units::{
+    format_duration, format_size, human_size, parse_duration, parse_size,
+};
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -44,8 +46,8 @@ pub(crate) enum KeyspaceCommand {
     List,
     /// Show a keyspace's settings and consistency guarantee.
     Describe(NameArg),
-    /// Change a keyspace's replicas, default quorums, leader region, default TTL, rate limits or
-    /// change feed.
+    /// Change a keyspace's replicas, default quorums, leader region, default TTL, rate limits,
+    /// storage quota or change feed.
     Alter {
         /// The keyspace name.
         name: String,
@@ -93,6 +95,14 @@ pub(crate) enum MergeArg {
     Set,
 }
 
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum QuotaPolicyArg {
+    /// Reject writes that add data.
+    Reject,
+    /// Delete keys that have not been used recently. Strong keyspaces only.
+    Evict,
+}
+
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KeyspaceSettingArgs {
     /// Number of replicas of each key (N).
@@ -137,6 +147,12 @@ pub(crate) struct KeyspaceSettingArgs {
     /// Limit key and value bytes per second on each node, such as 10MiB. 0 means unlimited.
     #[arg(long = "limit-bytes", value_name = "SIZE", value_parser = parse_size)]
     bytes: Option<u64>,
+    /// Limit the size of one copy of the keyspace's data, such as 10GiB. 0 means unlimited.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    quota: Option<u64>,
+    /// Choose what happens at the quota. A new keyspace rejects writes by default.
+    #[arg(long, value_name = "POLICY", value_enum)]
+    quota_policy: Option<QuotaPolicyArg>,
     /// Keep the changes on disk for this long, such as 24h, so that watches can resume after
     /// restarts. A quorum keyspace needs this to be watched. 0s disables the change feed.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -208,6 +224,8 @@ pub(crate) async fn run(
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
                 default_ttl_ms: settings.default_ttl_ms,
+                quota_bytes: settings.quota,
+                quota_policy: settings.quota_policy.as_ref().map(value_name),
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
@@ -243,6 +261,8 @@ pub(crate) async fn run(
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
                 default_ttl_ms: settings.default_ttl_ms,
+                quota_bytes: settings.quota,
+                quota_policy: settings.quota_policy.as_ref().map(value_name),
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
@@ -376,7 +396,7 @@ fn notes(keyspace: &v1::Keyspace) -> String {
 }
 
 /// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
-/// its leader region, default TTL, rate limits and change feed, if it has them.
+/// its leader region, default TTL, rate limits, quota and change feed, if it has them.
 fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let merge =
         Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
@@ -392,7 +412,24 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let leaders = keyspace.leader_region.as_ref().map(|region| format!("leaders in {region}"));
     let ttl = keyspace.default_ttl_ms.map(Duration::from_millis);
     let ttl = ttl.map(|ttl| format!("default TTL of {}", format_duration(ttl)));
-    merge.into_iter().chain(leaders).chain(ttl).chain(limits).chain(feed)
+    merge
+        .into_iter()
+        .chain(leaders)
+        .chain(ttl)
+        .chain(limits)
+        .chain(quota_note(keyspace))
+        .chain(feed)
+}
+
+/// Describes the keyspace's quota and, if it is known, its usage.
+fn quota_note(keyspace: &v1::Keyspace) -> Option<String> {
+    let evicts = keyspace.quota_policy.as_deref() == Some("evict");
+    let Some(quota) = keyspace.quota_bytes.map(format_size) else {
+        return evicts.then(|| String::from("evicts keys once it has a quota"));
+    };
+    let kind = if evicts { "evicts keys above" } else { "quota of" };
+    let used = keyspace.quota_used_bytes.map(|bytes| format!(" ({} used)", human_size(bytes)));
+    Some(format!("{kind} {quota}{}", used.unwrap_or_default()))
 }
 
 fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {

@@ -12,6 +12,7 @@ pub mod local;
 pub(crate) mod ownership_check;
 pub(crate) mod rollback;
 pub(crate) mod sizes;
+pub(crate) mod usage_scan;
 pub(crate) mod value_budget;
 pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
@@ -46,6 +47,7 @@ use crate::context::health::NodeHealth;
 use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
 use crate::context::meters::KeyspaceRateLimiters;
+use crate::context::quotas::KeyspaceQuotas;
 use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
@@ -81,6 +83,8 @@ pub struct LocalNode {
     pub(crate) admission: AdmissionControl,
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
+    /// The storage quotas of the keyspaces, and their usage.
+    pub quotas: Arc<KeyspaceQuotas>,
     pub(crate) hot_keys: HotKeySampler,
     /// The turns (batches of procedure calls) that are running on this node.
     pub turns: RunningTurns,

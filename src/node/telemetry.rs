@@ -124,6 +124,10 @@ metrics! {
         "Runs that replicas returned to this node instead of tombstones and expired values";
     list_resolved_keys: Family<Label<String>, Counter>,
         "Keys that listings requested again because one replica had a value inside another's run";
+    keyspace_quota_bytes: Family<Label<String>, IntGauge>, "Storage quota of each keyspace that has one";
+    keyspace_quota_used_bytes: Family<Label<String>, IntGauge>,
+        "Cluster-wide usage of each keyspace that has a storage quota";
+    evicted_keys: Family<Label<String>, Counter>, "Keys that this node has evicted from a cache as a shard's leader";
     keyspace_wide_tag_rows: Family<Label<String>, IntGauge>,
         "Rows of the largest hash tag on this node, or 0 if no tag has more than a million";
     concurrent_writes_discarded: Counter,

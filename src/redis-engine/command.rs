@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::collection::header::CollectionError;
 use coterie_core::shard::procedure::transaction::{KeyLookups, ShardTransaction, TransactionError};
 use coterie_core::shard::procedure::waits::WaitKey;
@@ -298,7 +299,7 @@ fn error_prefix(error: &TransactionError) -> &'static str {
         TransactionError::PermissionDenied { .. }
         | TransactionError::KeyspacePermissionDenied(_) => "NOPERM",
         TransactionError::OtherShard { .. } | TransactionError::SeveralShards => "CROSSSLOT",
-        TransactionError::DiskFull => "OOM",
+        TransactionError::DiskFull | TransactionError::QuotaExceeded => "OOM",
         _ => "ERR",
     }
 }
@@ -393,6 +394,16 @@ impl Publication {
     }
 }
 
+/// The commands with which workers take and acknowledge jobs. See [`QuotaSpace::ConsumersOnly`].
+#[rustfmt::skip]
+const CONSUMER_COMMANDS: [&str; 24] = [
+    "LPOP", "RPOP", "LMPOP", "LMOVE", "RPOPLPUSH", "LREM",
+    "BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH",
+    "ZPOPMIN", "ZPOPMAX", "ZMPOP", "ZREM", "BZPOPMIN", "BZPOPMAX", "BZMPOP",
+    "SPOP", "SMOVE",
+    "XREADGROUP", "XCLAIM", "XAUTOCLAIM", "XACK",
+];
+
 /// Looks up a command and checks its arity.
 pub(crate) type Resolver = fn(&[Argument]) -> Result<&'static Command, CommandError>;
 
@@ -440,6 +451,12 @@ impl Context<'_, '_> {
         if result.is_err() {
             self.transaction.rollback(savepoint);
             self.publications.truncate(publication_count);
+        }
+        if self.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
+            && self.transaction.savepoint() != savepoint
+            && CONSUMER_COMMANDS.iter().any(|name| name.eq_ignore_ascii_case(command.name))
+        {
+            self.transaction.mark_as_consumer();
         }
         result
     }

@@ -49,6 +49,8 @@ pub enum Failure {
     TooLarge,
     /// The command adds data, and the disk is full.
     DiskFull,
+    /// The command adds data, and the keyspace has reached its quota.
+    QuotaExceeded,
     /// The transaction was discarded, because a watched key had changed or another command failed.
     Discarded,
     /// A script returned an error after it had written keys.
@@ -65,6 +67,7 @@ impl Failure {
             Failure::WrongValue => "wrong_value",
             Failure::TooLarge => TOO_LARGE,
             Failure::DiskFull => "disk_full",
+            Failure::QuotaExceeded => "quota_exceeded",
             Failure::Discarded => CONDITION_FAILED,
             Failure::AfterWrites | Failure::Other => INVALID_ARGUMENT,
         }
@@ -87,6 +90,7 @@ impl Failure {
                 | TransactionError::TooManyAuditedKeys { .. }
                 | TransactionError::MemoryLimitExceeded { .. } => Failure::TooLarge,
                 TransactionError::DiskFull => Failure::DiskFull,
+                TransactionError::QuotaExceeded => Failure::QuotaExceeded,
                 _ => Failure::Other,
             },
             _ => Failure::Other,

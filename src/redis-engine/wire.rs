@@ -114,6 +114,7 @@ codec_enum! { Failure {
     4 => (Failure::Discarded);
     5 => (Failure::AfterWrites);
     6 => (Failure::Other);
+    7 => (Failure::QuotaExceeded);
 } }
 
 // Variants that have a RESP3 type marker use it as their tag.

@@ -23,7 +23,7 @@ pub(crate) const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
-const ERROR_PREFIXES: [(&str, &str); 9] = [
+const ERROR_PREFIXES: [(&str, &str); 10] = [
     ("unauthenticated", "NOAUTH"),
     ("permission_denied", "NOPERM"),
     // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
@@ -35,6 +35,7 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("rate_limited", TRY_AGAIN),
     ("transaction_conflict", TRY_AGAIN),
     ("disk_full", "OOM"),
+    ("quota_exceeded", "OOM"),
 ];
 
 /// The prefixes of the errors for input that exceeds a size limit.

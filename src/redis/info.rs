@@ -1,4 +1,5 @@
-//! The `INFO` command. It describes this node, except for the numbers of keys.
+//! The `INFO` command. It describes this node, except for the numbers of keys, and the storage
+//! quota of the selected database.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -13,6 +14,7 @@ use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
 use crate::database::{Database, DatabaseClient, DatabaseName};
+use crate::server_info::{eviction_policy, quota_usage};
 use crate::state::ServerState;
 use crate::statistics::{CommandTotals, Rate};
 use crate::{scan, shard};
@@ -40,6 +42,7 @@ const SECTIONS: [&str; 10] = [
 pub(crate) async fn run_info_command(
     server: &ServerState,
     client: DatabaseClient<'_>,
+    keyspace: &str,
     arguments: &[Argument],
 ) -> RespValue {
     let requested: Vec<String> = arguments[1..].iter().map(|name| to_upper(name)).collect();
@@ -52,7 +55,7 @@ pub(crate) async fn run_info_command(
             continue;
         }
         let mut text = format!("# {title}\r\n");
-        for (name, value) in section_fields(server, title) {
+        for (name, value) in section_fields(server, keyspace, title) {
             let _infallible = write!(text, "{name}:{value}\r\n");
         }
         if title == "Commandstats" {
@@ -71,8 +74,13 @@ pub(crate) async fn run_info_command(
     RespValue::bulk(sections.join("\r\n"))
 }
 
-fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, String)> {
+fn section_fields(
+    server: &ServerState,
+    keyspace: &str,
+    title: &str,
+) -> Vec<(&'static str, String)> {
     let node = &server.node;
+    let usage = quota_usage(node, keyspace);
     match title {
         "Server" => {
             let uptime_seconds = node.local.env.now().since(server.started_at).as_secs();
@@ -100,18 +108,20 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
             ]
         }
         "Memory" => {
-            let bytes = resident_bytes().unwrap_or(0);
-            let peak_bytes = peak_resident_bytes().unwrap_or(0);
+            let resident = resident_bytes().unwrap_or(0);
+            // Monitoring tools compare this with `maxmemory`.
+            let bytes = usage.map_or(resident, |usage| usage.used_bytes);
+            let peak_bytes = peak_resident_bytes().unwrap_or(0).max(bytes);
             let in_mebibytes = |bytes: u64| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
             vec![
                 ("used_memory", bytes.to_string()),
                 ("used_memory_human", in_mebibytes(bytes)),
                 ("used_memory_peak", peak_bytes.to_string()),
                 ("used_memory_peak_human", in_mebibytes(peak_bytes)),
-                ("used_memory_rss", bytes.to_string()),
+                ("used_memory_rss", resident.to_string()),
                 ("number_of_cached_scripts", server.scripts.len().to_string()),
-                ("maxmemory", "0".to_owned()),
-                ("maxmemory_policy", "noeviction".to_owned()),
+                ("maxmemory", usage.map_or(0, |usage| usage.quota.max_bytes).to_string()),
+                ("maxmemory_policy", eviction_policy(usage).to_owned()),
             ]
         }
         "Persistence" => vec![
@@ -136,7 +146,7 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
                 ("keyspace_hits", metrics.redis_key_hits.get().to_string()),
                 ("keyspace_misses", metrics.redis_key_misses.get().to_string()),
                 ("expired_keys", metrics.keys_expired.get().to_string()),
-                ("evicted_keys", "0".to_owned()),
+                ("evicted_keys", usage.map_or(0, |usage| usage.evicted_keys).to_string()),
                 ("pubsub_channels", subscriptions.channels.to_string()),
                 ("pubsub_patterns", subscriptions.patterns.to_string()),
                 ("pubsubshard_channels", subscriptions.shard_channels.to_string()),

@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::replication::Replication;
+use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::NodeId;
 use coterie_node::config::RedisOptions;
+use coterie_node::context::quotas::QuotaUsage;
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::{Argument, CommandError};
@@ -24,16 +26,17 @@ const SLOTS: usize = 16_384;
 
 /// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports the settings that clients
 /// commonly query, with the values of a durable Redis server. `CONFIG RESETSTAT` does nothing.
-pub(crate) fn config_reply(node: &Node, arguments: &[Argument]) -> RespValue {
+pub(crate) fn config_reply(node: &Node, keyspace: &str, arguments: &[Argument]) -> RespValue {
     match (&*to_upper(&arguments[1]), &arguments[2..]) {
         ("GET", []) => CommandError::WrongArity("config|get").into(),
         ("GET", patterns) => {
+            let usage = quota_usage(node, keyspace);
             let settings = [
                 ("appendonly", "yes".to_owned()),
                 ("databases", RedisOptions::DATABASE_COUNT.to_string()),
                 ("maxclients", node.clients.limit().to_string()),
-                ("maxmemory", "0".to_owned()),
-                ("maxmemory-policy", "noeviction".to_owned()),
+                ("maxmemory", usage.map_or(0, |usage| usage.quota.max_bytes).to_string()),
+                ("maxmemory-policy", eviction_policy(usage).to_owned()),
                 ("notify-keyspace-events", String::new()),
                 ("proto-max-bulk-len", node.limits().max_call_value_bytes().to_string()),
                 ("save", String::new()),
@@ -50,6 +53,19 @@ pub(crate) fn config_reply(node: &Node, arguments: &[Argument]) -> RespValue {
         }
         ("RESETSTAT", []) => OK,
         (other, _) => unknown_subcommand("CONFIG", other),
+    }
+}
+
+/// Returns the storage quota of a database, which clients see as `maxmemory`.
+pub(crate) fn quota_usage(node: &Node, keyspace: &str) -> Option<QuotaUsage> {
+    node.local.quotas.usage(node.cluster().system_state()?.keyspace_named(keyspace)?.id)
+}
+
+/// Returns the `maxmemory-policy` of a database. Job queues warn unless it is `noeviction`.
+pub(crate) fn eviction_policy(usage: Option<QuotaUsage>) -> &'static str {
+    match usage.map(|usage| usage.quota.policy) {
+        Some(QuotaPolicy::Evict) => "allkeys-lru",
+        Some(QuotaPolicy::Reject) | None => "noeviction",
     }
 }
 

@@ -609,9 +609,17 @@ impl<'a> Session<'a> {
             }
             (ServerCommand::Cluster, _) => server_info::cluster_command_reply(node, arguments),
             (ServerCommand::Command, _) => command_info::run_command_command(arguments)?,
-            (ServerCommand::Config, _) => server_info::config_reply(node, arguments),
+            (ServerCommand::Config, _) => {
+                server_info::config_reply(node, &self.database.keyspace, arguments)
+            }
             (ServerCommand::Info, _) => {
-                info::run_info_command(server, self.database_client(), arguments).await
+                info::run_info_command(
+                    server,
+                    self.database_client(),
+                    &self.database.keyspace,
+                    arguments,
+                )
+                .await
             }
             (ServerCommand::Publish | ServerCommand::Spublish, _) => {
                 let publication = to_publication(&arguments[1], &arguments[2]);

@@ -179,6 +179,21 @@ pub enum RequestError {
         /// The name of the shard, such as `orders/3`.
         shard: String,
     },
+    /// The write would add data to a keyspace that has reached its storage quota.
+    #[error(
+        "keyspace {keyspace:?} has reached its storage quota, and the write had no effect; delete \
+         data, or raise the quota with `coterie keyspace alter {keyspace} --quota SIZE`"
+    )]
+    QuotaExceeded {
+        /// The name of the keyspace.
+        keyspace: String,
+    },
+    /// A cache stayed far above its quota until the deadline of a write.
+    #[error("shard {shard} is still evicting keys to get below its storage quota; safe to retry")]
+    EvictionBehind {
+        /// The name of the shard, such as `cache/3`.
+        shard: String,
+    },
     /// The node has not joined its cluster yet, or is shutting down. Nothing was sent to any
     /// replica.
     #[error("node is not serving requests: {reason}")]
@@ -762,9 +777,10 @@ kinds! {
     E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
     E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
-    E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
+    E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ShardDiskFull { .. } => DISK_FULL, NOT_ATTEMPTED, ResourceExhausted, 507, None;
+    E::QuotaExceeded { .. } => "quota_exceeded", FAILED, ResourceExhausted, 507, EXIT_FAILED;
     E::Conflict => TRANSACTION_CONFLICT, NOT_ATTEMPTED, Aborted, 409, None;
     E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>

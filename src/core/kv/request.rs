@@ -16,7 +16,7 @@ use crate::types::consistency::Consistency;
 use crate::types::level::Level;
 use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
 use crate::version::dvv::Context;
-use crate::version::fields::FieldOperation;
+use crate::version::fields::{FieldAction, FieldOperation};
 
 /// The maximum number of operations in an [`Operation::Update`].
 pub const MAX_UPDATE_OPERATIONS: usize = 1000;
@@ -269,6 +269,26 @@ impl Request {
 }
 
 impl Operation {
+    /// Returns whether the operation stores a value, a field or an element, even in place of another.
+    pub fn adds_data(&self) -> bool {
+        match self {
+            Operation::Put { .. } | Operation::Increment { .. } => true,
+            Operation::UpdateSet { update, .. } => !update.add.is_empty(),
+            Operation::Update { operations, .. } => operations.iter().any(|operation| {
+                !matches!(operation.action, FieldAction::Remove | FieldAction::RemoveElements(_))
+            }),
+            Operation::Transact(operations) => {
+                operations.iter().any(|(_, action)| action.may_create_key())
+            }
+            Operation::WriteBatch(writes) => writes.iter().any(|write| write.operation.adds_data()),
+            Operation::Get { .. }
+            | Operation::GetFields(_)
+            | Operation::Exists
+            | Operation::Delete
+            | Operation::Expire(_) => false,
+        }
+    }
+
     /// Returns whether the operation never modifies a key.
     pub fn is_read_only(&self) -> bool {
         match self {

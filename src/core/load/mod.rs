@@ -3,7 +3,8 @@
 //! * Client requests: [`rate_limit`] enforces a keyspace's [`limits`], [`shares`] divides tables
 //!   and budgets among users, and [`hot_keys`] finds the most requested keys.
 //! * Storage: [`write_control`] slows writers to the speed of the storage engines, and
-//!   [`disk_space`] decides which writes a nearly full disk accepts.
+//!   [`disk_space`] decides which writes a nearly full disk accepts. [`quota`] does the same for a
+//!   keyspace, and [`recent_reads`] identifies the keys that a cache should keep.
 //! * Background work: [`admission`] decides whether it may start, [`throttle`] limits its rate, and
 //!   [`pacing`] lowers that rate while the node is busy.
 //! * Slow components: [`latency`] and [`distance`] rank the replicas that can serve a request, and
@@ -17,7 +18,9 @@ pub mod hot_keys;
 pub mod latency;
 pub mod limits;
 pub mod pacing;
+pub mod quota;
 pub mod rate_limit;
+pub mod recent_reads;
 pub mod shares;
 pub mod throttle;
 pub mod write_control;

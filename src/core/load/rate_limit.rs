@@ -122,6 +122,7 @@ mod tests {
         RateLimiter::new(KeyspaceLimits {
             operations_per_second: operations,
             bytes_per_second: bytes,
+            ..Default::default()
         })
     }
 

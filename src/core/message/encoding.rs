@@ -279,6 +279,8 @@ codec_enum! { ForwardRejection {
     9 => (ForwardRejection::TimeUnconfirmed);
     10 => (ForwardRejection::ResponseDropped);
     11 => (ForwardRejection::DiskFull);
+    12 => (ForwardRejection::QuotaExceeded);
+    13 => (ForwardRejection::EvictionBehind);
 } }
 
 codec_enum! { Consistency {

@@ -50,7 +50,7 @@ pub struct AppliedState {
     pub feed: FeedState,
 }
 
-const FORMAT: Format = Format { name: "the state of a Raft group", version: 6 };
+const FORMAT: Format = Format { name: "the state of a Raft group", version: 7 };
 
 codec_structs! {
     AppliedState {
@@ -78,6 +78,12 @@ impl AppliedState {
     pub fn key_count(&self) -> u64 {
         // A replica that has lost its digest counts down from 0 until it is repaired.
         self.digest.keys.cast_signed().try_into().unwrap_or(0)
+    }
+
+    /// Returns the shard's [usage](crate::load::quota). It includes expired values and garbage that
+    /// have not been removed yet.
+    pub fn used_bytes(&self) -> u64 {
+        self.digest.bytes.cast_signed().try_into().unwrap_or(0)
     }
 
     /// Returns whether the group's time is more than [`MAX_TIME_LEAD_MS`] ahead of `now_ms`. That
@@ -189,7 +195,13 @@ mod tests {
                 membership,
                 membership_index: LogIndex(membership_index),
                 session_watermarks: SessionWatermarks::default(),
-                digest: StateDigest { hash: !index, rows: !term, keys: !time_ms, expiring: term },
+                digest: StateDigest {
+                    hash: !index,
+                    rows: !term,
+                    keys: !time_ms,
+                    expiring: term,
+                    bytes: index,
+                },
                 garbage_markers: !revision,
                 tombstones: TombstoneState::default(),
                 feed: FeedState {

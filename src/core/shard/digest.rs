@@ -21,7 +21,7 @@ use crate::codec::codec_structs;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::stored::{StoredValue, ValueKind};
 use crate::types::digest::murmur3_64;
-use crate::types::{Key, KeyspaceId, Record, Revision};
+use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Revision};
 
 /// The digest of a set of rows, or the difference between two such digests. Arithmetic wraps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,15 +34,22 @@ pub struct StateDigest {
     pub keys: u64,
     /// The number of those values that have an expiry time.
     pub expiring: u64,
+    /// The [usage](crate::load::quota) of the user keys and the elements among the rows.
+    pub bytes: u64,
 }
 
-codec_structs! { StateDigest { hash, rows, keys, expiring } }
+codec_structs! { StateDigest { hash, rows, keys, expiring, bytes } }
+
+/// Returns how much a row with a value of `value_bytes` counts toward a quota.
+pub(super) fn row_usage_bytes(key: &Key, value_bytes: usize) -> u64 {
+    (key.as_bytes().len() + value_bytes + ROW_OVERHEAD_BYTES) as u64
+}
 
 impl StateDigest {
     /// The digest of a replica whose stored digest was lost. It matches no set of rows. Its number
     /// of expiring values is unknown, so it starts too high to be counted down to zero.
     pub const LOST: StateDigest =
-        StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0, keys: 0, expiring: 1 << 63 };
+        StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0, keys: 0, expiring: 1 << 63, bytes: 0 };
 
     /// Returns the digest of the value of a user key, which is empty for a tombstone.
     pub fn of_value(key: &Key, stored: &StoredValue) -> StateDigest {
@@ -58,7 +65,8 @@ impl StateDigest {
                 | u64::from(stored.kind == ValueKind::InlineSet) << 32
                 | u64::from(crc32c::crc32c(value)),
         ]);
-        StateDigest { keys: 1, expiring: u64::from(stored.expires_at.is_some()), ..digest }
+        let bytes = row_usage_bytes(key, value.len());
+        StateDigest { keys: 1, expiring: u64::from(stored.expires_at.is_some()), bytes, ..digest }
     }
 
     /// Returns the digest of a value in `keyspace`, which may be internal.
@@ -67,7 +75,11 @@ impl StateDigest {
             return StateDigest::default();
         }
         let digest = StateDigest::of_value(key, stored);
-        if keyspace.is_internal() { StateDigest { keys: 0, expiring: 0, ..digest } } else { digest }
+        if !keyspace.is_internal() {
+            return digest;
+        }
+        let bytes = if keyspace == KeyspaceId::ELEMENTS { digest.bytes } else { 0 };
+        StateDigest { keys: 0, expiring: 0, bytes, ..digest }
     }
 
     /// Returns the digest of the value in a record. It is empty for a tombstone, and for a record
@@ -85,7 +97,7 @@ impl StateDigest {
 
     fn of_fields<const N: usize>(fields: [u64; N]) -> StateDigest {
         let hash = murmur3_64(fields.map(u64::to_le_bytes).as_flattened());
-        StateDigest { hash, rows: 1, keys: 0, expiring: 0 }
+        StateDigest { hash, rows: 1, ..StateDigest::default() }
     }
 }
 
@@ -96,7 +108,8 @@ impl Add for StateDigest {
         let hash = self.hash.wrapping_add(other.hash);
         let rows = self.rows.wrapping_add(other.rows);
         let keys = self.keys.wrapping_add(other.keys);
-        StateDigest { hash, rows, keys, expiring: self.expiring.wrapping_add(other.expiring) }
+        let expiring = self.expiring.wrapping_add(other.expiring);
+        StateDigest { hash, rows, keys, expiring, bytes: self.bytes.wrapping_add(other.bytes) }
     }
 }
 
@@ -107,7 +120,8 @@ impl Sub for StateDigest {
         let hash = self.hash.wrapping_sub(other.hash);
         let rows = self.rows.wrapping_sub(other.rows);
         let keys = self.keys.wrapping_sub(other.keys);
-        StateDigest { hash, rows, keys, expiring: self.expiring.wrapping_sub(other.expiring) }
+        let expiring = self.expiring.wrapping_sub(other.expiring);
+        StateDigest { hash, rows, keys, expiring, bytes: self.bytes.wrapping_sub(other.bytes) }
     }
 }
 

@@ -205,6 +205,7 @@ impl StateMachine {
         let is_new = |tag| self.check_session(tag, u64::MAX).is_none();
         command.operation.ops().iter().any(|op| !space.allows(op.action.required_disk_space()))
             && command.session.is_none_or(is_new)
+            && !self.is_duplicate(command)
     }
 
     /// Returns the keys of the rows that the first committed transaction among `resolutions` writes.

@@ -22,6 +22,7 @@
 //! * [`integer`]: numeric conditions and the bounds of increments.
 //! * [`range_delete`]: the batch of values that a range delete removes.
 //! * `expiry`: the index of values that expire next.
+//! * [`eviction`]: the procedure that keeps a cache within its quota.
 //! * [`feed`]: the stored history of changes, from which watches resume.
 //! * [`tombstones`]: the watermark behind which tombstones are removed.
 //!
@@ -36,6 +37,7 @@ pub mod command;
 pub mod cross_shard;
 pub mod digest;
 mod effects;
+pub mod eviction;
 pub mod expiry;
 pub mod feed;
 pub mod integer;

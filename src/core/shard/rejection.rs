@@ -297,6 +297,12 @@ pub enum ForwardRejection {
     /// The request would add data, and the leader or a majority of the voters has a full disk.
     #[error("the disk is full")]
     DiskFull,
+    /// The request would add data, and the keyspace has reached its quota.
+    #[error("the keyspace has reached its quota")]
+    QuotaExceeded,
+    /// The request would add data to a cache that is far above its quota. The sender retries.
+    #[error("the shard has to evict keys first")]
+    EvictionBehind,
 }
 
 impl ForwardRejection {

@@ -19,7 +19,7 @@ impl KeyspaceRateLimiters {
     /// limiter is kept, along with the usage it has recorded.
     pub(crate) fn update_limits(&self, state: &SystemState) {
         let mut meters = self.by_keyspace.write();
-        let limited = state.keyspaces().filter(|keyspace| !keyspace.limits.is_none());
+        let limited = state.keyspaces().filter(|keyspace| keyspace.limits.has_rate_limit());
         *meters = limited
             .map(|keyspace| {
                 let existing = meters.get(&keyspace.id).cloned();
@@ -80,14 +80,13 @@ mod tests {
     fn state_with_limits(keyspaces: &[(&str, Option<u64>)]) -> SystemState {
         fixtures::state_after_commands(keyspaces.iter().map(|(name, operations_per_second)| {
             let operations_per_second = *operations_per_second;
-            let bytes_per_second = None;
             SystemCommand::CreateKeyspace {
                 shards: None,
                 name: (*name).to_owned(),
                 mode: Mode::Quorum,
                 merge: MergeStrategy::Lww,
                 replication: None,
-                limits: LimitOptions { operations_per_second, bytes_per_second },
+                limits: LimitOptions { operations_per_second, ..Default::default() },
                 regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
                 default_ttl_ms: None,

@@ -12,6 +12,7 @@ pub mod identity;
 pub(crate) mod meters;
 pub mod observer;
 pub(crate) mod pacing;
+pub mod quotas;
 pub mod slots;
 pub mod start_error;
 pub(crate) mod tasks;

@@ -20,6 +20,8 @@ use coterie_core::message::{GroupResponse, RequestId};
 use coterie_core::plant;
 use coterie_core::raft::Raft;
 use coterie_core::ring::Partitioning;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::eviction::EvictionReply;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse, MAX_CALL_WAIT};
 use coterie_core::shard::procedure::rows::{KeyCounts, Table};
@@ -32,7 +34,8 @@ use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, NodeId, Row, Term};
 
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::disk_reserve::shard_disk_space;
+use crate::raft::evictor::Evictor;
+use crate::raft::free_space::shard_disk_space;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
@@ -51,22 +54,22 @@ type Responses = Vec<(Requester, GroupResult)>;
 pub(super) enum CallOrigin {
     /// A client or a background task that is waiting for the response.
     Request(Requester),
-    /// The leader itself, which reclaims garbage.
-    Reclaimer,
+    /// The leader itself, which reclaims garbage or evicts keys with this procedure.
+    Reclaimer(ProcedureId),
 }
 
 impl CallOrigin {
     pub(super) fn requester(&self) -> Option<&Requester> {
         match self {
             CallOrigin::Request(requester) => Some(requester),
-            CallOrigin::Reclaimer => None,
+            CallOrigin::Reclaimer(_) => None,
         }
     }
 
     pub(super) fn into_requester(self) -> Option<Requester> {
         match self {
             CallOrigin::Request(requester) => Some(requester),
-            CallOrigin::Reclaimer => None,
+            CallOrigin::Reclaimer(_) => None,
         }
     }
 }
@@ -118,8 +121,9 @@ pub(super) struct LeaderCalls {
     /// and returns the tombstone runs, these rows are removed from the runs. The limit on unapplied
     /// turns bounds this list.
     written_during_turn: Vec<(Table, Key)>,
-    /// Whether a call that reclaims garbage is queued or running.
+    /// Whether a call that reclaims garbage or evicts keys is queued or running.
     pub(super) is_reclaiming: bool,
+    evictor: Evictor,
     /// The memory grant of each unapplied turn, with the index of the turn's last entry.
     unapplied_grants: VecDeque<(LogIndex, Arc<TurnGrant>)>,
 }
@@ -132,6 +136,7 @@ impl LeaderCalls {
             tombstone_runs: ShardTombstoneRuns::default(),
             written_during_turn: Vec::new(),
             is_reclaiming: false,
+            evictor: Evictor::default(),
             unapplied_grants: VecDeque::new(),
         }
     }
@@ -154,11 +159,32 @@ impl LeaderCalls {
         self.scheduler.submit(PendingCall { call, requester, wait_until, expires_at });
     }
 
-    /// Queues a call that removes one batch of the elements of deleted collections.
-    pub(super) fn submit_garbage_batch(&mut self, now: u64) {
+    /// Returns whether the shard is a cache that must start to evict a batch of keys.
+    pub(super) fn is_eviction_due(&self, applied: &AppliedState) -> bool {
+        !self.is_reclaiming && self.evictor.is_due(applied)
+    }
+
+    /// Handles the reply of the leader's own call, if it is among the calls of a turn.
+    fn finish_reclaiming(&mut self, executed: &[ExecutedCall<CallOrigin>]) -> Option<AppendedTurn> {
+        let call = executed.iter().find(|call| call.requester.requester().is_none())?;
+        self.is_reclaiming = false;
+        let CallResponse::Replied { reply, .. } = &call.response else { return None };
+        if matches!(call.requester, CallOrigin::Reclaimer(ProcedureId::RECLAIM_GARBAGE)) {
+            return Some(AppendedTurn { has_more_garbage: !reply.is_empty(), evicted_keys: 0 });
+        }
+        let Some(reply) = EvictionReply::decode(reply) else {
+            return Some(AppendedTurn::default());
+        };
+        let EvictionReply { has_more_garbage, evicted_keys, .. } = reply;
+        self.evictor.on_reply(reply);
+        Some(AppendedTurn { has_more_garbage, evicted_keys })
+    }
+
+    /// Queues a call that removes one batch of garbage, or evicts one batch of keys.
+    pub(super) fn start_reclaiming(&mut self, procedure: ProcedureId, input: Bytes, now: u64) {
         let call = Call {
-            procedure: ProcedureId::RECLAIM_GARBAGE,
-            input: Bytes::new(),
+            procedure,
+            input,
             permissions: KeyPermissions::All,
             user: UserId::ANONYMOUS,
             session: None,
@@ -167,7 +193,7 @@ impl LeaderCalls {
             time_left: Duration::MAX,
         };
         self.is_reclaiming = true;
-        self.submit(call, CallOrigin::Reclaimer, now);
+        self.submit(call, CallOrigin::Reclaimer(procedure), now);
     }
 
     /// Returns the responses that need not wait for the log.
@@ -258,9 +284,11 @@ impl LeaderCalls {
 }
 
 /// A turn whose entries have been appended.
+#[derive(Clone, Copy, Default)]
 struct AppendedTurn {
     /// Whether the turn removes a full batch of garbage, so that there is probably more.
     has_more_garbage: bool,
+    evicted_keys: u64,
 }
 
 /// Runs the turns of one driver's groups. Their state is in each group's [`LeaderCalls`].
@@ -273,6 +301,7 @@ impl CallRunner<'_> {
     /// Does the work that is due for a group's calls. An inline turn can leave more work for the
     /// group's next step.
     pub(super) fn advance_calls(&mut self, id: GroupId) {
+        self.evict_keys(id);
         let now = self.host.now;
         let state = self.host.system.latest(&self.deps.gateway);
         let partitioning =
@@ -321,10 +350,15 @@ impl CallRunner<'_> {
                 group.rewrites.rate().charge(user, bytes, now);
             }
         }
-        match result {
-            None => _ = self.deps.local.metrics.turns_discarded.inc(),
-            Some(AppendedTurn { has_more_garbage: true }) => self.reclaim_garbage(id),
-            Some(_) => {}
+        let Some(AppendedTurn { has_more_garbage, evicted_keys }) = result else {
+            self.deps.local.metrics.turns_discarded.inc();
+            return;
+        };
+        if evicted_keys > 0 {
+            self.deps.local.quotas.record_evictions(id.keyspace, evicted_keys);
+        }
+        if has_more_garbage {
+            self.reclaim_garbage(id);
         }
     }
 
@@ -343,6 +377,45 @@ impl CallRunner<'_> {
         }
     }
 
+    /// Gives the caches that this node leads their current thresholds, and ends their pauses. A
+    /// shard then evicts keys whenever an applied entry leaves it above its threshold.
+    pub(super) fn resume_eviction(&mut self) {
+        let quotas = &self.deps.local.quotas;
+        let is_outdated = |group: &GroupReplica| {
+            let evictor = group.calls.as_ref().map(|calls| &calls.evictor);
+            let active = evictor.filter(|evictor| !evictor.is_paused);
+            group.raft.is_leader()
+                && active.and_then(|evictor| evictor.threshold_bytes)
+                    != quotas.eviction_threshold(group.id)
+        };
+        for id in self.host.group_ids_matching(is_outdated) {
+            if let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls) {
+                calls.evictor.threshold_bytes = quotas.eviction_threshold(id);
+                calls.evictor.is_paused = false;
+            }
+        }
+    }
+
+    /// Queues a batch of evictions if one is due. Pauses eviction if storage is overloaded.
+    fn evict_keys(&mut self, id: GroupId) {
+        let now = self.host.now;
+        let has_capacity = self.host.has_capacity_for_catching_up(id, 0);
+        let Some(group) = self.host.groups.get_mut(&id) else { return };
+        let Some(calls) = &mut group.calls else { return };
+        let applied = group.machine.applied_state();
+        calls.evictor.threshold_bytes = self.deps.local.quotas.eviction_threshold(id);
+        if group.installing || !calls.is_eviction_due(applied) {
+            return;
+        }
+        // A new leader may not have applied the evictions of its predecessor yet.
+        if has_capacity && applied.position.term == calls.term {
+            let input = calls.evictor.start_call(applied);
+            calls.start_reclaiming(ProcedureId::EVICT_KEYS, input, now);
+        } else {
+            calls.evictor.is_paused = true;
+        }
+    }
+
     /// Queues a batch of garbage in a group that this node leads, unless storage is overloaded.
     fn reclaim_garbage(&mut self, id: GroupId) {
         let now = self.host.now;
@@ -350,7 +423,7 @@ impl CallRunner<'_> {
             && let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls)
             && !calls.is_reclaiming
         {
-            calls.submit_garbage_batch(now);
+            calls.start_reclaiming(ProcedureId::RECLAIM_GARBAGE, Bytes::new(), now);
             self.deps.local.metrics.garbage_batches.inc();
         }
     }
@@ -423,6 +496,8 @@ impl GroupReplica {
                 time,
                 limits: deps.turns.limits,
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
+                quota_space: deps.local.quotas.shard_space(self.id, applied.used_bytes()),
+                recent_reads: deps.local.quotas.recent_reads(self.id).cloned(),
                 throttled_users,
                 seed: u128::from(deps.local.env.random()) << 64
                     | u128::from(deps.local.env.random()),
@@ -462,12 +537,8 @@ impl GroupReplica {
             for (table, key) in written {
                 calls.tombstone_runs.table_mut(table).on_value_written(&key);
             }
-            let reclaimed = executed.iter().find(|call| call.requester.requester().is_none());
-            calls.is_reclaiming &= reclaimed.is_none();
-            let has_more_garbage = reclaimed.is_some_and(|call| {
-                matches!(&call.response, CallResponse::Replied { reply, .. } if !reply.is_empty())
-            });
-            appended = Some(AppendedTurn { has_more_garbage });
+            let reclaimed = calls.finish_reclaiming(&executed);
+            appended = Some(reclaimed.unwrap_or_default());
             if let Some(error) = read_error {
                 self.machine.on_read_error(&error);
                 tracing::error!(group = %self.id, %error, "failed to read rows for a procedure");
@@ -476,6 +547,9 @@ impl GroupReplica {
             let last = self.raft.log().last_position();
             if last != base {
                 let calls = self.leader_calls();
+                if reclaimed.is_some() {
+                    calls.evictor.last_entry = last.index;
+                }
                 calls.unapplied_grants.push_back((last.index, grant));
                 if let Some(effects) = effects {
                     calls.scheduler.on_turn_appended(effects, base, last, now);

@@ -507,6 +507,10 @@ impl<'a> LeaderSearch<'a> {
                 // leader.
                 previous_hint != Some(leader) && !self.attempts.is_multiple_of(4)
             }
+            (ForwardRejection::EvictionBehind, _) => {
+                self.leader_hint = previous_hint;
+                false
+            }
             (ForwardRejection::NotReplica, Some(target)) if target != local_id => {
                 self.non_replicas.insert(target);
                 false
@@ -530,6 +534,15 @@ impl<'a> LeaderSearch<'a> {
             },
             ForwardRejection::DiskFull => {
                 RequestError::ShardDiskFull { shard: client.gateway.group_name(group) }
+            }
+            ForwardRejection::QuotaExceeded => {
+                let state = client.gateway.durable_system_state();
+                let name =
+                    state.and_then(|state| Some(state.keyspace(group.keyspace)?.name.clone()));
+                RequestError::QuotaExceeded { keyspace: name.unwrap_or_default() }
+            }
+            ForwardRejection::EvictionBehind => {
+                RequestError::EvictionBehind { shard: client.gateway.group_name(group) }
             }
             rejection => RequestError::NoLeader {
                 group: client.gateway.group_name(group),
@@ -577,8 +590,12 @@ impl RetriedRequest for LeaderSearch<'_> {
         if may_have_taken_effect {
             retries.record_unknown_outcome();
         }
-        if matches!(self.last_rejection, ForwardRejection::Overloaded | ForwardRejection::DiskFull)
-            || may_have_taken_effect && !self.idempotent
+        if matches!(
+            self.last_rejection,
+            ForwardRejection::Overloaded
+                | ForwardRejection::DiskFull
+                | ForwardRejection::QuotaExceeded
+        ) || may_have_taken_effect && !self.idempotent
             || self.lost_leaders.len() >= MAX_LOST_LEADERS
             || client.gateway.is_group_dropped(group)
         {

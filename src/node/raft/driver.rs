@@ -32,7 +32,7 @@ use crate::raft::archive::ArchiveReader;
 use crate::raft::calls::CallRunner;
 use crate::raft::copies::KeyspaceCopies;
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::disk_reserve::check_disk_space;
+use crate::raft::free_space::check_free_space;
 use crate::raft::frozen::on_rollback_evidence;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, StepEffects};
@@ -284,7 +284,12 @@ impl RaftDriver {
                         replica.rewrites.last_arrival = deps.local.env.now();
                     }
                 }
-                let request = check_disk_space(deps, host, group, &request)
+                if let GroupRequest::Read { key, .. } = &request
+                    && let Some(reads) = deps.local.quotas.recent_reads(group)
+                {
+                    reads.record(key, deps.local.clock.corrected_wall_ms());
+                }
+                let request = check_free_space(deps, host, group, &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {
                     Ok(request) => self.host.handle_request(group, request, requester),

@@ -312,7 +312,9 @@ impl GroupReplica {
             let last = self.raft.log().last_position();
             let allows_turn =
                 !self.installing && calls.scheduler.unapplied.allows_turn(applied, last);
-            !calls.is_current(&self.raft) || calls.scheduler.has_work(now, allows_turn)
+            !calls.is_current(&self.raft)
+                || calls.scheduler.has_work(now, allows_turn)
+                || !self.installing && calls.is_eviction_due(self.machine.applied_state())
         })
     }
 

@@ -146,9 +146,10 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Creates the keyspaces of `state` in the store, and updates their rate limits.
+    /// Creates the keyspaces of `state` in the store, and updates their rate limits and quotas.
     fn create_keyspaces_and_update_limits(&self, state: &SystemState) {
         self.deps.local.meters.update_limits(state);
+        self.deps.local.quotas.update_limits(state);
         self.deps
             .local
             .metrics

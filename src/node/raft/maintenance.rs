@@ -5,6 +5,7 @@
 //! * Tombstone watermarks are raised (see [`WatermarkScheduler`]).
 //!   [`crate::shard::tombstone_sweep`] later deletes the tombstones from the store.
 //! * The elements of deleted collections are removed.
+//! * Caches evict keys.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -59,6 +60,7 @@ impl ShardMaintenance {
         self.propose_expiry_in_led_groups(host);
         self.propose_watermarks(host, copies);
         CallRunner { deps: &self.deps, host }.start_reclaiming_garbage();
+        CallRunner { deps: &self.deps, host }.resume_eviction();
     }
 
     /// Proposes the expiry of sessions in the groups that this node leads, where it is due.

@@ -230,6 +230,12 @@ impl ReplicaReporter {
             group.raft.is_leader()
                 && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
         });
+        let used_bytes = groups
+            .values()
+            .filter(|group| group.raft.is_leader() && !group.installing)
+            .filter(|group| self.deps.local.quotas.usage(group.id.keyspace).is_some())
+            .map(|group| (group.id, group.machine.applied_state().used_bytes()))
+            .collect();
         let stats = GroupStats {
             leaderless_long,
             diverged,
@@ -239,6 +245,7 @@ impl ReplicaReporter {
             needs_expiry_scan: host.group_ids_matching(|group| needs_expiry_scan(group, now_ms)),
             time_ahead,
             has_transactions: !transactions.is_empty(),
+            used_bytes,
         };
         *self.deps.gateway.inbox(self.deps.index).stats.write() = stats;
     }

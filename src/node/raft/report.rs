@@ -91,6 +91,8 @@ pub(crate) struct GroupStats {
     pub(crate) time_ahead: Vec<GroupId>,
     /// Whether any group led by this node takes part in a transaction across shards.
     pub(crate) has_transactions: bool,
+    /// The usage of the shards led by this node whose keyspace has a quota.
+    pub(crate) used_bytes: BTreeMap<GroupId, u64>,
 }
 
 impl GroupStats {
@@ -105,6 +107,7 @@ impl GroupStats {
             needs_expiry_scan,
             time_ahead,
             has_transactions,
+            used_bytes,
         } = other;
         self.leaderless_long.extend(leaderless_long);
         self.leaderless_long.sort_unstable();
@@ -112,6 +115,7 @@ impl GroupStats {
         self.diverged.sort_unstable();
         self.behind.extend(behind);
         self.has_transactions |= has_transactions;
+        self.used_bytes.extend(used_bytes);
         self.installing += installing;
         self.leads_system |= leads_system;
         self.needs_expiry_scan.extend(needs_expiry_scan);

@@ -248,6 +248,7 @@ mod tests {
                 max_queued_requests: 1,
             },
             RequestError::ShardDiskFull { shard: String::new() },
+            RequestError::QuotaExceeded { keyspace: String::new() },
             RequestError::Rejected { reason: String::new() },
             RequestError::UnknownKeyspace { name: String::new() },
         ];

@@ -8,6 +8,7 @@ use coterie_core::raft::RaftOptions;
 use coterie_core::shard::collection::garbage::ReclaimGarbage;
 use coterie_core::shard::collection::requests::ServeElements;
 use coterie_core::shard::collection::staging::StageCollections;
+use coterie_core::shard::eviction::EvictKeys;
 use coterie_core::shard::procedure::call::CancelCall;
 use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{GroupId, NodeId};
@@ -116,6 +117,7 @@ fn with_built_in_procedures(registry: ProcedureRegistry) -> ProcedureRegistry {
         .with(ProcedureId::RECLAIM_GARBAGE, ReclaimGarbage)
         .with(ProcedureId::ELEMENTS, ServeElements)
         .with(ProcedureId::STAGE_COLLECTIONS, StageCollections)
+        .with(ProcedureId::EVICT_KEYS, EvictKeys)
         .with(ProcedureId::CANCEL, CancelCall)
 }
 

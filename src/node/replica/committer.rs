@@ -38,6 +38,7 @@ use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
+use crate::context::quotas::KeyspaceQuotas;
 use crate::context::tasks::StopSignal;
 use crate::replica::change_log::ChangeLogs;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
@@ -106,6 +107,7 @@ pub(crate) struct Committer {
     recent_versions: Mutex<RecentVersions>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) quotas: Arc<KeyspaceQuotas>,
     queue: Mutex<CommitQueue>,
     /// Wakes the commit task when the queue becomes non-empty or holds a complete batch.
     queued: Notify,
@@ -143,6 +145,7 @@ impl Committer {
             recent_versions: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
+            quotas: Arc::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
             memtable_full: Notify::new(),
@@ -476,6 +479,7 @@ impl Committer {
     /// version of its key.
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
+        self.quotas.record_written_rows(&mut rows_to_publish(batch).map(|(_, row)| row));
         if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
             self.memtable_full.notify_one();
         }

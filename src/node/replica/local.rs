@@ -143,6 +143,7 @@ impl LocalNode {
             admission,
             hint_log,
             meters: Arc::default(),
+            quotas: Arc::clone(&committer.quotas),
             hot_keys: HotKeySampler::new(env.now()),
             turns: Default::default(),
             encryption: Default::default(),

@@ -16,7 +16,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
+    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, PartitionId,
+    ROW_OVERHEAD_BYTES, Record, cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_proto::v1::Activity;
@@ -31,7 +32,7 @@ use crate::topology::Topology;
 
 /// The number of bytes that the size estimator reads in one burst of scanning (a slice) before it
 /// pauses.
-const SLICE_BYTES: usize = 4 << 20;
+pub(super) const SLICE_BYTES: usize = 4 << 20;
 /// The number of bytes read per scan call.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -114,18 +115,12 @@ impl SizeEstimator {
             let changes = Some((writes, replica.store.active_memtable_bytes()));
             let needs_round = changes != changes_at_start || now.since(started_at) >= IDLE_INTERVAL;
             if needs_round
-                && self
-                    .counts
-                    .lock()
-                    .start_pass_if_all_counted(&local_partitions(&topology, ownership.local_id))
+                && self.start_pass_if_all_counted(&local_partitions(&topology, ownership.local_id))
             {
                 changes_at_start = changes;
                 started_at = now;
             }
-            let sizes = Arc::clone(&self);
-            let store = Arc::clone(&replica.store);
-            let now_ms = replica.clock.corrected_wall_ms();
-            run_blocking(&**env, move || sizes.count_next_rows(&store, now_ms)).await;
+            self.count_slice(&ownership).await;
             let pause = (env.now().since(now) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
             env.sleep_until(env.now() + pause).await;
         }
@@ -158,11 +153,8 @@ impl SizeEstimator {
         }
         let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts), ..Self::default() });
         let deadline = ownership.env.now() + MAX_MEASURE_TIME;
-        while !measured.counts.lock().is_pass_complete() && ownership.env.now() < deadline {
-            let sizes = Arc::clone(&measured);
-            let store = Arc::clone(&ownership.replica.store);
-            let now_ms = ownership.replica.clock.corrected_wall_ms();
-            run_blocking(&*ownership.env, move || sizes.count_next_rows(&store, now_ms)).await;
+        while !measured.is_pass_complete() && ownership.env.now() < deadline {
+            measured.count_slice(ownership).await;
         }
         measured.sizes_by_keyspace()
     }
@@ -194,6 +186,40 @@ impl SizeEstimator {
             size.tombstones += estimate_total(&counts, |size| size.tombstones);
         }
         sizes
+    }
+
+    /// Returns the [usage](coterie_core::load::quota) of each partition when it was last counted, for
+    /// an estimator of a single keyspace. Nothing is extrapolated, because one large partition could
+    /// then make a keyspace appear full.
+    pub(super) fn usage_by_partition(&self) -> BTreeMap<PartitionId, u64> {
+        let usage = |size: DataSize| size.bytes + size.keys * ROW_OVERHEAD_BYTES as u64;
+        let counts = self.counts.lock();
+        let partitions = counts.by_partition.iter().map(|(location, count)| {
+            let cursor = counts.cursor.as_ref().filter(|(partition, ..)| partition == location);
+            let partial_bytes = cursor.map_or(0, |(.., size)| usage(*size));
+            (location.1, usage(count.current.unwrap_or(count.previous)).max(partial_bytes))
+        });
+        partitions.collect()
+    }
+
+    /// Sets the partitions to count. If the pass is complete, starts another and returns true.
+    pub(super) fn start_pass_if_all_counted(
+        &self,
+        partitions: &BTreeSet<KeyspacePartition>,
+    ) -> bool {
+        self.counts.lock().start_pass_if_all_counted(partitions)
+    }
+
+    pub(super) fn is_pass_complete(&self) -> bool {
+        self.counts.lock().is_pass_complete()
+    }
+
+    /// Counts the next slice on the blocking pool.
+    pub(super) async fn count_slice(self: &Arc<Self>, ownership: &OwnershipCheckedReplica) {
+        let sizes = Arc::clone(self);
+        let store = Arc::clone(&ownership.replica.store);
+        let now_ms = ownership.replica.clock.corrected_wall_ms();
+        run_blocking(&*ownership.env, move || sizes.count_next_rows(&store, now_ms)).await;
     }
 
     /// Returns the hash tag with the most rows in `keyspace` on this node, if it has very many.

@@ -14,6 +14,7 @@ mod quorums;
 mod replication_lag;
 mod sampler;
 mod stop_check;
+mod usage;
 mod warnings;
 
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use crate::overview::replicas::group_of;
 use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
 use crate::replica::LocalNode;
 use crate::replica::sizes::SizeEstimator;
+use crate::replica::usage_scan::UsageScanner;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::AuditService;
@@ -83,6 +85,7 @@ pub struct ReportService {
     clients: Arc<PortConnections>,
     dispatcher: Arc<Dispatcher>,
     sizes: Arc<SizeEstimator>,
+    usage_scanner: Arc<UsageScanner>,
     events: Arc<EventLog>,
     cluster: Arc<ClusterService>,
     sources: ReportSources,
@@ -99,6 +102,7 @@ impl ReportService {
             clients: Arc::clone(&shared.clients),
             dispatcher: Arc::clone(&shared.dispatcher),
             sizes: Arc::clone(&shared.sizes),
+            usage_scanner: Arc::default(),
             events: Arc::clone(&shared.events),
             cluster: Arc::clone(&shared.cluster),
             sources,
@@ -117,6 +121,9 @@ impl ReportService {
         self.dispatcher.reporter.get_or_init(|| {
             Box::new(move |body| {
                 let service = service.upgrade()?;
+                if body == usage::USAGE_REQUEST {
+                    return Some(async move { usage::encode_local_usage(&service) }.boxed());
+                }
                 let scope = ReportScope::decode(body);
                 Some(
                     async move { encode_report(&service.report_with_replicas(scope).await) }
@@ -152,6 +159,9 @@ impl ReportService {
         self.events.record(self.local.clock.corrected_wall_ms(), started);
         self.tasks.spawn_until_stop(sampler::run(Arc::downgrade(self)));
         self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
+        let scanner = Arc::clone(&self.usage_scanner);
+        self.tasks.spawn_until_stop(scanner.run(Arc::clone(&attached.ownership)));
+        self.tasks.spawn_until_stop(usage::run(Arc::downgrade(self)));
     }
 
     /// Returns this node's report, including the details that it does not send to its peers. Does

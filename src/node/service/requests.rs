@@ -10,7 +10,8 @@
 //! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
 //! 6. A write waits while the storage engines of its replicas are behind, for up to half of its
 //!    timeout.
-//! 7. The request must fit within the keyspace's rate limits. This comes last, so that a request
+//! 7. A write that adds data to a quorum keyspace must be within the keyspace's storage quota.
+//! 8. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
 //! If the audit log's queue is full, an audited request is rejected before these rules apply, and
@@ -24,8 +25,8 @@
 //! The value holds the deadline and the reserved resources, and gives the service access to the
 //! coordinators.
 //!
-//! Disk space is checked by the nodes that store the data, not here. See decision 0102 in
-//! `docs/decisions`.
+//! Disk space, and the quota of a strong keyspace, are checked by the nodes that store the data, not
+//! here. See decision 0102 in `docs/decisions`.
 
 mod description;
 mod keyspaces;
@@ -54,6 +55,7 @@ pub use self::pacing::with_arrival_time;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
+use crate::context::quotas::QuotaUsage;
 use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
@@ -185,6 +187,7 @@ impl RequestService {
             Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
             timeout = deadline.since(self.local.env.now());
         }
+        self.check_quota(&keyspace, scope)?;
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
         Ok(Admitted {
             attached,
@@ -387,6 +390,23 @@ impl RequestService {
         }
         let reserved = values.reserve_for_user(user, bytes, must_fit);
         reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
+    }
+
+    /// Rejects a write that adds data to a full quorum keyspace. Replicas do not check the quota, so
+    /// the outcome is definite, and hints, repairs and transfers are never rejected.
+    fn check_quota(
+        &self,
+        keyspace: &ResolvedKeyspace,
+        scope: Scope<'_>,
+    ) -> Result<(), RequestError> {
+        if let (ResolvedKeyspace::Quorum(id), Scope::KeyValue(request)) = (keyspace, scope)
+            && request.operation.adds_data()
+            && self.local.quotas.usage(*id).is_some_and(QuotaUsage::is_full)
+        {
+            let keyspace = request.options.keyspace_name().to_owned();
+            return Err(RequestError::QuotaExceeded { keyspace });
+        }
+        Ok(())
     }
 
     /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For

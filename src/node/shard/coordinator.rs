@@ -625,7 +625,8 @@ impl StrongKeyspaceCoordinator<'_> {
             }
             RequestError::NoLeader { .. }
             | RequestError::GroupOverloaded { .. }
-            | RequestError::ShardDiskFull { .. } => {
+            | RequestError::ShardDiskFull { .. }
+            | RequestError::QuotaExceeded { .. } => {
                 self.dropped_keyspace_error(group).unwrap_or(error)
             }
             error => error,

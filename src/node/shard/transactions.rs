@@ -90,9 +90,9 @@ impl<'a> TransactionCoordinator<'a> {
         match prepared {
             Ok(Ok(prepared)) => self.commit(retries, id, prepared).await,
             Ok(Err(rejection)) => self.reject(retries, rejection).await,
-            Err(error @ RequestError::ShardDiskFull { .. }) if self.command.session.is_some() => {
-                self.find_earlier_result().await?.ok_or(error)
-            }
+            Err(
+                error @ (RequestError::ShardDiskFull { .. } | RequestError::QuotaExceeded { .. }),
+            ) if self.command.session.is_some() => self.find_earlier_result().await?.ok_or(error),
             Err(error) => Err(error),
         }
     }

@@ -67,6 +67,8 @@ conditions! {
     Failed = "failed",
     /// A node rejects writes because its disk is full.
     DiskFull = "disk_full",
+    /// A keyspace that does not evict keys has reached its storage quota, or is close to it.
+    Quota = "quota",
     /// A compaction waits for free disk space.
     CompactionBlocked = "compaction_blocked",
     /// WAL commits hang or are persistently slow.
@@ -139,6 +141,7 @@ impl Condition {
             Condition::UnderReplicated
                 | Condition::HandoverPending
                 | Condition::LeaderRegionEmpty
+                | Condition::Quota
                 | Condition::BackupFailed
                 | Condition::RestoreIncomplete
                 | Condition::CaRotation

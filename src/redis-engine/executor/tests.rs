@@ -1,6 +1,7 @@
 //! Tests of batches and transactions.
 
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::Procedure;
 use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
@@ -341,6 +342,25 @@ fn rewrites_stop_before_deletes_and_reads_never_stop() {
     ] {
         let mut database = database_with_full_disk();
         database.shard.disk_space = space;
+        database.check(line, expected);
+    }
+}
+
+#[test]
+fn only_consumers_may_add_data_at_the_quota() {
+    let take_job =
+        "EVAL redis.call('lpop',KEYS[1])return(redis.call('hset','job','a',1,'b',2,'c',3)) 1";
+    for (space, line, expected) in [
+        (QuotaSpace::ConsumersOnly, "RPUSH queue d", "!OOM"),
+        (QuotaSpace::ConsumersOnly, &format!("{take_job} queue"), "3"),
+        (QuotaSpace::ConsumersOnly, &format!("{take_job} empty"), "!OOM"),
+        (QuotaSpace::Exhausted, &format!("{take_job} queue"), "!OOM"),
+        (QuotaSpace::Exhausted, "LPOP queue", "a"),
+        (QuotaSpace::EvictionBehind, "EXPIRE k 10", "1"),
+    ] {
+        let mut database = database_with_full_disk();
+        database.shard.disk_space = DiskSpace::Available;
+        database.shard.quota_space = space;
         database.check(line, expected);
     }
 }

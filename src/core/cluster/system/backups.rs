@@ -169,8 +169,11 @@ impl RestoreTarget {
             read_quorum: regions.read_level.is_none().then_some(read_quorum),
             write_quorum: regions.write_level.is_none().then_some(write_quorum),
         };
-        let KeyspaceLimits { operations_per_second, bytes_per_second } = limits;
-        let limits = LimitOptions { operations_per_second, bytes_per_second };
+        let KeyspaceLimits { operations_per_second, bytes_per_second, quota_bytes, quota_policy } =
+            limits;
+        let quota_policy = Some(quota_policy).filter(|policy| !policy.is_default());
+        let limits =
+            LimitOptions { operations_per_second, bytes_per_second, quota_bytes, quota_policy };
         let merge = id.merge_strategy();
         let reinstate_grants = false;
         RestoreTarget {

@@ -12,7 +12,8 @@ pub use crate::cluster::system::replication::ReplicationOptions;
 use crate::cluster::system::replication::{
     FactorByLayout, LayoutId, Replication, ReplicationByLayout,
 };
-use crate::load::limits::KeyspaceLimits;
+use crate::load::limits::{KeyspaceLimits, LimitOptions};
+use crate::load::quota::QuotaPolicy;
 use crate::plant;
 use crate::ring::{Partitioning, ReplicationFactor, partition_ids};
 use crate::time::ttl::{MAX_TTL, ttl_to_ms};
@@ -104,7 +105,7 @@ pub struct Keyspace {
     /// The IDs of the most recent requests that altered the keyspace. A retry of one of them is
     /// ignored, so that it cannot undo a later change.
     pub altered_by: Vec<u64>,
-    /// The rate limits, per node.
+    /// The rate limits and the storage quota.
     #[serde(default, skip_serializing_if = "KeyspaceLimits::is_none")]
     pub limits: KeyspaceLimits,
     /// The settings of the change feed.
@@ -276,6 +277,13 @@ pub(super) fn check_default_ttl(requested_ms: Option<u64>) -> Result<(), SystemR
     let is_valid = ttl_ms == 0 || ttl_to_ms(Duration::from_millis(ttl_ms)).is_ok();
     let reason = format!("must be at most {} (ten years), or 0 for none", MAX_TTL.as_millis());
     ensure(is_valid, "default_ttl_ms", ttl_ms, reason)
+}
+
+/// Validates a requested quota policy.
+pub(super) fn check_quota_policy(mode: Mode, limits: LimitOptions) -> Result<(), SystemRejection> {
+    let is_valid = mode == Mode::Strong || limits.quota_policy != Some(QuotaPolicy::Evict);
+    let reason = "only strong keyspaces evict keys; use mode strong, or a default TTL";
+    ensure(is_valid, "quota_policy", QuotaPolicy::Evict.name(), reason)
 }
 
 /// Validates the shard count of a strong keyspace.

@@ -64,6 +64,7 @@ fn arbitrary_limit_options() -> impl Strategy<Value = LimitOptions> {
     (number(), number()).prop_map(|(operations_per_second, bytes_per_second)| LimitOptions {
         operations_per_second,
         bytes_per_second,
+        ..Default::default()
     })
 }
 

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::shard::procedure::rows::{
     KeyCounts, MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
@@ -39,6 +41,10 @@ pub struct MemoryShard {
     pub is_only_shard: bool,
     /// The simulated level of free disk space.
     pub disk_space: DiskSpace,
+    /// The writes that the simulated quota allows.
+    pub quota_space: QuotaSpace,
+    /// The table in which reads are recorded, if the shard is a cache.
+    pub recent_reads: Option<RecentReads>,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
     /// The ratio of a call's wall-clock time to its CPU time. A high value simulates a busy
@@ -70,6 +76,8 @@ impl Default for MemoryShard {
             awaited: BTreeSet::new(),
             is_only_shard: true,
             disk_space: DiskSpace::Available,
+            quota_space: QuotaSpace::Available,
+            recent_reads: None,
             rows_read: Cell::new(0),
             slowdown: 1,
             kill_at_cpu_ms: u64::MAX,
@@ -201,6 +209,14 @@ impl CallEnvironment for MemoryShard {
 
     fn disk_space(&self) -> DiskSpace {
         self.disk_space
+    }
+
+    fn quota_space(&self) -> QuotaSpace {
+        self.quota_space
+    }
+
+    fn recent_reads(&self) -> Option<&RecentReads> {
+        self.recent_reads.as_ref()
     }
 
     fn elapsed_ms(&self) -> u64 {

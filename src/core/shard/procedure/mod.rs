@@ -101,6 +101,8 @@ impl ProcedureId {
     pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
     /// The built-in procedure that [cancels a call](call::CancelCall).
     pub const CANCEL: ProcedureId = ProcedureId(4);
+    /// The built-in procedure that [evicts keys](crate::shard::eviction) from a cache.
+    pub const EVICT_KEYS: ProcedureId = ProcedureId(5);
 }
 
 /// The procedures that a node can execute. Cloning is cheap.

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange, Page};
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::rng::SplitMix64;
 use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses, MAX_RECORDED_BYTES};
 use crate::shard::procedure::growth::{RowChange, required_disk_space};
@@ -90,6 +92,12 @@ pub trait CallEnvironment {
     /// Returns the level of free disk space, which determines the writes that are accepted.
     fn disk_space(&self) -> DiskSpace;
 
+    /// Returns the writes that the keyspace's quota allows.
+    fn quota_space(&self) -> QuotaSpace;
+
+    /// Returns the table in which reads are recorded, if the keyspace is a cache.
+    fn recent_reads(&self) -> Option<&RecentReads>;
+
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
 
@@ -155,6 +163,12 @@ pub enum TransactionError {
          keyspace or add disk space (see --disk-reserve)"
     )]
     DiskFull,
+    /// The writes add data, and the keyspace has reached its quota.
+    #[error(
+        "the keyspace has reached its storage quota, and the request had no effect; delete data, or \
+         raise the quota with `coterie keyspace alter NAME --quota SIZE`"
+    )]
+    QuotaExceeded,
     /// The writes of the call no longer fit into one log entry.
     #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
     WritesTooLarge {
@@ -201,6 +215,10 @@ pub enum AbortReason {
     Locked(Key),
     /// The call adds data, and the disk is full.
     DiskFull,
+    /// The call adds data, and the keyspace has reached its quota.
+    QuotaExceeded,
+    /// The call adds data to a cache that has to evict keys first. The call is retried later.
+    EvictionBehind,
     /// The node's working memory is in use by other calls. The call is retried later.
     MemoryUnavailable,
 }
@@ -291,6 +309,8 @@ pub struct ShardTransaction<'a> {
     write_memory: MemoryReservation,
     /// The savepoint after the last write that [`Self::check_disk_space`] has accepted.
     admitted: Savepoint,
+    /// Whether the writes after `admitted` take an element from a queue.
+    is_consumer: bool,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
     lookups: Cell<KeyLookups>,
@@ -317,6 +337,7 @@ impl<'a> ShardTransaction<'a> {
             compacted_undo_bytes: 0,
             write_memory: environment.memory().new_reservation(),
             admitted: Savepoint(0),
+            is_consumer: false,
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
             lookups: Cell::default(),
@@ -531,6 +552,49 @@ impl<'a> ShardTransaction<'a> {
         Ok(found)
     }
 
+    /// Returns one page of keys for eviction. It includes locked and expired keys, and ignores
+    /// permissions.
+    pub(crate) fn scan_stored_keys(
+        &self,
+        keys: &KeyRange,
+        limit: usize,
+    ) -> Result<Page<Value>, TransactionError> {
+        let rows = self.view().scan(Table::Keys, keys, Direction::Forward, limit);
+        let rows = self.abort_if_failed(rows)?;
+        let last = rows.last().filter(|_| is_full_page(&rows, limit));
+        let reached = last.map(|(key, _)| key.clone());
+        Ok(Page { rows, reached })
+    }
+
+    /// Returns the Unix time of a key's last write or known read. This does not count as a read.
+    pub(crate) fn last_used_ms(&self, key: &Key) -> Result<u64, TransactionError> {
+        let written_ms = match self.abort_if_failed(self.view().get(Table::Keys, key))?.modified {
+            Modified::Never => 0,
+            Modified::At(revision) => revision.wall_ms(),
+            Modified::Pending => self.environment.time_ms(),
+        };
+        let read_ms = self.environment.recent_reads().and_then(|reads| reads.last_read_ms(key));
+        Ok(written_ms.max(read_ms.unwrap_or(0)))
+    }
+
+    /// Deletes a key that is known to have a value, even if that has expired.
+    pub(crate) fn evict(&mut self, key: Key) -> Result<(), TransactionError> {
+        self.check_access(Permission::Write, &key)?;
+        self.write(Table::Keys, key, None)
+    }
+
+    /// Returns the element rows that the call has deleted, each with the size of its former value.
+    pub(crate) fn deleted_element_sizes(&self) -> Result<Vec<(&Key, usize)>, TransactionError> {
+        let mut sizes = Vec::new();
+        for (key, _) in
+            self.writes.table(Table::Elements).iter().filter(|(_, value)| value.is_none())
+        {
+            let before = self.abort_if_failed(self.rows.get(Table::Elements, key))?;
+            sizes.extend(before.value.map(|value| (key, value.bytes.len())));
+        }
+        Ok(sizes)
+    }
+
     /// Returns the number of keys in the shard, including expired keys that are not removed yet.
     pub fn key_counts(&self) -> KeyCounts {
         self.view().key_counts()
@@ -670,7 +734,14 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
-    /// Checks that there is disk space for the net effect of all writes since the previous check.
+    /// Records that the writes since the last [check](Self::check_disk_space) take an element from a
+    /// queue, so that [`QuotaSpace::ConsumersOnly`] accepts them.
+    pub fn mark_as_consumer(&mut self) {
+        self.is_consumer = true;
+    }
+
+    /// Checks that the disk and the quota have space for the net effect of all writes since the
+    /// previous check.
     ///
     /// [`finish`](Self::finish) performs the same check, and aborts the call if it fails. A
     /// procedure that executes several requests calls this method after each request, so that the
@@ -680,11 +751,24 @@ impl<'a> ShardTransaction<'a> {
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
     pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
         let space = self.environment.disk_space();
-        if space != DiskSpace::Available
-            && !space.allows(self.abort_if_failed(self.space_for_new_writes())?)
-        {
-            return Err(TransactionError::DiskFull);
+        let quota = match self.environment.quota_space() {
+            QuotaSpace::ConsumersOnly if self.is_consumer => QuotaSpace::Available,
+            quota => quota,
+        };
+        if space != DiskSpace::Available || quota != QuotaSpace::Available {
+            let required = self.abort_if_failed(self.space_for_new_writes())?;
+            if !space.allows(required) {
+                return Err(TransactionError::DiskFull);
+            }
+            // The disk has space, so if the writes add data, it is the quota that has none.
+            if required == DiskSpace::Available {
+                return Err(match quota {
+                    QuotaSpace::EvictionBehind => self.abort(AbortReason::EvictionBehind),
+                    _ => TransactionError::QuotaExceeded,
+                });
+            }
         }
+        self.is_consumer = false;
         self.admitted = self.savepoint();
         Ok(())
     }
@@ -737,6 +821,7 @@ impl<'a> ShardTransaction<'a> {
     pub fn rollback(&mut self, savepoint: Savepoint) {
         let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
         self.admitted = Savepoint(self.admitted.0.min(self.undo_log.len()));
+        self.is_consumer &= self.admitted != self.savepoint();
         self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
         for UndoRecord { table, key, previous_write, .. } in undone.into_iter().rev() {
             match previous_write {
@@ -801,10 +886,12 @@ impl<'a> ShardTransaction<'a> {
     /// Ends the transaction and returns its effects.
     ///
     /// # Errors
-    /// Fails if the call was aborted, or if there is no disk space for its writes.
+    /// Fails if the call was aborted, or if there is no space for its writes.
     pub fn finish(mut self) -> Result<CallEffects, AbortReason> {
-        if self.check_disk_space() == Err(TransactionError::DiskFull) {
-            self.abort(AbortReason::DiskFull);
+        match self.check_disk_space() {
+            Err(TransactionError::DiskFull) => _ = self.abort(AbortReason::DiskFull),
+            Err(TransactionError::QuotaExceeded) => _ = self.abort(AbortReason::QuotaExceeded),
+            _ => {}
         }
         self.discard_unreachable_elements();
         match self.abort_reason().cloned() {
@@ -846,6 +933,9 @@ impl<'a> ShardTransaction<'a> {
         }
         let row = self.abort_if_failed(self.view().get(Table::Keys, key))?;
         self.charge_work(row.value.as_ref().map_or(0, |value| value.bytes.len()))?;
+        if let Some(reads) = self.environment.recent_reads().filter(|_| row.value.is_some()) {
+            reads.record(key, self.environment.time_ms());
+        }
         Ok(RowState { value: row.value.filter(|value| self.is_live(value)), ..row })
     }
 

@@ -13,6 +13,8 @@ use bytes::Bytes;
 
 use crate::cluster::access::Permission;
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::load::shares::UserId;
 use crate::plant;
 use crate::ring::Partitioning;
@@ -96,6 +98,10 @@ pub struct TurnContext {
     pub limits: CallLimits,
     /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
+    /// The writes that the keyspace's quota allows.
+    pub quota_space: QuotaSpace,
+    /// The table in which reads are recorded, if the keyspace is a cache.
+    pub recent_reads: Option<Arc<RecentReads>>,
     /// The users whose calls may not write far more than their input, because storage is far behind
     /// and they have exceeded their rate of such writes.
     pub throttled_users: BTreeSet<UserId>,
@@ -350,6 +356,8 @@ impl Turn<'_> {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
             AbortReason::Locked(key) => Ok(CallResponse::Locked(key)),
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
+            AbortReason::QuotaExceeded => Err(ForwardRejection::QuotaExceeded),
+            AbortReason::EvictionBehind => Err(ForwardRejection::EvictionBehind),
             AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;
         if context.throttled_users.contains(&call.user) && is_unpaced_write(call, &effects.writes) {
@@ -469,6 +477,14 @@ impl CallEnvironment for Environment<'_> {
 
     fn disk_space(&self) -> DiskSpace {
         self.context.disk_space
+    }
+
+    fn quota_space(&self) -> QuotaSpace {
+        self.context.quota_space
+    }
+
+    fn recent_reads(&self) -> Option<&RecentReads> {
+        self.context.recent_reads.as_deref()
     }
 
     fn elapsed_ms(&self) -> u64 {

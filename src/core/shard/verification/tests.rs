@@ -18,7 +18,7 @@ fn judge(count: u64, replicas: &[(RowCondition, u64)]) -> Verdict {
         condition,
         samples: vec![DigestSample {
             index: INDEX,
-            digest: StateDigest { hash, rows: 1, keys: 1, expiring: 0 },
+            digest: StateDigest { hash, rows: 1, keys: 1, ..StateDigest::default() },
         }],
     };
     let reports: Vec<ReplicaReport> = (1..).zip(replicas).map(report).collect();

@@ -266,6 +266,8 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
         Just(ForwardRejection::TimeUnconfirmed),
         Just(ForwardRejection::ResponseDropped),
         Just(ForwardRejection::DiskFull),
+        Just(ForwardRejection::QuotaExceeded),
+        Just(ForwardRejection::EvictionBehind),
         Just(ForwardRejection::NotServing),
     ]
 }
@@ -273,7 +275,7 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
 fn replica_report_strategy() -> impl Strategy<Value = ReplicaReport> {
     let sample = any::<[u64; 3]>().prop_map(|[index, hash, rows]| DigestSample {
         index: LogIndex(index),
-        digest: StateDigest { hash, rows, keys: rows / 2, expiring: rows / 4 },
+        digest: StateDigest { hash, rows, keys: rows / 2, expiring: rows / 4, bytes: !rows },
     });
     let condition = prop::sample::select(RowCondition::ALL.to_vec());
     (any::<u64>().prop_map(ReplicaId), condition, prop::collection::vec(sample, 0..3))

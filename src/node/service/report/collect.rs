@@ -300,15 +300,8 @@ async fn fetch_report(
     let (state, report) = if member.is_self {
         ("up", Some(service.report_with_replicas(scope).await))
     } else if member.connected {
-        let body = Bytes::from_static(scope.encode());
-        let message = |request| Message::Report(OpaqueMessage { request, body });
-        let timeout = REPORT_TIMEOUT + 2 * attached.topology.distances().round_trip_to(id);
-        let reply = match attached.calls.send(id, TrafficClass::Client, message) {
-            Ok(call) => attached.calls.wait_for_reply(call, timeout).await,
-            Err(rejection) => Err(rejection),
-        };
-        match reply {
-            Ok(Message::ReportReply(reply)) => ("up", decode_report(&reply.body)),
+        match request_report(attached, id, scope.encode()).await {
+            Some(body) => ("up", decode_report(&body)),
             _ if attached.transport.is_connected(id) => ("silent", None),
             _ => ("down", None),
         }
@@ -316,6 +309,22 @@ async fn fetch_report(
         ("down", None)
     };
     Member { state: state.to_owned(), report, ..member }
+}
+
+/// Sends a report request to a peer, and returns the body of its reply if that arrives in time.
+pub(super) async fn request_report(
+    attached: &ClusterComponents,
+    peer: NodeId,
+    body: &'static [u8],
+) -> Option<Bytes> {
+    let body = Bytes::from_static(body);
+    let message = |request| Message::Report(OpaqueMessage { request, body });
+    let timeout = REPORT_TIMEOUT + 2 * attached.topology.distances().round_trip_to(peer);
+    let call = attached.calls.send(peer, TrafficClass::Client, message).ok()?;
+    match attached.calls.wait_for_reply(call, timeout).await {
+        Ok(Message::ReportReply(reply)) => Some(reply.body),
+        _ => None,
+    }
 }
 
 /// Describes this node when it is not in the member list, because it has not joined a cluster yet

@@ -25,6 +25,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.wal_syncs, wal.syncs);
     refresh_client_gauges(service);
     refresh_keyspace_size_gauges(service);
+    refresh_quota_metrics(service);
     metrics.wal_queue_rows.set(local.committer.queued_record_count() as u64);
     let group_logs = local.committer.group_logs.lock();
     metrics.group_log_entries.set(group_logs.entry_count() as u64);
@@ -114,6 +115,22 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
     for keyspace in state.iter().flat_map(|state| state.keyspaces()) {
         let count = sizes.get(&keyspace.id).map_or(0, |(_, size)| size.tombstones);
         tombstones.get_or_create(&[("keyspace", keyspace.name.clone())]).set(count);
+    }
+}
+
+fn refresh_quota_metrics(service: &ReportService) {
+    let metrics = &service.local.metrics;
+    metrics.keyspace_quota_bytes.clear();
+    metrics.keyspace_quota_used_bytes.clear();
+    metrics.evicted_keys.clear();
+    let Some(state) = service.cluster.system_state() else { return };
+    let quotas = &service.local.quotas;
+    for (id, evicted_keys) in quotas.locally_evicted_keys() {
+        let Some((keyspace, usage)) = state.keyspace(id).zip(quotas.usage(id)) else { continue };
+        let labels = [("keyspace", keyspace.name.clone())];
+        metrics.keyspace_quota_bytes.get_or_create(&labels).set(usage.quota.max_bytes);
+        metrics.keyspace_quota_used_bytes.get_or_create(&labels).set(usage.used_bytes);
+        metrics.evicted_keys.get_or_create(&labels).inc_by(evicted_keys);
     }
 }
 

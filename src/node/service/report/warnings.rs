@@ -8,6 +8,7 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::shortage::ReplicaShortage;
 use coterie_core::cluster::system::state::RingState;
+use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_proto::v1::{Activity, Quorums, Warning};
@@ -65,6 +66,7 @@ pub(super) fn general_warnings(
     warnings.extend(warn(Condition::SettingsMismatch, replication_mismatch_warning(service)));
     warnings.extend(security_warnings(service));
     warnings.extend(service.sources.backup_schedules.backup_warnings());
+    warnings.extend(warn(Condition::Quota, quota_warnings(service)));
     warnings.extend(memory_usage(service).filter(|(used, max)| used > max).map(|(used, max)| {
         Condition::Memory.warning(format!(
             "memory usage ({}) exceeds the --memory limit ({})",
@@ -116,6 +118,28 @@ fn warn(
     texts: impl IntoIterator<Item = impl Into<String>>,
 ) -> impl Iterator<Item = Warning> {
     texts.into_iter().map(move |text| condition.warning(text))
+}
+
+/// Returns a warning for each keyspace that rejects writes because of its quota, or soon will. The
+/// text omits the usage, so that the warnings of all nodes are merged into one finding.
+fn quota_warnings(service: &ReportService) -> Vec<String> {
+    let Some(state) = service.cluster.system_state() else { return Vec::new() };
+    let warnings = state.keyspaces().filter_map(|keyspace| {
+        let usage = service.local.quotas.usage(keyspace.id)?;
+        let max_bytes = usage.quota.max_bytes;
+        if usage.quota.policy == QuotaPolicy::Evict || usage.used_bytes < max_bytes - max_bytes / 10
+        {
+            return None;
+        }
+        let name = &keyspace.name;
+        let problem = if usage.is_full() { "rejects new data at" } else { "uses over 90% of" };
+        Some(format!(
+            "keyspace {name} {problem} its storage quota of {}; delete data, or run `coterie \
+             keyspace alter {name} --quota SIZE`",
+            human_size(max_bytes)
+        ))
+    });
+    warnings.collect()
 }
 
 /// Returns a warning if the reap fence is in the future because clocks were ahead.

@@ -120,6 +120,8 @@ class Client:
         shards: int | None = None,
         feed_retention: float | None = None,
         default_ttl: float | None = None,
+        quota_bytes: int | None = None,
+        quota_policy: Literal["reject", "evict"] | None = None,
         exist_ok: bool = False,
         force: bool = False,
     ) -> Keyspace:
@@ -131,6 +133,8 @@ class Client:
 
         `default_ttl` is the TTL in seconds of a key that is created or replaced without one.
         `feed_retention` enables the change feed, and keeps changes for that many seconds.
+        `quota_bytes` limits the size of the data. At the limit, writes fail with the code
+        `quota_exceeded`, unless `quota_policy` lets a strong keyspace evict keys.
         `force` allows more replicas than the cluster or a region has nodes.
 
         With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
@@ -152,6 +156,8 @@ class Client:
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
             default_ttl_ms=default_ttl_ms,
+            quota_bytes=quota_bytes,
+            quota_policy=quota_policy,
             force=force,
             if_not_exists=exist_ok,
         )

@@ -6,6 +6,7 @@ use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::regions::RegionReplicas;
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::state::SystemState;
+use crate::load::limits::KeyspaceLimits;
 use crate::types::{KeyspaceId, LogIndex};
 
 impl SystemState {
@@ -133,6 +134,12 @@ impl SystemState {
         let reason = "the keyspace already exists; restore into another keyspace (--into NAME), or \
              overwrite its keys (--overwrite)";
         ensure(is_resuming || *overwrite, "name", name, reason)?;
+        let threshold = |limits: KeyspaceLimits| limits.eviction_threshold().unwrap_or(u64::MAX);
+        let fits =
+            threshold(limits.apply_to(KeyspaceLimits::default())) <= threshold(existing.limits);
+        let reason = "the existing keyspace is a cache that may be smaller than the backup, and would \
+             evict restored keys; run `coterie keyspace alter --quota-policy reject` first";
+        ensure(fits, "name", name, reason)?;
         Ok(id)
     }
 }

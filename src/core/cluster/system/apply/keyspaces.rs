@@ -8,7 +8,7 @@ use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::keyspace::{
     Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
     RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_default_ttl,
-    check_replication, check_replication_factor, check_shard_count,
+    check_quota_policy, check_replication, check_replication_factor, check_shard_count,
 };
 use crate::cluster::system::planner::PlanScope;
 use crate::cluster::system::regions::{RegionOptions, RegionSettings};
@@ -79,6 +79,7 @@ impl SystemState {
         let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
         feed.validate()?;
         check_default_ttl(default_ttl_ms)?;
+        check_quota_policy(mode, limits)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
@@ -202,6 +203,7 @@ impl SystemState {
         let mut keyspace = with_altered_replication(&before, requested, regions)?;
         feed.validate()?;
         check_default_ttl(default_ttl_ms)?;
+        check_quota_policy(mode, limits)?;
         keyspace.limits = limits.apply_to(keyspace.limits);
         keyspace.feed = feed.apply_to(keyspace.feed);
         keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);

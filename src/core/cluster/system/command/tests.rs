@@ -14,7 +14,7 @@ use crate::types::{NodeId, Timestamp};
 fn sample_of_every_command() -> Vec<SystemCommand> {
     let name = "orders".to_owned();
     let mark = SyncMark { at: Timestamp(7), epoch: Epoch(6) };
-    let limits = LimitOptions { operations_per_second: Some(9), bytes_per_second: None };
+    let limits = LimitOptions { operations_per_second: Some(9), ..Default::default() };
     vec![
         register_node_command(u64::MAX, u64::MAX, |member| member.zone = "a".to_owned()),
         SystemCommand::ChangeRing {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::*;
 use crate::cluster::access::KeyPermissions;
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
 use crate::ring::Partitioning;
 use crate::shard::command::{Command, Operation, SessionTag};
 use crate::shard::procedure::memory::MemoryShard;
@@ -137,6 +138,8 @@ impl Leader {
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
             disk_space: DiskSpace::Available,
+            quota_space: QuotaSpace::Available,
+            recent_reads: None,
             seed: 1,
         };
         let last = LogPosition::default();

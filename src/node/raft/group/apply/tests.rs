@@ -18,6 +18,7 @@ use coterie_core::shard::command::{
 };
 use coterie_core::shard::expiry::ExpiryScanEvent;
 use coterie_core::shard::machine::MAX_TXN_READ_BYTES;
+use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{
     ClientId, Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId,
@@ -714,7 +715,7 @@ fn throttled_group_does_not_refetch_rows() {
 fn held_proposals_of_one_user_leave_space_for_others() {
     let mut replica = TestReplica::new();
     // A queued call makes the leader hold all proposals.
-    replica.group.leader_calls().submit_garbage_batch(0);
+    replica.group.leader_calls().start_reclaiming(ProcedureId::RECLAIM_GARBAGE, Bytes::new(), 0);
     let command = Bytes::from(vec![0; 1 << 20]);
     let mut propose = |user| {
         let requester = Requester::Local(oneshot::channel().0);

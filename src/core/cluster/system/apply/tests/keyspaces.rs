@@ -330,6 +330,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
     let limit_options = |operations_per_second, bytes_per_second| LimitOptions {
         operations_per_second,
         bytes_per_second,
+        ..Default::default()
     };
     for mode in [Mode::Quorum, Mode::Strong] {
         let mut cluster = ClusterFixture::with_nodes(3);
@@ -360,7 +361,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
                 default_ttl_ms: None,
             };
             cluster.apply(altered).unwrap();
-            let KeyspaceLimits { operations_per_second, bytes_per_second } =
+            let KeyspaceLimits { operations_per_second, bytes_per_second, .. } =
                 cluster.state.keyspace_named("k").unwrap().limits;
             (operations_per_second, bytes_per_second)
         };

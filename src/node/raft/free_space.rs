@@ -1,4 +1,5 @@
-//! Prevents writes to strong keyspaces from using the disk space reserved by `--disk-reserve`.
+//! Prevents writes to strong keyspaces from using the disk space reserved by `--disk-reserve`, and
+//! from exceeding their quotas.
 //!
 //! The leader of a shard checks for space before it appends an entry. A replica cannot reject the
 //! entry later, because that would block the subsequent entries that free space. Commands are
@@ -8,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::message::GroupRequest;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
@@ -53,8 +55,8 @@ fn depends_on_full_disk(
         && !has_quorum(&|node| up.contains(node) && !full.contains(node))
 }
 
-/// Rejects a command if this node leads shard `id`, and the shard lacks the disk space for it.
-pub(super) fn check_disk_space(
+/// Rejects a command if this node leads shard `id`, and the disk or the quota has no space for it.
+pub(super) fn check_free_space(
     deps: &RaftDriverDependencies,
     host: &GroupHost,
     id: GroupId,
@@ -68,18 +70,26 @@ pub(super) fn check_disk_space(
         return Ok(());
     }
     let space = shard_disk_space(deps, group.raft.log().membership());
-    if space == DiskSpace::Available {
+    let quota = deps.local.quotas.shard_space(id, machine.applied_state().used_bytes());
+    if space == DiskSpace::Available && quota == QuotaSpace::Available {
         return Ok(());
     }
-    let command = Command::decode_shared(command).ok();
-    let Some(command) = command.filter(|command| machine.needs_disk_space(command, space)) else {
+    let Ok(command) = Command::decode_shared(command) else { return Ok(()) };
+    let rejection = if machine.needs_disk_space(&command, space) {
+        ForwardRejection::DiskFull
+    } else if !machine.needs_disk_space(&command, DiskSpace::ReserveOnly) {
+        // A full quota accepts the same commands as the disk reserve.
         return Ok(());
+    } else if quota == QuotaSpace::EvictionBehind {
+        ForwardRejection::EvictionBehind
+    } else {
+        ForwardRejection::QuotaExceeded
     };
     // A new leader recognizes a retry only once it has applied the entries of earlier terms.
     if command.session.is_some() && machine.applied_state().position.term != group.raft.term() {
         return Err(ForwardRejection::NotLeader { leader: None });
     }
-    Err(ForwardRejection::DiskFull)
+    Err(rejection)
 }
 
 #[cfg(test)]
