@@ -93,6 +93,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="memory"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_full"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="quota"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="compaction_blocked"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_stalled"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_slow"}', values: 1x70 }
@@ -131,6 +132,7 @@ tests:
           - { labels: '{alertname="CoterieMemoryAboveLimit"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }
+          - { labels: '{alertname="CoterieKeyspaceQuota"}', value: 1 }
           - { labels: '{alertname="CoterieCompactionBlocked"}', value: 1 }
           - { labels: '{alertname="CoterieDiskStalled"}', value: 1 }
           - { labels: '{alertname="CoterieDiskSlow"}', value: 1 }

@@ -235,6 +235,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting writes because its disk is full."
           runbook_url: docs/how-to/runbooks.md#a-disk-is-full
+      - alert: CoterieKeyspaceQuota
+        expr: max by (job) (coterie_condition{condition="quota"}) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A keyspace has reached its storage quota, or is close to it."
+          runbook_url: docs/how-to/runbooks.md#a-keyspace-is-at-its-quota
       - alert: CoterieCompactionBlocked
         expr: coterie_condition{condition="compaction_blocked"} == 1
         for: 5m

@@ -35,6 +35,8 @@ const KEY_TOO_LARGE: Rejection =
 const VALUE_TOO_LARGE: Rejection = Rejection { text: "--max-value-size", ..KEY_TOO_LARGE };
 const DISK_FULL: Rejection =
     Rejection { code: "disk_full", http_status: 507, redis_prefix: "OOM", text: "" };
+const QUOTA_EXCEEDED: Rejection =
+    Rejection { code: "quota_exceeded", text: "storage quota", ..DISK_FULL };
 const OUT_OF_MEMORY: Rejection = Rejection {
     code: "overloaded",
     http_status: 429,
@@ -58,6 +60,7 @@ fn every_request_obeys_every_rule() {
     rules.check_permissions();
     rules.check_sizes();
     rules.check_disk_space();
+    rules.check_quotas();
     rules.check_memory();
     rules.check_rate_limits();
     // This rule runs last, because it does not undo the replica's delay.
@@ -144,6 +147,17 @@ impl Rules {
             self.run(&pass);
             self.testbed.set_full_disk(None);
         }
+    }
+
+    fn check_quotas(&mut self) {
+        let rule = "A full quota rejects exactly the requests that add data";
+        let pass = self.prepare(rule, Options::default(), &|cell| match cell.row.effect {
+            Effect::Add => Some(Expect::Rejected(QUOTA_EXCEEDED)),
+            Effect::Read | Effect::Remove | Effect::Flush => Some(Expect::Success),
+        });
+        self.testbed.set_quota_exceeded(true);
+        self.run(&pass);
+        self.testbed.set_quota_exceeded(false);
     }
 
     fn check_memory(&mut self) {

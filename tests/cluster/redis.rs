@@ -12,6 +12,7 @@ mod failures;
 mod large_values;
 mod order;
 mod pubsub;
+mod quotas;
 mod records;
 mod rejections;
 mod retries;

@@ -211,6 +211,24 @@ impl Testbed {
         }
     }
 
+    /// Gives all keyspaces a quota of one byte, or removes their quotas.
+    pub(super) fn set_quota_exceeded(&self, is_exceeded: bool) {
+        let mut admin = self.connect(Node::Replica, User::Admin);
+        for name in all_keyspaces() {
+            let quota_bytes = Some(is_exceeded.into());
+            let request = v1::AlterKeyspaceRequest { name, quota_bytes, ..Default::default() };
+            call(&mut admin, "AlterKeyspace", &request);
+        }
+        let mut admin = self.connect(Node::Coordinator, User::Admin);
+        wait_until("the coordinator applies the quotas", WAIT_TIMEOUT, || {
+            let usage = scrape_metrics(&mut admin, "coterie_keyspace_quota_used_bytes");
+            let is_full = |kind: &Kind| usage.get(&format!("{{keyspace=\"{kind}\"}}")) > Some(&0);
+            let is_applied =
+                if is_exceeded { Kind::ALL.iter().all(is_full) } else { usage.is_empty() };
+            if is_applied { Ok(()) } else { Err(usage) }
+        });
+    }
+
     /// Uses up the writer's share of the coordinator's memory budget with an open Redis
     /// transaction, until the returned client is dropped.
     pub(super) fn exhaust_memory(&self) -> Client {
