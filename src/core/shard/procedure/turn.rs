@@ -28,7 +28,7 @@ use crate::shard::procedure::transaction::{
 use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, UnappliedRows};
 use crate::shard::procedure::waits::{AwaitedKeys, WaitKey};
 use crate::shard::procedure::working_memory::WorkingMemory;
-use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
+use crate::shard::procedure::{ProcedureId, ProcedureOutput, ProcedureRegistry};
 use crate::types::{ClientId, Key, PartitionId, Timestamp};
 
 /// The maximum cost of one call's writes.
@@ -480,7 +480,11 @@ impl CallEnvironment for Environment<'_> {
     }
 
     fn quota_space(&self) -> QuotaSpace {
-        self.context.quota_space
+        match self.call.procedure {
+            // These calls are what frees space, even if one of them only records its progress.
+            ProcedureId::RECLAIM_GARBAGE | ProcedureId::EVICT_KEYS => QuotaSpace::Available,
+            _ => self.context.quota_space,
+        }
     }
 
     fn recent_reads(&self) -> Option<&RecentReads> {
