@@ -109,6 +109,12 @@ impl SessionTag {
         SessionTag { request: (user != UserId::ANONYMOUS).then_some(fingerprint), ..self }
     }
 
+    /// Assigns a client's session to `user`, with the fingerprint of a procedure's `input`.
+    pub fn with_fingerprint(self, user: UserId, input: &[u8]) -> SessionTag {
+        let fingerprint = RequestFingerprint { user: user.0, operation: short_hash(input) };
+        SessionTag { request: Some(fingerprint), ..self }
+    }
+
     /// Returns the user that owns the session.
     pub fn user(&self) -> UserId {
         UserId(self.id().user)

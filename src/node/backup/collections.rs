@@ -43,7 +43,7 @@ use crate::backup::parts::{
 };
 use crate::backup::{BackupJobError, BackupWorker};
 use crate::context::env::run_blocking;
-use crate::shard::procedure_client::ShardCall;
+use crate::shard::procedure_client::{CallSession, ShardCall};
 
 /// The memory for the headers of one round. If a shard has more collections, they are restored in
 /// several rounds, each of which reads the chunks again.
@@ -340,7 +340,7 @@ async fn send_step(
             input: input.clone(),
             permissions: KeyPermissions::All,
             user: UserId::ANONYMOUS,
-            has_session: true,
+            session: CallSession::Pooled,
             max_wait: Duration::ZERO,
             timeout: STEP_TIMEOUT,
             cancellation: None,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::collection::requests::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
@@ -20,7 +20,7 @@ use coterie_core::types::Key;
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
-use crate::shard::procedure_client::ShardCall;
+use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
 
 /// The number of elements in a page if the request has no limit.
@@ -142,6 +142,14 @@ async fn execute(
         let merge = admitted.keyspace.keyspace_id().merge_strategy();
         return Err(RequestError::feature_not_available(feature, name, merge));
     };
+    // The fingerprint excludes the default TTL, which may change between two attempts.
+    let session = match admitted.options().guarantee {
+        _ if matches!(request.operation, ElementOperation::List { .. }) => CallSession::None,
+        Guarantee::StrongWrite { session: Some(tag), .. } => {
+            CallSession::Client(tag.with_fingerprint(admitted.user, &input))
+        }
+        _ => CallSession::Pooled,
+    };
     // The request was encoded before its keyspace was known.
     let input = match keyspace.default_ttl_ms.filter(|_| applies_default_ttl) {
         None => input,
@@ -155,7 +163,7 @@ async fn execute(
         input,
         permissions: admitted.key_permissions()?,
         user: admitted.user,
-        has_session: matches!(request.operation, ElementOperation::Put(_)),
+        session,
         max_wait: Duration::ZERO,
         timeout: admitted.timeout,
         cancellation: None,

@@ -18,7 +18,7 @@ use tokio::sync::SetOnce;
 
 use crate::service::audit::CallPart;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
-use crate::shard::procedure_client::ShardCall;
+use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
 
 /// A client's call to a procedure in one shard of a strong keyspace.
@@ -147,7 +147,10 @@ fn execute(
             input: call.input.clone(),
             permissions: admitted.key_permissions()?,
             user: admitted.user,
-            has_session: call.mode != CallMode::ReadOnly,
+            session: match call.mode {
+                CallMode::ReadOnly => CallSession::None,
+                CallMode::Write => CallSession::Pooled,
+            },
             max_wait: call.max_wait.min(MAX_CALL_WAIT),
             timeout: admitted.timeout,
             cancellation: call.cancellation.clone(),

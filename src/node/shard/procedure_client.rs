@@ -3,6 +3,8 @@
 //! A call that may write borrows a session from a pool and has it to itself. Its tag acknowledges
 //! all earlier calls of that session, so a shard caches one reply for each session, and a parked
 //! call delays no other.
+//!
+//! A call can instead use its client's session, which also deduplicates the client's own retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -47,6 +49,17 @@ const MAX_RESERVED_KEYS: usize = 2;
 /// A call that ends this long after its deadline indicates that this node was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 
+/// The session that deduplicates the retries of a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallSession {
+    /// No session. The call must be read-only.
+    None,
+    /// A session from this node's pool.
+    Pooled,
+    /// The client's session. The tag must have a fingerprint, and the call must not wait for keys.
+    Client(SessionTag),
+}
+
 /// A call to a procedure in one shard.
 pub(crate) struct ShardCall {
     pub(crate) group: GroupId,
@@ -55,8 +68,7 @@ pub(crate) struct ShardCall {
     pub(crate) permissions: KeyPermissions,
     /// The user whose share of the shard's sessions and queues is charged for the call.
     pub(crate) user: UserId,
-    /// Whether retries are deduplicated. It must be true unless the call is idempotent.
-    pub(crate) has_session: bool,
+    pub(crate) session: CallSession,
     /// How long the leader may park the call.
     pub(crate) max_wait: Duration,
     /// How long the call may take, in addition to `max_wait`.
@@ -67,6 +79,10 @@ pub(crate) struct ShardCall {
 }
 
 impl ShardCall {
+    fn has_session(&self) -> bool {
+        self.session != CallSession::None
+    }
+
     fn is_cancelled(&self) -> bool {
         self.cancellation.as_ref().is_some_and(|cancellation| cancellation.initialized())
     }
@@ -148,8 +164,8 @@ impl ProcedureClient {
             owner: self,
             call,
             started,
-            lease: call.has_session.then(|| self.lease_session(call, started)),
-            may_extend_deadline: call.has_session,
+            lease: (call.session == CallSession::Pooled).then(|| self.lease_session(call, started)),
+            may_extend_deadline: call.has_session(),
             renewals: 0,
             conflicts: None,
         };
@@ -220,7 +236,7 @@ impl CallInFlight<'_> {
             CallResponse::Locked(key) => {
                 // Even if the call was aborted at a read of the key, it may write the key later.
                 // Only a read-only call, which has no session, can ignore shared locks.
-                let may_write = self.call.has_session;
+                let may_write = self.call.has_session();
                 let owner = self.owner;
                 let conflicts = self.conflicts.get_or_insert_with(|| {
                     let waiter = LockWaiter::new(&owner.client, &owner.clock);
@@ -230,13 +246,10 @@ impl CallInFlight<'_> {
                 Ok(Attempt::Conflict)
             }
             CallResponse::SessionRejected(error) => {
-                if let Some(lease) = &mut self.lease {
-                    lease.session = self.owner.new_session(
-                        self.call.user,
-                        error.usable_start_ms(),
-                        self.started,
-                    );
-                }
+                // Only a client can replace its own session.
+                let Some(lease) = &mut self.lease else { return Err(RequestError::Session(error)) };
+                lease.session =
+                    self.owner.new_session(self.call.user, error.usable_start_ms(), self.started);
                 // A new session could not recognize an earlier attempt that has taken effect.
                 self.renewals += 1;
                 if retries.is_in_doubt() || self.renewals > MAX_SESSION_RENEWALS {
@@ -297,8 +310,14 @@ impl RetriedRequest for CallInFlight<'_> {
         let has_reserved = self.conflicts.as_ref().is_some_and(|met| met.waiter.has_reserved());
         let max_wait = if has_reserved { Duration::ZERO } else { call.max_wait };
         let wait_until = self.started + max_wait;
-        let session = self.lease.as_ref().map(|lease| &lease.session.tag);
-        let is_retry = AtomicBool::new(retries.is_in_doubt());
+        let session = match &call.session {
+            CallSession::Client(tag) => Some(tag),
+            _ => self.lease.as_ref().map(|lease| &lease.session.tag),
+        };
+        // A client may have sent an earlier attempt to another node.
+        let is_retry = AtomicBool::new(
+            retries.is_in_doubt() || matches!(call.session, CallSession::Client(_)),
+        );
         let request = || {
             let now = client.env.now();
             let attempt = Call {
@@ -316,7 +335,7 @@ impl RetriedRequest for CallInFlight<'_> {
         };
         let result = match call.cancellation.as_deref() {
             // The call changes nothing, so a lost response does not put later attempts in doubt.
-            _ if !call.has_session => client.send(call.group, &request, deadline, true).await,
+            _ if !call.has_session() => client.send(call.group, &request, deadline, true).await,
             Some(cancellation) => send_cancellable(retries, &request, cancellation).await,
             None => retries.send(&request, true).await,
         };

@@ -36,7 +36,7 @@ pub struct Call {
     pub permissions: KeyPermissions,
     /// The user to whom the call is charged in the leader's queues.
     pub user: UserId,
-    /// The tag by which retries are recognized. A session has one call in flight at a time.
+    /// The tag by which retries are recognized. A session has at most one parked call.
     pub session: Option<SessionTag>,
     /// Whether an earlier attempt of the call may still reach a leader. The reply is then cached in
     /// the session even if nothing is written, so that the earlier attempt cannot take effect later.

@@ -22,6 +22,7 @@ mod growth;
 pub mod memory;
 pub mod rows;
 pub mod scheduler;
+mod session_tags;
 #[cfg(test)]
 mod tests;
 pub mod tombstone_runs;

@@ -23,7 +23,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,6 +35,7 @@ use crate::shard::ForwardRejection;
 use crate::shard::procedure::ProcedureRegistry;
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::Table;
+use crate::shard::procedure::session_tags::SessionTags;
 use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
 use crate::shard::procedure::unapplied::{TurnEffects, UnappliedTurns};
 use crate::shard::procedure::waits::{AwaitedKeys, WaitKey, WaitList, Waiter};
@@ -130,7 +131,7 @@ impl<R> ScheduledCall<R> {
     fn can_overlap_with(&self, unapplied: &UnappliedTurns) -> bool {
         // The session table does not reflect unapplied turns, so it could miss a duplicate.
         let is_session_stale =
-            self.client().is_some_and(|client| unapplied.changes_session(client));
+            self.pending.call.session.is_some_and(|tag| unapplied.changes_session(tag));
         unapplied.is_empty() || !(self.needs_applied_log || is_session_stale)
     }
 }
@@ -374,7 +375,7 @@ impl<R, P> CallScheduler<R, P> {
         let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
         let mut running = Vec::with_capacity(capacity);
         let mut calls = Vec::with_capacity(capacity);
-        let mut clients = BTreeSet::new();
+        let mut sessions = SessionTags::default();
         let mut postponed = Vec::new();
         while calls.len() < MAX_TURN_CALLS {
             // Woken calls go first, so that a new call cannot take what they have waited for.
@@ -397,11 +398,12 @@ impl<R, P> CallScheduler<R, P> {
             let expired = (pending.expires_at <= now).then_some(Err(ForwardRejection::Expired));
             if let Some(result) = expired.or_else(|| preempt(pending)) {
                 self.results.push((scheduled.pending.requester, result));
-            } else if scheduled.client().is_some_and(|client| !clients.insert(client)) {
+            } else if pending.call.session.is_some_and(|tag| sessions.conflicts_with(tag)) {
                 // The session table does not reflect this turn, so it cannot show yet whether the
                 // session's other call makes this one a duplicate.
                 postponed.push(scheduled);
             } else {
+                sessions.insert(pending.call.session);
                 let call = Arc::clone(&pending.call);
                 let may_wait = now < pending.wait_until;
                 calls.push(TurnCall { call, may_wait, woken_by: woken_by.unwrap_or_default() });

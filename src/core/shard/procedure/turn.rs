@@ -22,6 +22,7 @@ use crate::shard::ForwardRejection;
 use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
+use crate::shard::procedure::session_tags::SessionTags;
 use crate::shard::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
@@ -29,7 +30,7 @@ use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, Unapp
 use crate::shard::procedure::waits::{AwaitedKeys, WaitKey};
 use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{ProcedureId, ProcedureOutput, ProcedureRegistry};
-use crate::types::{ClientId, Key, PartitionId, Timestamp};
+use crate::types::{Key, PartitionId, Timestamp};
 
 /// The maximum cost of one call's writes.
 pub const MAX_CALL_WRITE_BYTES: usize = 12 << 20;
@@ -201,7 +202,7 @@ impl TurnContext {
             call_seed: self.seed,
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
-            sessions: BTreeSet::new(),
+            sessions: SessionTags::default(),
             unpaced_writes: Vec::new(),
             entry_count: 0,
             entry_bytes: 0,
@@ -275,7 +276,7 @@ struct Turn<'a> {
     writes: WriteSet,
     exhausted_keys: BTreeSet<WaitKey>,
     /// The sessions in which the entries so far cache a reply.
-    sessions: BTreeSet<ClientId>,
+    sessions: SessionTags,
     unpaced_writes: Vec<(UserId, usize)>,
     entry_count: u64,
     entry_bytes: usize,
@@ -392,7 +393,7 @@ impl Turn<'_> {
             && reply.len() + writes.cost_bytes() <= MAX_ENTRY_BYTES;
         let operation = Operation::Effects { writes, reply: is_cached.then(|| reply.clone()) };
         let session = call.session;
-        self.sessions.extend(session.map(|tag| tag.client));
+        self.sessions.insert(session);
         self.encode_entry(Command { session, max_value_bytes, ..Command::new(operation) })
     }
 

@@ -6,17 +6,19 @@
 //! only if every unapplied entry belongs to a turn that is recorded here.
 
 use std::cell::{Cell, OnceCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::listing::{Direction, KeyRange};
 use crate::plant;
 use crate::raft::entry::LogPosition;
+use crate::shard::command::SessionTag;
 use crate::shard::procedure::rows::{
     KeyCounts, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
-use crate::types::{ClientId, Key, LogIndex, Moment};
+use crate::shard::procedure::session_tags::SessionTags;
+use crate::types::{Key, LogIndex, Moment};
 
 /// No turn starts while this many are unapplied. A read of a row looks at each of them.
 const MAX_UNAPPLIED_TURNS: usize = 32;
@@ -39,7 +41,7 @@ pub struct TurnEffects {
     /// The combined writes of the calls.
     pub(super) writes: Arc<WriteSet>,
     /// The sessions in which the entries cache a reply.
-    pub(super) sessions: BTreeSet<ClientId>,
+    pub(super) sessions: SessionTags,
     /// The group's time after the entries, in Unix milliseconds.
     pub(super) time_ms: u64,
     pub(super) entry_count: u64,
@@ -135,10 +137,10 @@ impl UnappliedTurns {
         self.turns.is_empty()
     }
 
-    /// Returns whether a turn caches a reply in the session of `client`.
-    pub(super) fn changes_session(&self, client: ClientId) -> bool {
+    /// Returns whether a turn changes how the session table treats the call with `tag`.
+    pub(super) fn changes_session(&self, tag: SessionTag) -> bool {
         plant!(TurnIgnoresUnappliedSessions, return false);
-        self.turns.iter().any(|turn| turn.effects.sessions.contains(&client))
+        self.turns.iter().any(|turn| turn.effects.sessions.conflicts_with(tag))
     }
 
     /// Makes the next turn wait until all turns are applied.

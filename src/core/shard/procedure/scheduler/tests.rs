@@ -1,6 +1,7 @@
 //! Tests of the scheduler together with turns. Requesters and held proposals are numbers.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
@@ -352,6 +353,17 @@ fn second_attempt_of_a_call_waits_for_the_session_table() {
     assert!(calls.is_empty());
     assert_eq!(leader.scheduler.take_results(), [(2, cached)]);
     assert!(!leader.scheduler.is_holding_proposals());
+}
+
+#[test]
+fn calls_of_a_session_share_a_turn_unless_one_repeats_or_acknowledges_another() {
+    let mut leader = Leader::new();
+    for (id, sequence, acknowledged) in [(1, 3, 1), (2, 2, 0), (3, 3, 0), (4, 1, 0), (5, 4, 2)] {
+        let call = call(9, "add");
+        let session = call.session.map(|tag| SessionTag { sequence, acknowledged, ..tag });
+        leader.submit_call(id, Call { session, ..call });
+    }
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 1)]);
 }
 
 #[test]
