@@ -162,7 +162,7 @@ pub(crate) fn leader_for_error(
 }
 
 /// Adds the leader's address, if known, to the response metadata.
-fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
+pub(crate) fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
     let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
     if let Some(value) = value {
         metadata.insert(coterie_proto::LEADER_HEADER, value);

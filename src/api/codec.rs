@@ -151,6 +151,15 @@ pub(crate) fn parse_key_fields(key: &str, key_bytes: &[u8]) -> Result<Key> {
     }
 }
 
+/// Returns the data that is in either the field `name` or its `_bytes` form.
+pub(crate) fn parse_text_or_bytes(name: &'static str, text: String, bytes: Bytes) -> Result<Bytes> {
+    if !text.is_empty() && !bytes.is_empty() {
+        let problem = format!("cannot be combined with {name}_bytes; set only one of them");
+        return Err(invalid(name, problem));
+    }
+    Ok(if bytes.is_empty() { text.into() } else { bytes })
+}
+
 /// Validates the bounds of an increment.
 pub(crate) fn parse_bounds(min: Option<i64>, max: Option<i64>) -> Result<IntegerBounds> {
     match (min, max) {

@@ -1,13 +1,19 @@
-//! The `ListElements` and `PutElements` calls, and the conversion of elements to and from protobuf.
+//! The `ListElements`, `PutElements` and `AppendEntry` calls, and the conversion of elements to
+//! and from protobuf.
 
+use bytes::Bytes;
 use coterie_core::kv::Guarantee;
 use coterie_core::shard::collection::elements::Element;
+use coterie_core::shard::collection::entries::{EntryRange, NewEntry};
 use coterie_core::shard::collection::header::CollectionType;
 use coterie_core::shard::collection::requests::{CollectionPage, ElementBatch};
+use coterie_core::shard::collection::stream::entry::{EntryId, StreamEntry};
 use coterie_core::types::Expiry;
 use coterie_node::service::Node;
 use coterie_proto::v1;
+use tonic::Response;
 
+use crate::calls::{insert_leader_address, leader_address};
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
 
 /// Serves a `ListElements` call.
@@ -16,12 +22,15 @@ pub(crate) async fn list_elements(
     request: v1::ListElementsRequest,
     origin: RequestOrigin,
 ) -> Result<v1::ListElementsResponse> {
-    let v1::ListElementsRequest { keyspace, key, key_bytes, limit, cursor } = request;
+    let v1::ListElementsRequest { keyspace, key, key_bytes, limit, cursor, .. } = request;
+    let bounds =
+        IdBounds { from_id: request.from_id, after_id: request.after_id, to_id: request.to_id };
+    let range = bounds.parse(request.reverse)?;
     let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
     let key = codec::parse_key_fields(&key, &key_bytes)?;
     let cursor = Some(cursor.as_str()).filter(|cursor| !cursor.is_empty());
     let limit = (limit > 0).then_some(limit);
-    let page = node.elements().list_elements(key, cursor, limit, options).await?;
+    let page = node.elements().list_elements(key, cursor, limit, range, options).await?;
     Ok(page.map(page_to_proto).unwrap_or_default())
 }
 
@@ -35,22 +44,91 @@ pub(crate) async fn put_elements(
     let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
     let collection_type = CollectionType::named(&request.r#type).ok_or_else(|| {
         let name: String = request.r#type.chars().take(MAX_QUOTED_CHARS).collect();
-        invalid("type", format!("unknown type {name:?}; use hash, list, set or zset"))
+        invalid("type", format!("unknown type {name:?}; use hash, list, set, zset or stream"))
     })?;
     let elements = request.elements.into_iter().enumerate();
     let elements = elements.map(|(index, element)| parse_element(collection_type, index, element));
+    if request.last_id.is_some() && collection_type != CollectionType::Stream {
+        return Err(invalid(
+            "last_id",
+            format!("applies only to a stream, not to a {collection_type}"),
+        ));
+    }
     let batch = ElementBatch {
         collection_type,
         offset: request.offset,
         expires_at: request.expires_at_ms.map(Expiry),
+        last_id: request.last_id.map(|id| parse_id("last_id", &id, 0)).transpose()?,
         elements: elements.collect::<Result<_>>()?,
     };
     node.elements().put_elements(key, batch, !request.no_ttl, options).await?;
     Ok(v1::PutElementsResponse {})
 }
 
-/// The maximum number of characters of an unknown type that an error message quotes.
-const MAX_QUOTED_CHARS: usize = 32;
+/// Serves an `AppendEntry` call.
+pub(crate) async fn append_entry(
+    node: &Node,
+    request: v1::AppendEntryRequest,
+    origin: RequestOrigin,
+) -> Result<Response<v1::AppendEntryResponse>> {
+    let guarantee = codec::write_guarantee(request.session, None)?;
+    let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
+    let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
+    let entry = NewEntry { fields: parse_fields(request.fields)?, max_len: request.max_length };
+    let id = node.elements().append_entry(key.clone(), entry, options.clone()).await?;
+    let leader = node.cluster().leader_for_key(options.keyspace_name(), &key);
+    let mut response = Response::new(v1::AppendEntryResponse { id: id.to_string() });
+    insert_leader_address(response.metadata_mut(), leader_address(node, leader));
+    Ok(response)
+}
+
+/// The bounds of a read from a stream, as a request gives them. An empty string sets no bound.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IdBounds {
+    pub(crate) from_id: String,
+    pub(crate) after_id: String,
+    pub(crate) to_id: String,
+}
+
+impl IdBounds {
+    /// Returns the range to read, or `None` if the request has no option that requires a stream.
+    pub(crate) fn parse(&self, reverse: bool) -> Result<Option<EntryRange>> {
+        if *self == IdBounds::default() && !reverse {
+            return Ok(None);
+        }
+        let mut range = EntryRange { reverse, ..EntryRange::ALL };
+        if !self.to_id.is_empty() {
+            range.last = parse_id("to_id", &self.to_id, u64::MAX)?;
+        }
+        match (self.from_id.as_str(), self.after_id.as_str()) {
+            ("", "") => {}
+            (from_id, "") => range.first = parse_id("from_id", from_id, 0)?,
+            ("", after_id) => range = range.after(parse_id("after_id", after_id, u64::MAX)?),
+            _ => return Err(invalid("after_id", "cannot be combined with from_id; omit one")),
+        }
+        Ok(Some(range))
+    }
+}
+
+/// Parses the ID of an entry. If `text` is only a time, the ID gets `default_sequence`.
+fn parse_id(field: &'static str, text: &str, default_sequence: u64) -> Result<EntryId> {
+    EntryId::parse(text.as_bytes(), default_sequence).ok_or_else(|| {
+        let text: String = text.chars().take(MAX_QUOTED_CHARS).collect();
+        let hint = "use an ID such as 1767225600000-0, or a time in Unix milliseconds";
+        invalid(field, format!("invalid ID {text:?}; {hint}"))
+    })
+}
+
+fn parse_fields(fields: Vec<v1::EntryField>) -> Result<Vec<(Bytes, Bytes)>> {
+    let parse = |field: v1::EntryField| {
+        let name = codec::parse_text_or_bytes("name", field.name, field.name_bytes)?;
+        Ok((name, codec::parse_text_or_bytes("value", field.value, field.value_bytes)?))
+    };
+    fields.into_iter().map(parse).collect()
+}
+
+/// The maximum number of characters of an invalid type or ID that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 48;
 
 /// Converts the element at `index` of a request. It must have exactly the fields of its type.
 fn parse_element(
@@ -58,23 +136,33 @@ fn parse_element(
     index: usize,
     element: v1::Element,
 ) -> Result<Element> {
-    let fields = match (collection_type, element.member, element.value, element.score) {
-        (CollectionType::Hash, Some(name), Some(value), None) => {
-            return Ok(Element::Field { name, value });
+    let v1::Element { member, value, score, id, fields } = element;
+    let parsed = match (member, value, score, id) {
+        (None, None, None, Some(id)) if !fields.is_empty() => Some(Element::Entry(StreamEntry {
+            id: parse_id("id", &id, 0)?,
+            fields: parse_fields(fields)?,
+        })),
+        _ if !fields.is_empty() => None,
+        (Some(name), Some(value), None, None) => Some(Element::Field { name, value }),
+        (None, Some(item), None, None) => Some(Element::Item(item)),
+        (Some(member), None, None, None) => Some(Element::Member(member)),
+        (Some(member), None, Some(score), None) if !score.is_nan() => {
+            Some(Element::Scored { member, score })
         }
-        (CollectionType::List, None, Some(item), None) => return Ok(Element::Item(item)),
-        (CollectionType::Set, Some(member), None, None) => return Ok(Element::Member(member)),
-        (CollectionType::SortedSet, Some(member), None, Some(score)) if !score.is_nan() => {
-            return Ok(Element::Scored { member, score });
-        }
-        (CollectionType::Stream, ..) => "an ID and fields",
-        (CollectionType::Hash, ..) => "a member and a value",
-        (CollectionType::List, ..) => "a value",
-        (CollectionType::Set, ..) => "a member",
-        (CollectionType::SortedSet, ..) => "a member and a score that is not NaN",
+        _ => None,
     };
-    let problem = format!("the {collection_type} element at index {index} must have only {fields}");
-    Err(invalid("elements", problem))
+    parsed.filter(|element| element.collection_type() == collection_type).ok_or_else(|| {
+        let parts = match collection_type {
+            CollectionType::Hash => "a member and a value",
+            CollectionType::List => "a value",
+            CollectionType::Set => "a member",
+            CollectionType::SortedSet => "a member and a score that is not NaN",
+            CollectionType::Stream => "an ID and at least one field",
+        };
+        let problem =
+            format!("the {collection_type} element at index {index} must have only {parts}");
+        invalid("elements", problem)
+    })
 }
 
 /// Converts a page to its protobuf response.
@@ -82,6 +170,7 @@ pub(crate) fn page_to_proto(page: CollectionPage) -> v1::ListElementsResponse {
     v1::ListElementsResponse {
         collection: Some(page.summary.to_proto()),
         elements: page.elements.into_iter().map(element_to_proto).collect(),
+        last_id: page.last_id.map(|id| id.to_string()),
         cursor: page.cursor.map(|cursor| cursor.to_string()).unwrap_or_default(),
         expires_at_ms: page.expires_at.to_proto(),
     }
@@ -93,6 +182,10 @@ fn element_to_proto(element: Element) -> v1::Element {
         Element::Field { name, value } => {
             v1::Element { member: Some(name), value: Some(value), ..empty }
         }
+        Element::Entry(StreamEntry { id, fields }) => {
+            let fields = fields.into_iter().map(|(name, value)| v1::EntryField::new(name, value));
+            v1::Element { id: Some(id.to_string()), fields: fields.collect(), ..empty }
+        }
         Element::Item(item) => v1::Element { value: Some(item), ..empty },
         Element::Member(member) => v1::Element { member: Some(member), ..empty },
         Element::Scored { member, score } => {
@@ -103,8 +196,6 @@ fn element_to_proto(element: Element) -> v1::Element {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     #[test]
@@ -112,6 +203,10 @@ mod tests {
         for element in [
             Element::Field { name: Bytes::new(), value: Bytes::new() },
             Element::Item(Bytes::new()),
+            Element::Entry(StreamEntry {
+                id: EntryId::MAX,
+                fields: vec![(vec![0xff].into(), Bytes::new())],
+            }),
             Element::Member(Bytes::new()),
             Element::Scored { member: Bytes::new(), score: f64::INFINITY },
         ] {

@@ -145,6 +145,10 @@ grpc_service! { Kv for KvService as (node, origin),
         elements::put_elements(node, request, origin).await?
     }
 
+    async fn append_entry(request: v1::AppendEntryRequest) -> v1::AppendEntryResponse {
+        elements::append_entry(node, request, origin).await?
+    }
+
     async fn delete_range(message: v1::DeleteRangeRequest) -> v1::DeleteRangeResponse {
         let (request, options) = parse_delete_range_request(message, origin)?;
         let DeletedBatch { deleted, cursor } = node.range_deletes().delete_range(request, options).await?;
@@ -186,9 +190,9 @@ fn parse_list_request(
         .combine(codec::read_guarantee(message.consistency, message.max_staleness_ms)?)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let bounds = KeyBounds {
-        prefix: parse_bound("prefix", message.prefix, message.prefix_bytes)?,
-        start: parse_bound("start", message.start, message.start_bytes)?,
-        end: parse_bound("end", message.end, message.end_bytes)?,
+        prefix: codec::parse_text_or_bytes("prefix", message.prefix, message.prefix_bytes)?,
+        start: codec::parse_text_or_bytes("start", message.start, message.start_bytes)?,
+        end: codec::parse_text_or_bytes("end", message.end, message.end_bytes)?,
     };
     let request = ListRequest {
         bounds,
@@ -208,21 +212,12 @@ fn parse_delete_range_request(
     let guarantee = codec::quorum_guarantee(message.level, 0, None)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let bounds = KeyBounds {
-        prefix: parse_bound("prefix", message.prefix, message.prefix_bytes)?,
-        start: parse_bound("start", message.start, message.start_bytes)?,
-        end: parse_bound("end", message.end, message.end_bytes)?,
+        prefix: codec::parse_text_or_bytes("prefix", message.prefix, message.prefix_bytes)?,
+        start: codec::parse_text_or_bytes("start", message.start, message.start_bytes)?,
+        end: codec::parse_text_or_bytes("end", message.end, message.end_bytes)?,
     };
     let cursor = (!message.cursor.is_empty()).then_some(message.cursor);
     Ok((DeleteRangeRequest { bounds, all: message.all, atomic: message.atomic, cursor }, options))
-}
-
-/// Returns a bound of a range, which is in either the field `name` or its `_bytes` form.
-fn parse_bound(name: &'static str, text: String, bytes: Bytes) -> Result<Bytes> {
-    if !text.is_empty() && !bytes.is_empty() {
-        let problem = format!("cannot be combined with {name}_bytes; set only one of them");
-        return Err(codec::invalid(name, problem));
-    }
-    Ok(if bytes.is_empty() { text.into() } else { bytes })
 }
 
 /// Fetches the next page of a scan. Also returns the request for the following page. That request

@@ -17,8 +17,9 @@ use crate::auth;
 use crate::http::{self, ErrorCode};
 
 /// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
-const KV_OPERATIONS: [(&str, OperationKind); 21] = [
+const KV_OPERATIONS: [(&str, OperationKind); 22] = [
     ("Append", OperationKind::Transact),
+    ("AppendEntry", OperationKind::WriteCall),
     ("BatchGet", OperationKind::Get),
     ("BatchPut", OperationKind::Put),
     ("CompareAndSet", OperationKind::Transact),

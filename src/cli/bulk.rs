@@ -32,9 +32,11 @@ pub(crate) fn is_back_pressure(error: &ClientError) -> bool {
     matches!(error.code(), OVERLOADED | "rate_limited")
 }
 
-/// Returns the size of the member and the value of an element.
+/// Returns the size of the member, the value and the fields of an element.
 pub(crate) fn element_bytes(element: &Element) -> usize {
-    element.member.iter().chain(&element.value).map(|bytes| bytes.len()).sum()
+    let fields =
+        element.fields.iter().map(|field| field.raw_name().len() + field.raw_value().len());
+    element.member.iter().chain(&element.value).map(|bytes| bytes.len()).chain(fields).sum()
 }
 
 /// Returns the size of the names and the contents of a record's fields.

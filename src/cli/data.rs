@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::field_args::FieldArgs;
+use crate::cli::field_args::{FieldArgs, split_argument};
 use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
     self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
@@ -60,6 +60,8 @@ pub(crate) enum DataCommand {
     UpdateSet(UpdateSetArgs),
     /// Append to a value, creating the key if needed. Requires a strong keyspace.
     Append(KeyValueArgs),
+    /// Append an entry to a stream and print its ID. Requires a strong keyspace.
+    AppendEntry(AppendEntryArgs),
     /// Write a value and print the previous one. Requires a strong keyspace.
     GetAndSet(KeyValueArgs),
     /// Write or delete a key if a condition holds (compare-and-set). Requires a strong keyspace.
@@ -83,6 +85,7 @@ pub(crate) async fn run(
         DataCommand::Increment(args) => increment(cluster, args, out).await,
         DataCommand::UpdateSet(args) => update_set(cluster, args, out).await,
         DataCommand::Append(args) => append(cluster, args, out).await,
+        DataCommand::AppendEntry(args) => append_entry(cluster, args, out).await,
         DataCommand::GetAndSet(args) => get_and_set(cluster, args, out).await,
         DataCommand::Cas(args) => run_compare_and_set(cluster, args, out).await,
     }
@@ -252,6 +255,18 @@ pub(crate) struct KeyValueArgs {
     /// with `-` and is not a number.
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AppendEntryArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    /// The fields of the entry.
+    #[arg(value_name = "FIELD=VALUE", required = true, value_parser = split_argument)]
+    fields: Vec<(String, String)>,
+    /// Remove the oldest entries, so that at most this many remain.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    max_length: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -468,6 +483,20 @@ async fn append(cluster: &ClusterEndpoints, args: KeyValueArgs, out: OutputForma
         format!("appended, new size {}", output::format_count(appended.value_bytes, "byte"));
     let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
     print_receipt(out, &summary, &key, &receipt)
+}
+
+async fn append_entry(
+    cluster: &ClusterEndpoints,
+    args: AppendEntryArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let key = args.target.key.decode()?;
+    let mut request = cluster.client()?.keyspace(args.target.keyspace.name).append_entry(&key);
+    for (name, value) in args.fields {
+        request = request.field(name, value);
+    }
+    let id = request.max_length(args.max_length).await.map_err(write_error_to_failure)?;
+    out.print_result(|| json!({ "id": id }), || id.clone())
 }
 
 async fn get_and_set(

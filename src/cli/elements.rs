@@ -21,6 +21,19 @@ pub(crate) struct ElementsArgs {
     /// Print at most this many elements [default: all].
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
+    /// Print a stream from this ID, or from this time in Unix milliseconds.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    from_id: String,
+    /// Print only the entries of a stream that have a higher ID.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    #[arg(conflicts_with = "from_id")]
+    after_id: String,
+    /// Print a stream up to and including this ID or time.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    to_id: String,
+    /// Print the newest entries of a stream first.
+    #[arg(long)]
+    reverse: bool,
 }
 
 /// Runs `coterie elements`, which prints each page as it arrives.
@@ -31,6 +44,8 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let key = args.key.decode()?;
     let list = cluster.client()?.keyspace(args.keyspace.name).list_elements(&key);
+    let list = list.from_id(args.from_id).after_id(args.after_id).to_id(args.to_id);
+    let list = list.reverse(args.reverse);
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     let mut cursor = None;
     loop {

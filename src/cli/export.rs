@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use coterie_client::{ClientError, Element, ElementPage, Keyspace, Row};
+use coterie_core::shard::collection::entries::FIELD_OVERHEAD_BYTES;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
@@ -76,7 +77,7 @@ impl<'a> Exporter<'a> {
                     return Ok(());
                 }
                 // On import, a line without elements deletes the incomplete collection.
-                self.print_elements(&row, 0, &[])?;
+                self.print_elements(&row, 0, &[], None)?;
             }
             let list = self.keyspace.list().prefix(&row.key_bytes).limit(1);
             let current = self.with_backoff(|| list.clone().send()).await.map_err(read_failure)?;
@@ -101,9 +102,13 @@ impl<'a> Exporter<'a> {
             let mut elements = &page.elements[..];
             while !elements.is_empty() {
                 let (line, rest) = elements.split_at(count_fitting_elements(elements));
-                self.print_elements(&row, offset, line)?;
+                self.print_elements(&row, offset, line, None)?;
                 offset += line.len() as u64;
                 elements = rest;
+            }
+            // A stream ends with a line for its last ID, which also creates it if it is empty.
+            if page.cursor.is_none() && page.last_id.is_some() {
+                self.print_elements(&row, offset, &[], page.last_id)?;
             }
             if page.cursor.is_none() || !self.is_pipe_open {
                 return Ok(true);
@@ -140,10 +145,19 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    fn print_elements(&mut self, row: &Row, offset: u64, elements: &[Element]) -> Result<()> {
+    fn print_elements(
+        &mut self,
+        row: &Row,
+        offset: u64,
+        elements: &[Element],
+        last_id: Option<String>,
+    ) -> Result<()> {
         let mut line = row_to_json(row);
         line["offset"] = json!(offset);
         line["elements"] = elements.iter().map(element_json).collect();
+        if let Some(last_id) = last_id {
+            line["last_id"] = last_id.into();
+        }
         let bytes = row.key_bytes.len() + elements.iter().map(element_bytes).sum::<usize>();
         self.print(&line, bytes)
     }
@@ -174,7 +188,7 @@ fn read_failure(error: ClientError) -> Failure {
 fn count_fitting_elements(elements: &[Element]) -> usize {
     let mut bytes = 0;
     let fits = |element: &&Element| {
-        bytes += element_bytes(element);
+        bytes += element_bytes(element) + element.fields.len() * FIELD_OVERHEAD_BYTES;
         bytes <= MAX_LINE_BYTES
     };
     elements.iter().take_while(fits).count().max(1)

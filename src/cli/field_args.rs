@@ -35,7 +35,7 @@ struct FieldFlags {
 }
 
 /// Splits an argument at its first `=`, into a field name and an operand.
-fn split_argument(argument: &str) -> Result<(String, String)> {
+pub(super) fn split_argument(argument: &str) -> Result<(String, String)> {
     let parts = argument.split_once('=');
     let (field, operand) = parts.context("expected `=` after the name of the field")?;
     Ok((field.to_owned(), operand.to_owned()))

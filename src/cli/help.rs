@@ -16,7 +16,10 @@ const HEADINGS: &[(&str, &[&str])] = &[
         &["put", "get", "exists", "delete", "expire", "write-batch", "scan", "delete-range"],
     ),
     ("Records, counters and sets", &["update", "increment", "update-set"]),
-    ("Strong keyspaces", &["cas", "append", "get-and-set", "transact", "lock", "elements"]),
+    (
+        "Strong keyspaces",
+        &["cas", "append", "get-and-set", "transact", "lock", "elements", "append-entry"],
+    ),
     ("Observe", &["watch", "status", "top", "events", "ring", "inspect"]),
     (
         "Administer",
@@ -62,6 +65,7 @@ const EXAMPLES: &[&str] = &[
     "cas order:42 --expect-value placed paid -k orders",
     "cas order:43 --expect-absent placed -k orders",
     "append history:42 ,shipped -k orders",
+    "append-entry lobby user=ada text=Hello --max-length 1000 -k chat",
     "get-and-set order:42 shipped -k orders",
     "transact -k orders add {tea}stock -1 min 0 put {tea}order:44 placed",
     "transact -k orders check {tea}stock at-most 5 read {tea}supplier",
@@ -69,6 +73,7 @@ const EXAMPLES: &[&str] = &[
     "watch -k orders --prefix order:",
     "watch -k orders --snapshot --json",
     "elements user:42 -k redis-0",
+    "elements lobby -k chat --after-id 1767225600000-0",
     "elements queue -k redis-0 --limit 10 --output json",
     "status",
     "status --verbose --node 127.0.0.1:7410",

@@ -326,6 +326,7 @@ async fn import_row(
     }
     if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
         let put = keyspace.put_elements(&row.key, &part.collection_type, part.elements.clone());
+        let put = put.last_id(part.last_id.clone());
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
         return Ok(RowOutcome::Imported);
     }

@@ -160,7 +160,7 @@ enum Command {
     WriteBatch(write_batch::WriteBatchArgs),
     /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
-    /// Print the elements of a hash, list, set or sorted set, one per line.
+    /// Print the elements of a hash, list, set, sorted set or stream, one per line.
     Elements(elements::ElementsArgs),
     /// Delete a range of keys.
     DeleteRange(delete_range::DeleteRangeArgs),

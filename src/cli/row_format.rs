@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie_client::{Collection, Element, Field, Row};
+use coterie_client::{Collection, Element, EntryField, Field, Row};
 use coterie_core::types::hex;
 use serde_json::{Value, json};
 
@@ -45,14 +45,22 @@ pub(super) fn format_entry(
     }
 }
 
-/// Formats the member, the value and the score of an element, as far as it has them.
+/// Formats the parts that an element has, separated by tabs.
 pub(super) fn format_element(element: &Element) -> String {
-    let fields = element.member.iter().chain(&element.value).map(|bytes| format_bytes(bytes));
-    fields.chain(element.score_text()).collect::<Vec<_>>().join("\t")
+    let data = element.member.iter().chain(&element.value).map(|bytes| format_bytes(bytes));
+    let fields = element.fields.iter().map(|field| {
+        format!("{}={}", format_bytes(field.raw_name()), format_bytes(field.raw_value()))
+    });
+    let parts = data.chain(element.score_text()).chain(element.id.clone()).chain(fields);
+    parts.collect::<Vec<_>>().join("\t")
 }
 
 /// Converts an element to a JSON object with the same fields as the HTTP API uses.
 pub(super) fn element_json(element: &Element) -> Value {
+    if let Some(id) = &element.id {
+        let fields: Value = element.fields.iter().map(entry_field_json).collect();
+        return json!({ "id": id, "fields": fields });
+    }
     let member = element.member.as_deref().map(|member| match std::str::from_utf8(member) {
         Ok(text) => ("member", text.to_owned()),
         Err(_) => ("member_hex", hex(member)),
@@ -60,6 +68,14 @@ pub(super) fn element_json(element: &Element) -> Value {
     let value = element.value.as_deref().map(value_json_field);
     let score = element.score_text().map(|score| ("score", score));
     [member, value, score].into_iter().flatten().collect()
+}
+
+fn entry_field_json(field: &EntryField) -> Value {
+    let name = match field.name_bytes.is_empty() {
+        true => ("name", field.name.clone()),
+        false => ("name_hex", hex(&field.name_bytes)),
+    };
+    [name, value_json_field(field.raw_value())].into_iter().collect()
 }
 
 /// Converts the fields of a record to a JSON object, as the HTTP API does.

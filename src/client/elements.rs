@@ -1,15 +1,16 @@
-//! Reading and loading the elements of collections: the hashes, lists, sets and sorted sets of
-//! strong keyspaces.
+//! Reading and loading the elements of collections: the hashes, lists, sets, sorted sets and
+//! streams of strong keyspaces. Also appending to streams.
 
-use coterie_proto::v1::{self, Collection, Element};
+use bytes::Bytes;
+use coterie_proto::v1::{self, Collection, Element, EntryField};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
 use crate::transport::calls;
 
 impl Keyspace {
-    /// Reads one page of the elements of a collection. A list is read from front to back. The order
-    /// of the other types is unspecified.
+    /// Reads one page of the elements of a collection. A list is read from front to back, and a
+    /// stream in the order of its IDs. The order of the other types is unspecified.
     ///
     /// The result is `None` if the key has no value, or if the collection that the
     /// [cursor](ListElements::cursor) refers to has been deleted or replaced. Each page is
@@ -42,8 +43,8 @@ impl Keyspace {
     }
 
     /// Replaces the value of a key with a collection of up to 1000 elements. `collection_type` is
-    /// `hash`, `list`, `set` or `zset`. To load a larger collection, send the remaining elements
-    /// with an [offset](PutElements::offset). The call is idempotent.
+    /// `hash`, `list`, `set`, `zset` or `stream`. To load a larger collection, send the remaining
+    /// elements with an [offset](PutElements::offset). The call is idempotent.
     ///
     /// # Errors
     /// Fails with a [`ClientError`] if the keyspace is not a strong keyspace or is unavailable. The
@@ -56,7 +57,7 @@ impl Keyspace {
     ///
     /// # use coterie_client::Keyspace;
     /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
-    /// let ada = Element { member: Some("ada".into()), score: Some(12.5), value: None };
+    /// let ada = Element { member: Some("ada".into()), score: Some(12.5), ..Element::default() };
     /// keyspace.put_elements("scores", "zset", vec![ada]).await?;
     /// # Ok(())
     /// # }
@@ -72,11 +73,37 @@ impl Keyspace {
         builder.call.request.elements = elements;
         builder
     }
+
+    /// Appends an entry to a stream, and returns its ID, which is above all earlier ones. A missing
+    /// stream is created. The entry is appended at most once, however often the client retries.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the entry has no [field](AppendEntry::field), or if the
+    /// keyspace is not a strong keyspace or is unavailable. The code is `wrong_value` if the key
+    /// holds something other than a stream.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let id = keyspace.append_entry("lobby").field("text", "Tea?").max_length(1000).await?;
+    /// let later = keyspace.list_elements("lobby").after_id(id).await?.unwrap_or_default();
+    /// for entry in later.elements {
+    ///     println!("{}: {:?}", entry.id(), entry.field("text"));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn append_entry(&self, key: impl AsRef<[u8]>) -> AppendEntry {
+        AppendEntry::for_key(self, key)
+    }
 }
 
 calls! { "coterie.v1.Kv":
     ListElementsRequest => v1::ListElementsResponse, ListElements key reads;
     PutElementsRequest => v1::PutElementsResponse, PutElements key idempotent;
+    AppendEntryRequest => v1::AppendEntryResponse, AppendEntry key session;
 }
 
 builders! {
@@ -84,12 +111,54 @@ builders! {
     ListElements(ListElementsRequest key) => Option<ElementPage> = page_from_proto;
     /// A request to load elements, returned by [`Keyspace::put_elements`].
     PutElements(PutElementsRequest key) => ();
+    /// A request to append to a stream, returned by [`Keyspace::append_entry`].
+    AppendEntry(AppendEntryRequest key) => String = |response| response.id;
+}
+
+impl AppendEntry {
+    /// Adds a field to the entry.
+    pub fn field(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.call.request.fields.push(EntryField::new(name, value));
+        self
+    }
+
+    /// Removes the oldest entries, so that at most this many remain.
+    pub fn max_length(mut self, max_length: impl Into<Option<u64>>) -> Self {
+        self.call.request.max_length = max_length.into();
+        self
+    }
 }
 
 impl ListElements {
     /// Sets the maximum number of elements in the page, from 1 to 1000. Defaults to 100.
     pub fn limit(mut self, limit: u32) -> Self {
         self.call.request.limit = limit;
+        self
+    }
+
+    /// Sets the lowest ID to return from a stream. In all bounds, a time in Unix milliseconds stands
+    /// for all IDs with that time, and an empty string sets no bound.
+    #[allow(clippy::wrong_self_convention, reason = "the option has this name in all interfaces")]
+    pub fn from_id(mut self, id: impl Into<String>) -> Self {
+        self.call.request.from_id = id.into();
+        self
+    }
+
+    /// Returns only the entries of a stream that have a higher ID.
+    pub fn after_id(mut self, id: impl Into<String>) -> Self {
+        self.call.request.after_id = id.into();
+        self
+    }
+
+    /// Sets the highest ID to return from a stream.
+    pub fn to_id(mut self, id: impl Into<String>) -> Self {
+        self.call.request.to_id = id.into();
+        self
+    }
+
+    /// Returns the newest entries of a stream first.
+    pub fn reverse(mut self, reverse: bool) -> Self {
+        self.call.request.reverse = reverse;
         self
     }
 
@@ -116,6 +185,12 @@ impl PutElements {
         self
     }
 
+    /// Raises the last ID of a stream, and stores the stream even if it is empty.
+    pub fn last_id(mut self, id: impl Into<Option<String>>) -> Self {
+        self.call.request.last_id = id.into();
+        self
+    }
+
     /// Sends the request.
     ///
     /// # Errors
@@ -138,10 +213,13 @@ pub struct ElementPage {
     pub cursor: Option<String>,
     /// When the collection expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
+    /// The highest ID that a stream has assigned, even if that entry has been removed.
+    pub last_id: Option<String>,
 }
 
 fn page_from_proto(response: v1::ListElementsResponse) -> Option<ElementPage> {
-    let v1::ListElementsResponse { collection, elements, cursor, expires_at_ms } = response;
+    let v1::ListElementsResponse { collection, elements, cursor, expires_at_ms, last_id } =
+        response;
     let cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
-    Some(ElementPage { collection: collection?, elements, cursor, expires_at_ms })
+    Some(ElementPage { collection: collection?, elements, cursor, expires_at_ms, last_id })
 }

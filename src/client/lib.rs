@@ -111,14 +111,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use bytes::Bytes;
-pub use coterie_proto::v1::{Collection, Element, FieldResult, OperationResult, Receipt};
+pub use coterie_proto::v1::{
+    Collection, Element, EntryField, FieldResult, OperationResult, Receipt,
+};
 use rustls::ClientConfig;
 
 pub use self::admin::{Admin, ChangeRing};
 pub use self::backups::BackupOperation;
 use self::call::ClientCore;
 use self::cluster_pin::ClusterPin;
-pub use self::elements::{ElementPage, ListElements, PutElements};
+pub use self::elements::{AppendEntry, ElementPage, ListElements, PutElements};
 pub use self::error::{ClientError, CurrentValue, Outcome, StatusCode};
 pub use self::keyspace::Keyspace;
 pub use self::lease::Lease;

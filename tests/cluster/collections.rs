@@ -1,5 +1,7 @@
 //! Collections outside the Redis protocol: in backups, exports, reads, listings and watches.
 
+mod streams;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -28,6 +28,9 @@ def test_errors_are_decoded_and_retried(proxy: Proxy) -> None:
             assert await keyspace.get("aio/once") is None
             proxy.faults = [lose_response]
             assert await keyspace.increment("aio/once") == 1
+            proxy.faults = [lose_response]
+            entry_id = await keyspace.append_entry("aio/stream", {"n": "1"})
+            assert [entry.id async for entry in keyspace.elements("aio/stream")] == [entry_id]
             with pytest.raises(ConditionFailedError) as raised:
                 await keyspace.put("aio/once", "2", condition=Condition.absent())
             assert raised.value.value == b"1"

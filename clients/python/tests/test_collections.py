@@ -48,3 +48,27 @@ def test_only_collections_have_elements(strong: Keyspace) -> None:
     with pytest.raises(CoterieError) as raised:
         list(strong.elements("plain string"))
     assert raised.value.code == "wrong_value"
+
+
+def test_stream_is_trimmed_and_read_by_id(strong: Keyspace) -> None:
+    fields = {"text": b"tea", "\udcff": b"\xfe", "": b""}
+    ids = [strong.append_entry("events", fields, max_length=3) for _ in range(4)]
+    entries = [Element(id=entry_id, fields=fields) for entry_id in ids]
+    assert list(strong.elements("events")) == entries[1:]
+    assert list(strong.elements("events", from_id=ids[2], to_id=ids[2])) == [entries[2]]
+    assert list(strong.elements("events", reverse=True, limit=2)) == [entries[3], entries[2]]
+
+
+def test_stream_is_followed_with_a_watch(strong: Keyspace) -> None:
+    appended = [strong.append_entry("lobby", {"text": "before the watch"})]
+    seen = []
+    last_id = ""
+    with strong.watch(key="lobby", snapshot=True) as watch:
+        for _ in watch:
+            for entry in strong.elements("lobby", after_id=last_id):
+                seen.append(entry.id)
+                last_id = entry.id
+            if len(appended) == 3:
+                break
+            appended.append(strong.append_entry("lobby", {"text": "later"}))
+    assert seen == appended

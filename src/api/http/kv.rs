@@ -28,7 +28,7 @@ use crate::calls::{leader_address, leader_for_error};
 use crate::codec::{Result, ToProto, invalid};
 use crate::http::body::{self, OCTET_STREAM, PutBody, ValueFormat};
 use crate::http::condition;
-use crate::http::elements::{self, ElementPageBody};
+use crate::http::elements::{self, AppendedEntryBody, ElementPageBody, NewEntryBody};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::schemas::schema_union;
@@ -71,6 +71,7 @@ pub(crate) async fn handle_key_request(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PostOperation {
     Append,
+    AppendEntry,
     Expire,
     GetAndSet,
     Increment,
@@ -78,8 +79,15 @@ enum PostOperation {
 }
 
 /// The values of the `op` parameter, each with its operation and the query parameters it accepts.
-const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 5] = [
+const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
     ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: POST_PARAMS })),
+    (
+        "append-entry",
+        (
+            PostOperation::AppendEntry,
+            AllowedParams { name: "an append to a stream", allowed: &["op", "timeout"] },
+        ),
+    ),
     (
         "expire",
         (PostOperation::Expire, AllowedParams { name: "a TTL change", allowed: EXPIRE_PARAMS }),
@@ -163,8 +171,12 @@ schema_union!(
     "The key has no value, or the keyspace is unknown."
 );
 schema_union!(
-    KeyUpdate = PutBody | UpdateBody,
-    "A value, or with `op=update`, changes to a set or to the fields of a record."
+    KeyUpdate = PutBody | UpdateBody | NewEntryBody,
+    "A value, the changes for `op=update`, or the entry for `op=append-entry`."
+);
+schema_union!(
+    KeyUpdateResult = KeyResult | AppendedEntryBody,
+    "The result for the key, or with `op=append-entry`, the ID of the entry."
 );
 
 /// Reads or watches a key.
@@ -175,7 +187,7 @@ schema_union!(
 /// A record with named fields is always returned as JSON, in `fields`. A value is a string, a counter
 /// is a number, and a set is an array.
 ///
-/// If the key holds a collection other than a set (a hash, list or sorted set), the response has its
+/// If the key holds a collection other than a set (such as a list or a stream), the response has its
 /// type and length instead of a value, and a raw read fails with `wrong_value`. So does any read of
 /// a set that is too large for one response, or is not UTF-8. With `elements=true`, the response is
 /// a page of a collection's elements. The status is then 404 if the collection that `cursor` refers
@@ -255,6 +267,7 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
 /// * `op=expire` sets the TTL to `ttl` and has no body. It works in any keyspace. If `existed` is
 ///   false in the response, the key was missing and nothing changed.
 /// * `op=append` appends the body to the value. It needs a strong keyspace.
+/// * `op=append-entry` appends an entry to a stream and returns its ID. It needs a strong keyspace.
 /// * `op=get-and-set` writes the body and returns the previous value. It needs a strong keyspace.
 #[utoipa::path(
     post, path = "/v1/{keyspace}/{key}", operation_id = "update_key", tag = "keys",
@@ -263,7 +276,7 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
     responses(
         RequestErrors,
         (status = 200, description = "The result of the operation.", content(
-            (KeyResult = "application/json"),
+            (KeyUpdateResult = "application/json"),
             ("application/octet-stream"),
         )),
     ),
@@ -286,6 +299,10 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
             require_empty_body(node, parts, body, usage).await?;
             let missing = || invalid("ttl", "required with op=expire; use ttl=30m or ttl=none");
             Operation::Expire(ttl.ok_or_else(missing)?)
+        }
+        PostOperation::AppendEntry => {
+            let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
+            return elements::append_entry(node, request.key, &body, request.query.options).await;
         }
         PostOperation::Update => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;

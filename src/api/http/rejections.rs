@@ -11,8 +11,9 @@ use coterie_node::telemetry::OperationKind;
 use crate::http::uri;
 
 /// Maps the `op` query parameter of a `POST` request to its operation.
-const POST_OPERATIONS: [(&str, OperationKind); 6] = [
+const POST_OPERATIONS: [(&str, OperationKind); 7] = [
     ("append", OperationKind::Transact),
+    ("append-entry", OperationKind::WriteCall),
     ("expire", OperationKind::Expire),
     ("get-and-set", OperationKind::Transact),
     ("increment", OperationKind::Increment),

@@ -29,6 +29,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::codec::{self, Result, invalid};
 use crate::deadline;
+use crate::elements::IdBounds;
 
 /// The query parameters that one kind of request accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +83,16 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
 /// The query parameters accepted by a GET request for the elements of a collection.
 pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
     name: "a list of elements",
-    allowed: &[ELEMENTS_PARAM, "limit", "cursor", "timeout"],
+    allowed: &[
+        ELEMENTS_PARAM,
+        "limit",
+        "cursor",
+        "from_id",
+        "after_id",
+        "to_id",
+        "reverse",
+        "timeout",
+    ],
 };
 
 /// The query parameters accepted by a DELETE request for a range of keys.
@@ -124,6 +134,8 @@ pub(crate) struct QueryParams {
     pub(crate) bounds: IntegerBounds,
     /// The parameters of a key listing.
     pub(crate) listing: ListRequest,
+    /// The range of a read from a stream.
+    pub(crate) ids: IdBounds,
     /// Whether a range delete may cover the whole keyspace.
     pub(crate) all: bool,
     /// Whether a range delete must delete either all of its keys or none.
@@ -164,6 +176,9 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "start" => listing.bounds.start = bytes_param(uri, name),
             "end" => listing.bounds.end = bytes_param(uri, name),
             "reverse" => listing.reverse = parse_bool(name, &value)?,
+            "from_id" => params.ids.from_id = value,
+            "after_id" => params.ids.after_id = value,
+            "to_id" => params.ids.to_id = value,
             "count_only" => listing.count_only = parse_bool(name, &value)?,
             "all" => params.all = parse_bool(name, &value)?,
             "atomic" => params.atomic = parse_bool(name, &value)?,

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
-use coterie_client::{Element, Field};
+use coterie_client::{Element, EntryField, Field};
 use coterie_core::types::{Key, from_hex};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -38,6 +38,8 @@ struct ExportedRow {
     /// The number of elements in earlier lines for the same collection.
     offset: Option<u64>,
     elements: Option<Vec<ExportedElement>>,
+    /// The highest ID that a stream has assigned.
+    last_id: Option<String>,
     /// The `version` and `siblings` fields of an export are only informational. Import accepts and
     /// ignores them.
     #[serde(rename = "version")]
@@ -98,6 +100,18 @@ struct ExportedElement {
     value: Option<String>,
     value_hex: Option<String>,
     score: Option<String>,
+    id: Option<String>,
+    #[serde(default)]
+    fields: Vec<ExportedEntryField>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExportedEntryField {
+    name: Option<String>,
+    name_hex: Option<String>,
+    value: Option<String>,
+    value_hex: Option<String>,
 }
 
 impl ExportedElement {
@@ -108,7 +122,13 @@ impl ExportedElement {
             is_present.then(|| decode_field(name, text, digits)).transpose()
         };
         let score = self.score.map(|text| text.parse::<f64>()).transpose();
+        let fields = self.fields.into_iter().map(|field| {
+            let name = decode_field("name", field.name, field.name_hex)?;
+            Ok(EntryField::new(name, decode_field("value", field.value, field.value_hex)?))
+        });
         Ok(Element {
+            id: self.id,
+            fields: fields.collect::<anyhow::Result<_>>()?,
             member: optional("member", self.member, self.member_hex)?,
             value: optional("value", self.value, self.value_hex)?,
             score: score
@@ -124,6 +144,7 @@ pub(super) struct CollectionPart {
     /// The number of elements in earlier lines. The line at offset 0 replaces the key.
     pub(super) offset: u64,
     pub(super) elements: Vec<Element>,
+    pub(super) last_id: Option<String>,
 }
 
 /// A key to import, or a part of its collection.
@@ -223,7 +244,7 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
     let key = Key::from(decode_field("key", row.key, row.key_hex)?);
     let has_value = row.value.is_some() || row.value_hex.is_some() || row.is_set;
     let collection = match (row.collection, row.elements) {
-        (None, None) if row.offset.is_none() => None,
+        (None, None) if row.offset.is_none() && row.last_id.is_none() => None,
         (None, _) => bail!("missing field `collection`"),
         (Some(_), None) => bail!("missing field `elements`; write the file with `coterie export`"),
         (Some(_), Some(_)) if has_value => {
@@ -232,6 +253,7 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
         (Some(collection), Some(elements)) => Some(CollectionPart {
             collection_type: collection.r#type,
             offset: row.offset.unwrap_or(0),
+            last_id: row.last_id,
             elements: elements
                 .into_iter()
                 .map(ExportedElement::decode)

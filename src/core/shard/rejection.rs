@@ -95,12 +95,12 @@ pub enum ValueError {
     Overflow = 4,
     /// An operation on the content of a value was applied to a collection.
     #[error(
-        "the value is a hash, list, set or sorted set, but the operation requires a string or an \
-         integer"
+        "the value is a hash, list, set, sorted set or stream, but the operation requires a string \
+         or an integer"
     )]
     IsCollection = 5,
     /// The elements of a value were requested, but it is not a collection.
-    #[error("the value is not a hash, list, set or sorted set; read it with get")]
+    #[error("the value is not a hash, list, set, sorted set or stream; read it with get")]
     NotACollection = 6,
     /// A set update found a malformed row, or another member with the same digest.
     #[error("the set is corrupt; delete the key or restore it from a backup")]
@@ -108,10 +108,13 @@ pub enum ValueError {
     /// Named fields were read or updated, but the key holds a single value, counter or set.
     #[error("the value has no named fields; read it with get, or delete the key first")]
     NotARecord = 8,
+    /// An entry was appended to, or a range of IDs was read from, a value that is not a stream.
+    #[error("the value is not a stream, but the operation requires one")]
+    NotAStream = 9,
 }
 
 impl ValueError {
-    pub(super) const ALL: [ValueError; 8] = [
+    pub(super) const ALL: [ValueError; 9] = [
         Self::SetNeedsPaging,
         Self::NotASet,
         Self::NotAnInteger,
@@ -120,6 +123,7 @@ impl ValueError {
         Self::NotACollection,
         Self::CorruptSet,
         Self::NotARecord,
+        Self::NotAStream,
     ];
 }
 

@@ -1,6 +1,6 @@
-//! Reads and loads the elements of collections for the gRPC and HTTP APIs.
+//! Reads and loads the elements of collections, and appends to streams, for the gRPC and HTTP APIs.
 //!
-//! Both operations run at the shard's leader as a built-in procedure (see
+//! All operations run at the shard's leader as a built-in procedure (see
 //! [`coterie_core::shard::collection::requests`]), so a page always matches its header.
 
 use std::sync::Arc;
@@ -10,10 +10,12 @@ use bytes::Bytes;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
+use coterie_core::shard::collection::entries::{EntryRange, NewEntry};
 use coterie_core::shard::collection::requests::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
     MAX_PAGE_ELEMENTS,
 };
+use coterie_core::shard::collection::stream::entry::EntryId;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::types::Key;
 
@@ -37,7 +39,7 @@ impl ElementService {
     }
 
     /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
-    /// longer holds the collection that `cursor` refers to.
+    /// longer holds the collection that `cursor` refers to. A `range` requires a stream.
     ///
     /// # Errors
     /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a read.
@@ -46,6 +48,7 @@ impl ElementService {
         key: Key,
         cursor: Option<&str>,
         limit: Option<u32>,
+        range: Option<EntryRange>,
         options: RequestOptions,
     ) -> Result<Option<CollectionPage>, RequestError> {
         let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
@@ -58,7 +61,7 @@ impl ElementService {
             RequestError::invalid_field("cursor", problem)
         };
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
-        let operation = ElementOperation::List { cursor: cursor.transpose()?, limit };
+        let operation = ElementOperation::List { cursor: cursor.transpose()?, limit, range };
         match self
             .call(ElementRequest { key, operation, default_ttl_ms: None }, false, options)
             .await?
@@ -101,6 +104,36 @@ impl ElementService {
         Err(RequestError::invalid_field("offset", problem))
     }
 
+    /// Appends an entry to the stream at `key`, and returns its ID. If `options` has a session, a
+    /// retry at any node returns the same ID instead of appending again.
+    ///
+    /// # Errors
+    /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a write.
+    pub async fn append_entry(
+        &self,
+        key: Key,
+        entry: NewEntry,
+        options: RequestOptions,
+    ) -> Result<EntryId, RequestError> {
+        if entry.fields.is_empty() {
+            return Err(RequestError::invalid_field("fields", "an entry needs at least one field"));
+        }
+        if entry.max_len == Some(0) {
+            let problem = "must be at least 1, got 0; omit it to keep all entries";
+            return Err(RequestError::invalid_field("max_length", problem));
+        }
+        if matches!(options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. }) {
+            let problem = "an append to a stream cannot be conditional; omit the condition";
+            return Err(RequestError::invalid_field("condition", problem));
+        }
+        let operation = ElementOperation::Append(entry);
+        let request = ElementRequest { key, operation, default_ttl_ms: None };
+        match self.call(request, true, options).await? {
+            ElementReply::Appended(id) => Ok(id),
+            _ => Err(undecodable_reply_error()),
+        }
+    }
+
     async fn call(
         &self,
         request: ElementRequest,
@@ -108,7 +141,7 @@ impl ElementService {
         options: RequestOptions,
     ) -> Result<ElementReply, RequestError> {
         let key = &request.key;
-        let writes = matches!(request.operation, ElementOperation::Put(_));
+        let writes = !matches!(request.operation, ElementOperation::List { .. });
         let input = request.encode();
         let access = DataAccess { reads: !writes, writes };
         let largest_value_bytes = match &request.operation {
@@ -116,6 +149,7 @@ impl ElementService {
                 let sizes = batch.elements.iter().map(|element| element.largest_value_bytes());
                 sizes.max().unwrap_or(0)
             }
+            ElementOperation::Append(entry) => entry.value_bytes(),
             ElementOperation::List { .. } => 0,
         };
         let described = DataRequest {
@@ -137,7 +171,10 @@ async fn execute(
     applies_default_ttl: bool,
 ) -> Result<ElementReply, RequestError> {
     let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
-        let feature = KeyspaceFeature::StrongOnly("a collection");
+        let feature = KeyspaceFeature::StrongOnly(match request.operation {
+            ElementOperation::Append(_) => "a stream",
+            _ => "a collection",
+        });
         let name = admitted.options().keyspace_name();
         let merge = admitted.keyspace.keyspace_id().merge_strategy();
         return Err(RequestError::feature_not_available(feature, name, merge));
@@ -173,12 +210,17 @@ async fn execute(
             let problem = ValueError::NotACollection;
             Err(RequestError::WrongValue { operation_index: None, problem })
         }
+        Some(ElementReply::NotAStream) => {
+            Err(RequestError::WrongValue { operation_index: None, problem: ValueError::NotAStream })
+        }
         Some(ElementReply::Failed(reason)) => Err(RequestError::invalid_field("elements", reason)),
         Some(reply) => Ok(reply),
-        None => Err(RequestError::Unfinished {
-            reason: "the reply of the shard's leader cannot be decoded; check that all nodes run \
-                     the same version"
-                .to_owned(),
-        }),
+        None => Err(undecodable_reply_error()),
     }
+}
+
+fn undecodable_reply_error() -> RequestError {
+    let reason = "the reply of the shard's leader cannot be decoded; check that all nodes run the \
+                  same version";
+    RequestError::Unfinished { reason: reason.to_owned() }
 }

@@ -116,6 +116,9 @@ fn kv_calls() -> Vec<AccessCase> {
         "DeleteRange" READ_AND_WRITE STRONG DeleteRangeRequest { prefix: "user:none".to_owned() }
         "ListElements" READ STRONG ListElementsRequest { key: key() }
         "ListElements" READ_ALL STRONG ListElementsRequest { key: "users".to_owned() }
+        "AppendEntry" WRITE STRONG AppendEntryRequest {
+            key: "user:stream".to_owned(), fields: vec![v1::EntryField::new("n", "v")]
+        }
         "PutElements" WRITE STRONG PutElementsRequest {
             key: "user:none".to_owned(), r#type: "set".to_owned()
         }

@@ -109,7 +109,10 @@ def check_rare_responses():
         {"field": "counter", "increment": 1},
         {"field": "set", "add_elements": ["x"]},
     ]
+    entry = {"fields": [{"name": "a", "value": "b"}, {"name_hex": "ff", "value_hex": "ff"}]}
     cases = [
+        ("POST", "strong/log?op=append-entry&", entry, 200, "AppendedEntry"),
+        ("GET", "strong/log?elements=true&", None, 200, "ElementPage"),
         ("POST", "strong?", {"operations": transaction}, 200, "KeyResult"),
         ("POST", "strong?op=batch&", {"operations": batch}, 200, "BatchResponse"),
         ("POST", "strong?op=write-batch&", {"operations": batch[:1]}, 200, "KeyResult"),

@@ -104,17 +104,17 @@ class Condition:
 
 @dataclass(frozen=True)
 class Collection:
-    """A hash, list, set or sorted set in a strong keyspace. See `Keyspace.elements`."""
+    """A hash, list, set, sorted set or stream in a strong keyspace. See `Keyspace.elements`."""
 
     type: str
-    """One of "hash", "list", "set" and "zset"."""
+    """One of "hash", "list", "set", "zset" and "stream"."""
     length: int
     """The number of elements."""
 
 
 @dataclass(frozen=True)
 class Element:
-    """One element of a collection. The fields that its type does not have are `None`."""
+    """One element of a collection. The parts that its type does not have are `None` or empty."""
 
     member: bytes | None = None
     """The field name in a hash, or the member of a set or a sorted set."""
@@ -122,6 +122,10 @@ class Element:
     """The value of a field in a hash, or the item of a list."""
     score: float | None = None
     """The score of a member of a sorted set."""
+    id: str = ""
+    """The ID of an entry of a stream."""
+    fields: dict[str, bytes] = field(default_factory=dict, hash=False)
+    """The fields of an entry of a stream. If a name is repeated, the last one wins."""
 
 
 @dataclass(frozen=True)
@@ -236,7 +240,11 @@ class TransactionResult:
 
 
 def value_of(
-    message: kv_pb2.GetResponse | kv_pb2.ListedRow | receipt_pb2.Sibling | watch_pb2.WatchEvent,
+    message: collection_pb2.EntryField
+    | kv_pb2.GetResponse
+    | kv_pb2.ListedRow
+    | receipt_pb2.Sibling
+    | watch_pb2.WatchEvent,
 ) -> bytes:
     return message.value_bytes or message.value.encode()
 
@@ -253,10 +261,16 @@ def collection_of(
 
 
 def element_from_message(element: collection_pb2.Element) -> Element:
+    fields = {
+        each.name or each.name_bytes.decode(errors="surrogateescape"): value_of(each)
+        for each in element.fields
+    }
     return Element(
         element.member if element.HasField("member") else None,
         element.value if element.HasField("value") else None,
         element.score if element.HasField("score") else None,
+        element.id,
+        fields,
     )
 
 

@@ -150,7 +150,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "prefix" => (string(), "Select only the keys that start with this prefix."),
         "start" => (string(), "The lowest key of the range, inclusive. It may be any bytes."),
         "end" => (string(), "The key at which the range ends, exclusive. It may be any bytes."),
-        "reverse" => (boolean(), "List in descending order. `start` is still the lower bound."),
+        "reverse" => (boolean(), "List in descending order. The bounds keep their meaning."),
         "count_only" => (boolean(), "Return only `count`, and no rows."),
         "all" => (boolean(), "Allow a range without `prefix`, `start` and `end`."),
         "atomic" => (
@@ -167,8 +167,12 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "elements" => (
             boolean(),
             "If `true`, return a page of the elements of a collection; `false` is rejected. Such \
-             a request accepts only `limit`, `cursor` and `timeout`. Strong keyspaces only.",
+             a request accepts only `limit`, `cursor`, `timeout` and, for a stream, `from_id`, \
+             `after_id`, `to_id` and `reverse`. Strong keyspaces only.",
         ),
+        "from_id" => (string(), "The lowest stream ID to return, or a time in Unix milliseconds."),
+        "after_id" => (string(), "Return only higher stream IDs. An alternative to `from_id`."),
+        "to_id" => (string(), "The highest stream ID to return, or a time in Unix milliseconds."),
         "keys_only" => (boolean(), "Omit the values."),
         "watch" => (
             boolean(),

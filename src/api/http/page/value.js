@@ -12,6 +12,7 @@ const MAX_JSON_INDENT = 32;
 const MAX_ELEMENTS = 1000;
 const MAX_SIBLINGS = 20;
 const MAX_CELL_CHARS = 200;
+const MAX_ENTRY_FIELDS = 20;
 
 const PAGE_ELEMENTS = 100;
 
@@ -144,10 +145,15 @@ function elementCell(text, hex) {
 
 const memberCell = ({ member, member_hex }) => elementCell(member, member_hex);
 const valueCell = ({ value, value_hex }) => elementCell(value, value_hex);
+const entryFieldsCell = ({ fields }) => [
+  ...fields.slice(0, MAX_ENTRY_FIELDS).map((field) => h("div", {}, elementCell(field.name, field.name_hex), " = ", valueCell(field))),
+  fields.length > MAX_ENTRY_FIELDS && "…",
+];
 const ELEMENT_COLUMNS = {
   hash: { Field: memberCell, Value: valueCell },
   list: { Index: ({ index }) => String(index), Value: valueCell },
   set: { Member: memberCell },
+  stream: { ID: ({ id }) => h("code", {}, id), Fields: entryFieldsCell },
   zset: { Member: memberCell, ">Score": ({ score }) => score },
 };
 

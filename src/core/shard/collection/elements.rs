@@ -4,12 +4,15 @@ use bytes::Bytes;
 
 use crate::listing::Direction;
 use crate::shard::collection::discarded::{has_discarded_rows, mark_copied_records};
+use crate::shard::collection::entries::EntryRange;
 use crate::shard::collection::header::{
     CollectionError, CollectionHeader, CollectionId, CollectionType,
 };
 use crate::shard::collection::list::{End, List};
 use crate::shard::collection::map::{Map, MapEntry};
 use crate::shard::collection::sorted_set::{ScoredMember, SortedSet};
+use crate::shard::collection::stream::Stream;
+use crate::shard::collection::stream::entry::StreamEntry;
 use crate::shard::procedure::transaction::ShardTransaction;
 
 /// The number of rows that [`copy`] reads at a time.
@@ -36,6 +39,8 @@ pub enum Element {
         /// The score.
         score: f64,
     },
+    /// An entry of a stream.
+    Entry(StreamEntry),
 }
 
 impl Element {
@@ -46,6 +51,7 @@ impl Element {
             Element::Item(_) => CollectionType::List,
             Element::Member(_) => CollectionType::Set,
             Element::Scored { .. } => CollectionType::SortedSet,
+            Element::Entry(_) => CollectionType::Stream,
         }
     }
 
@@ -55,6 +61,7 @@ impl Element {
             Element::Field { name, value } => name.len().max(value.len()),
             Element::Item(bytes) | Element::Member(bytes) => bytes.len(),
             Element::Scored { member, .. } => member.len(),
+            Element::Entry(entry) => entry.size_bytes(),
         }
     }
 
@@ -64,6 +71,7 @@ impl Element {
             Element::Field { name, value } => name.len() + value.len(),
             Element::Item(bytes) | Element::Member(bytes) => bytes.len(),
             Element::Scored { member, .. } => member.len() + size_of::<f64>(),
+            Element::Entry(entry) => entry.size_bytes(),
         }
     }
 }
@@ -74,47 +82,67 @@ pub struct ElementPage {
     /// The elements.
     pub elements: Vec<Element>,
     /// The cursor of the next page, or 0 if this page is the last.
-    pub next_cursor: u64,
+    pub next_cursor: u128,
 }
 
 /// Returns the page that starts at `cursor`, which is 0 for the first page. A page ends once it has
 /// `max_count` elements or `max_bytes` bytes, and only the last page can be empty.
 ///
-/// Lists are read in order, and the other types in no particular order. An element that exists
-/// during the whole scan is returned exactly once, unless a change in the middle of a list moves
-/// it. The caller is responsible for checking permissions.
+/// Lists and streams are read in order, and the other types in no particular order. An element that
+/// exists during the whole scan is returned exactly once, unless a change in the middle of a list
+/// moves it. The caller is responsible for checking permissions.
 ///
 /// # Errors
 /// Fails if the elements cannot be read.
 pub fn read_page(
     transaction: &ShardTransaction<'_>,
     header: &CollectionHeader,
-    cursor: u64,
+    cursor: u128,
     max_count: usize,
     max_bytes: usize,
 ) -> Result<ElementPage, CollectionError> {
     let convert: fn(MapEntry) -> Result<Element, CollectionError> = match header.collection_type {
         CollectionType::List => {
             let list = List::from_header(header.clone())?;
-            return read_list_page(transaction, &list, cursor, max_count, max_bytes);
+            return read_list_page(transaction, &list, cursor as u64, max_count, max_bytes);
         }
         CollectionType::Hash => {
             |entry| Ok(Element::Field { name: entry.member, value: entry.value })
         }
-        CollectionType::Stream => return Err(CollectionError::WrongType),
+        CollectionType::Stream => {
+            let range = EntryRange::ALL;
+            return read_stream_page(transaction, header, range, cursor, max_count, max_bytes);
+        }
         CollectionType::Set => |entry| Ok(Element::Member(entry.member)),
         CollectionType::SortedSet => |entry| {
             let ScoredMember { member, score } = ScoredMember::from_map_entry(entry)?;
             Ok(Element::Scored { member, score })
         },
     };
+    let cursor = cursor as u64;
     let page = if header.collection_type == CollectionType::SortedSet {
         SortedSet::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?
     } else {
         Map::from_header(header.clone())?.page(transaction, cursor, max_count, max_bytes)?
     };
     let elements = page.entries.into_iter().map(convert).collect::<Result<_, _>>()?;
-    Ok(ElementPage { elements, next_cursor: page.next_cursor })
+    Ok(ElementPage { elements, next_cursor: page.next_cursor.into() })
+}
+
+/// Like [`read_page`], for a range of a stream. The cursor is the ID of an entry, which is never 0.
+pub(super) fn read_stream_page(
+    transaction: &ShardTransaction<'_>,
+    header: &CollectionHeader,
+    range: EntryRange,
+    cursor: u128,
+    max_count: usize,
+    max_bytes: usize,
+) -> Result<ElementPage, CollectionError> {
+    let stream = Stream::from_header(header.clone())?;
+    let range = if cursor == 0 { range } else { range.resume_at(cursor.into()) };
+    let (entries, next_id) = range.read(transaction, &stream, max_count, max_bytes)?;
+    let elements = entries.into_iter().map(Element::Entry).collect();
+    Ok(ElementPage { elements, next_cursor: next_id.map_or(0, u128::from) })
 }
 
 /// Pushes and pops do not invalidate the [cursor](List::first_cursor) of a list.
@@ -139,7 +167,7 @@ fn read_list_page(
     }
     let end = start + elements.len() as u64;
     let next_cursor = if end < list.len() { list.first_cursor() + end } else { 0 };
-    Ok(ElementPage { elements, next_cursor })
+    Ok(ElementPage { elements, next_cursor: next_cursor.into() })
 }
 
 /// Adds elements to a collection, and returns its new header, which the caller must store. Items
@@ -155,6 +183,7 @@ pub fn append(
     if header.len == 0 && header.state.is_empty() {
         header.state = match header.collection_type {
             CollectionType::List => List::new(transaction).flush(transaction)?.state,
+            CollectionType::Stream => Stream::new(transaction).flush(transaction)?.state,
             map_type => Map::new(transaction, map_type).to_header().state,
         };
     }
@@ -177,7 +206,14 @@ pub fn append(
             }
             set.flush(transaction)
         }
-        CollectionType::Stream => Err(CollectionError::WrongType),
+        CollectionType::Stream => {
+            let mut stream = Stream::from_header(header)?;
+            for element in elements {
+                let Element::Entry(entry) = element else { return Err(CollectionError::WrongType) };
+                stream.append(transaction, entry)?;
+            }
+            stream.flush(transaction)
+        }
         map_type @ (CollectionType::Hash | CollectionType::Set) => {
             let mut map = Map::from_header(header)?;
             for element in elements {
@@ -239,7 +275,11 @@ mod tests {
         match collection_type {
             CollectionType::Hash => Element::Field { name: member.clone(), value: member },
             CollectionType::List => Element::Item(member),
-            CollectionType::Set | CollectionType::Stream => Element::Member(member),
+            CollectionType::Set => Element::Member(member),
+            CollectionType::Stream => Element::Entry(StreamEntry {
+                id: (u128::from(number + 1) << 64).into(),
+                fields: vec![(member.clone(), member)],
+            }),
             CollectionType::SortedSet => Element::Scored { member, score: number.into() },
         }
     }
@@ -269,7 +309,7 @@ mod tests {
                 }
             };
             let mut found = MemoryShard::default().transact(call).unwrap();
-            if collection_type != CollectionType::List {
+            if !matches!(collection_type, CollectionType::List | CollectionType::Stream) {
                 found.sort_by_cached_key(|element| format!("{element:?}"));
             }
             assert_eq!(found, elements);

@@ -13,6 +13,7 @@ pub mod backup_format_3;
 mod counted_tree;
 mod discarded;
 pub mod elements;
+pub mod entries;
 pub mod garbage;
 pub mod header;
 pub mod list;

@@ -1,20 +1,23 @@
-//! The built-in procedure behind the `ListElements` and `PutElements` calls of the API, and the
-//! encoding of its requests and replies.
+//! The built-in procedure behind the `ListElements`, `PutElements` and `AppendEntry` calls of the
+//! API, and the encoding of its requests and replies.
 
 use std::fmt;
 
 use bytes::Bytes;
 
 use crate::codec::{DecodeError, Format, Reader, codec_discriminants, codec_enum, codec_structs};
-use crate::shard::collection::elements::{Element, append, read_page};
+use crate::shard::collection::elements::{Element, append, read_page, read_stream_page};
+use crate::shard::collection::entries::{EntryRange, NewEntry};
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::shard::collection::stream::Stream;
+use crate::shard::collection::stream::entry::EntryId;
 use crate::shard::collection::summary::CollectionSummary;
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 3 };
-const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 2 };
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 4 };
+const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 3 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
 pub const MAX_PAGE_ELEMENTS: u32 = 1000;
@@ -27,25 +30,29 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 pub struct ElementCursor {
     /// A digest of the collection's ID. A position is meaningless once the key holds another one.
     collection: u64,
-    position: u64,
+    position: u128,
 }
 
 impl ElementCursor {
-    fn new(header: &CollectionHeader, position: u64) -> ElementCursor {
+    fn new(header: &CollectionHeader, position: u128) -> ElementCursor {
         let id = u128::from_be_bytes(header.id.0);
         ElementCursor { collection: (id ^ (id >> 64)) as u64, position }
     }
 
     /// Parses the text form of a cursor, which clients see.
     pub fn parse(text: &str) -> Option<ElementCursor> {
-        let number = u128::from_be_bytes(from_hex(text)?.try_into().ok()?);
-        Some(ElementCursor { collection: (number >> 64) as u64, position: number as u64 })
+        let bytes = from_hex(text)?;
+        let (collection, position) = bytes.split_first_chunk()?;
+        Some(ElementCursor {
+            collection: u64::from_be_bytes(*collection),
+            position: u128::from_be_bytes(position.try_into().ok()?),
+        })
     }
 }
 
 impl fmt::Display for ElementCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}{:016x}", self.collection, self.position)
+        write!(f, "{:016x}{:032x}", self.collection, self.position)
     }
 }
 
@@ -69,9 +76,13 @@ pub enum ElementOperation {
         cursor: Option<ElementCursor>,
         /// The maximum number of elements.
         limit: u32,
+        /// The entries to read. If present, the key must hold a stream.
+        range: Option<EntryRange>,
     },
     /// Loads a part of a collection. Repeating it changes nothing.
     Put(ElementBatch),
+    /// Appends an entry to a stream.
+    Append(NewEntry),
 }
 
 /// Consecutive elements of a collection that is being loaded.
@@ -86,6 +97,8 @@ pub struct ElementBatch {
     pub expires_at: Option<Expiry>,
     /// The elements.
     pub elements: Vec<Element>,
+    /// Raises the last ID of a stream, which is then stored even if it is empty.
+    pub last_id: Option<EntryId>,
 }
 
 /// One page of a collection.
@@ -99,6 +112,8 @@ pub struct CollectionPage {
     pub elements: Vec<Element>,
     /// The cursor for the next page, or `None` if this is the last one.
     pub cursor: Option<ElementCursor>,
+    /// The highest ID that a stream has assigned.
+    pub last_id: Option<EntryId>,
 }
 
 /// The reply to an [`ElementRequest`].
@@ -108,11 +123,15 @@ pub enum ElementReply {
     Page(CollectionPage),
     /// The batch was written.
     Written,
+    /// The entry was appended with this ID.
+    Appended(EntryId),
     /// The key has no value, or no longer holds the collection that the cursor or the offset refers
     /// to.
     Missing,
     /// The key holds something other than a collection.
     NotACollection,
+    /// The request requires a stream, but the key holds something else.
+    NotAStream,
     /// The request failed for this reason, and changed nothing.
     Failed(String),
 }
@@ -135,7 +154,10 @@ fn execute_request(input: &Bytes, transaction: &mut ShardTransaction<'_>) -> Byt
     transaction.set_default_ttl_ms(default_ttl_ms);
     let savepoint = transaction.savepoint();
     let reply = match operation {
-        ElementOperation::List { cursor, limit } => list(transaction, &key, cursor, limit),
+        ElementOperation::List { cursor, limit, range } => {
+            list(transaction, &key, cursor, limit, range)
+        }
+        ElementOperation::Append(entry) => append_entry(transaction, &key, entry),
         ElementOperation::Put(batch) => put(transaction, &key, &batch),
     };
     let reply = reply.unwrap_or_else(|error| {
@@ -150,6 +172,7 @@ fn list(
     key: &Key,
     cursor: Option<ElementCursor>,
     limit: u32,
+    range: Option<EntryRange>,
 ) -> Result<ElementReply, CollectionError> {
     let Some(value) = transaction.get(key)? else { return Ok(ElementReply::Missing) };
     let header = match CollectionHeader::from_value(&value) {
@@ -162,13 +185,40 @@ fn list(
         return Ok(ElementReply::Missing);
     }
     let limit = limit.clamp(1, MAX_PAGE_ELEMENTS) as usize;
-    let page = read_page(transaction, &header, position, limit, MAX_PAGE_BYTES)?;
+    let last_id = match header.collection_type {
+        CollectionType::Stream => Some(Stream::from_header(header.clone())?.last_id()),
+        _ if range.is_some() => return Ok(ElementReply::NotAStream),
+        _ => None,
+    };
+    let page = match range {
+        Some(range) => {
+            read_stream_page(transaction, &header, range, position, limit, MAX_PAGE_BYTES)?
+        }
+        None => read_page(transaction, &header, position, limit, MAX_PAGE_BYTES)?,
+    };
     Ok(ElementReply::Page(CollectionPage {
         summary: CollectionSummary::from(&header),
         expires_at: header.expires_at,
         elements: page.elements,
         cursor: (page.next_cursor != 0).then(|| ElementCursor::new(&header, page.next_cursor)),
+        last_id,
     }))
+}
+
+fn append_entry(
+    transaction: &mut ShardTransaction<'_>,
+    key: &Key,
+    entry: NewEntry,
+) -> Result<ElementReply, CollectionError> {
+    match entry.append_to(transaction, key) {
+        Ok(Some(id)) => Ok(ElementReply::Appended(id)),
+        Ok(None) => {
+            let reason = "the stream has used the highest possible ID; append to another key";
+            Ok(ElementReply::Failed(reason.to_owned()))
+        }
+        Err(CollectionError::WrongType) => Ok(ElementReply::NotAStream),
+        Err(error) => Err(error),
+    }
 }
 
 fn put(
@@ -176,9 +226,11 @@ fn put(
     key: &Key,
     batch: &ElementBatch,
 ) -> Result<ElementReply, CollectionError> {
-    let ElementBatch { collection_type, offset, expires_at, ref elements } = *batch;
+    let ElementBatch { collection_type, offset, expires_at, ref elements, last_id } = *batch;
+    let is_empty = offset == 0 && elements.is_empty() && last_id.is_none();
     // The collection may expire between two batches, which must not fail the later one.
-    if expires_at.is_some_and(|expiry| expiry.0 <= transaction.environment().time_ms()) {
+    if is_empty || expires_at.is_some_and(|expiry| expiry.0 <= transaction.environment().time_ms())
+    {
         transaction.delete(key)?;
         return Ok(ElementReply::Written);
     }
@@ -190,12 +242,19 @@ fn put(
             header => header?,
         },
     };
-    // Adding a member twice has no effect, but a list would grow.
-    if collection_type == CollectionType::List && header.len != offset {
+    // Adding a member twice has no effect, but a list would grow, and a stream would reject its IDs.
+    if matches!(collection_type, CollectionType::List | CollectionType::Stream)
+        && header.len != offset
+    {
         let is_duplicate = header.len >= offset.saturating_add(elements.len() as u64);
         return Ok(if is_duplicate { ElementReply::Written } else { ElementReply::Missing });
     }
-    let header = if elements.is_empty() { header } else { append(transaction, header, elements)? };
+    let mut header = append(transaction, header, elements)?;
+    if let Some(last_id) = last_id {
+        let mut stream = Stream::from_header(header)?;
+        stream.counters.last_id = stream.last_id().max(last_id);
+        header = stream.flush(transaction)?;
+    }
     let expires_at = expires_at.or(header.expires_at);
     CollectionHeader { expires_at, ..header }.store(transaction, key)?;
     Ok(ElementReply::Written)
@@ -226,16 +285,17 @@ impl ElementReply {
 codec_structs! {
     ElementRequest { key, operation, default_ttl_ms }
     ElementCursor { collection, position }
-    ElementBatch { collection_type, offset, expires_at, elements }
-    CollectionPage { summary, expires_at, elements, cursor }
+    ElementBatch { collection_type, offset, expires_at, elements, last_id }
+    CollectionPage { summary, expires_at, elements, cursor, last_id }
     CollectionSummary { collection_type, len }
 }
 
 codec_discriminants! { CollectionType }
 
 codec_enum! { ElementOperation {
-    0 => (ElementOperation::List { cursor, limit }) cursor, limit;
+    0 => (ElementOperation::List { cursor, limit, range }) cursor, limit, range;
     1 => (ElementOperation::Put(batch)) batch;
+    2 => (ElementOperation::Append(entry)) entry;
 } }
 
 codec_enum! { ElementReply {
@@ -244,6 +304,8 @@ codec_enum! { ElementReply {
     2 => (ElementReply::Missing);
     3 => (ElementReply::NotACollection);
     4 => (ElementReply::Failed(reason)) reason;
+    5 => (ElementReply::Appended(id)) id;
+    6 => (ElementReply::NotAStream);
 } }
 
 codec_enum! { Element {
@@ -251,6 +313,7 @@ codec_enum! { Element {
     1 => (Element::Item(item)) item;
     2 => (Element::Member(member)) member;
     3 => (Element::Scored { member, score }) member, score then check_score;
+    4 => (Element::Entry(entry)) entry;
 } }
 
 fn check_score(score: f64) -> Result<f64, DecodeError> {
@@ -265,6 +328,7 @@ mod tests {
     use super::ElementReply::{Missing, NotACollection, Written};
     use super::*;
     use crate::cluster::access::Permission;
+    use crate::shard::collection::stream::entry::StreamEntry;
     use crate::shard::procedure::memory::MemoryShard;
     use crate::shard::procedure::rows::{Table, Value};
 
@@ -281,7 +345,11 @@ mod tests {
             match collection_type {
                 CollectionType::Hash => Element::Field { name: bytes.clone(), value: bytes },
                 CollectionType::List => Element::Item(bytes),
-                CollectionType::Set | CollectionType::Stream => Element::Member(bytes),
+                CollectionType::Set => Element::Member(bytes),
+                CollectionType::Stream => Element::Entry(StreamEntry {
+                    id: EntryId { ms: 1, sequence: number.into() },
+                    fields: vec![(bytes.clone(), bytes)],
+                }),
                 CollectionType::SortedSet => {
                     Element::Scored { member: bytes, score: f64::from(number) / 3.0 }
                 }
@@ -289,7 +357,13 @@ mod tests {
         };
         let offset = numbers.start.into();
         let elements = numbers.map(element).collect();
-        ElementBatch { collection_type, offset, expires_at: Some(Expiry(u64::MAX >> 1)), elements }
+        ElementBatch {
+            collection_type,
+            offset,
+            expires_at: Some(Expiry(u64::MAX >> 1)),
+            elements,
+            last_id: None,
+        }
     }
 
     fn put_list_items(shard: &mut MemoryShard, numbers: std::ops::Range<u8>) -> ElementReply {
@@ -297,7 +371,7 @@ mod tests {
     }
 
     fn list_from(shard: &mut MemoryShard, cursor: Option<ElementCursor>) -> ElementReply {
-        run(shard, ElementOperation::List { cursor, limit: 7 })
+        run(shard, ElementOperation::List { cursor, limit: 7, range: None })
     }
 
     #[test]
@@ -341,7 +415,8 @@ mod tests {
     fn empty_or_expired_batch_deletes_the_key() {
         let empty = sample_batch(CollectionType::List, 0..0);
         let later = sample_batch(CollectionType::List, 5..9);
-        for batch in [empty, ElementBatch { expires_at: Some(Expiry(1)), ..later }] {
+        let empty_stream = sample_batch(CollectionType::Stream, 0..0);
+        for batch in [empty, empty_stream, ElementBatch { expires_at: Some(Expiry(1)), ..later }] {
             let mut shard = MemoryShard::default();
             put_list_items(&mut shard, 0..5);
             assert_eq!(run(&mut shard, ElementOperation::Put(batch)), Written);

@@ -303,6 +303,24 @@ class Keyspace:
         response = await self._write("Append", request, kv_pb2.AppendResponse, request.key_bytes)
         return response.value_bytes
 
+    async def append_entry(
+        self, key: Key, fields: Mapping[str, Value], *, max_length: int | None = None
+    ) -> str:
+        """Appends an entry to a stream and returns its ID. Strong keyspaces only.
+
+        The ID is above all earlier ones. A missing stream is created. With `max_length`, the oldest
+        entries are removed, so that at most that many remain. `elements` reads the entries.
+        """
+        request = kv_pb2.AppendEntryRequest(
+            keyspace=self.name, key_bytes=to_bytes(key), max_length=max_length
+        )
+        for name, value in fields.items():
+            request.fields.add(name_bytes=to_bytes(name), value_bytes=to_bytes(value))
+        response = await self._write(
+            "AppendEntry", request, kv_pb2.AppendEntryResponse, request.key_bytes
+        )
+        return response.id
+
     async def write_batch(
         self, operations: Iterable[Operation], *, level: Level | None = None
     ) -> Receipt:
@@ -381,18 +399,39 @@ class Keyspace:
             request.cursor = page.cursor
             remaining -= len(page.rows)
 
-    async def elements(self, key: Key) -> AsyncIterator[Element]:
-        """Yields the elements of a hash, list, set or sorted set in a strong keyspace.
+    async def elements(
+        self,
+        key: Key,
+        *,
+        from_id: str = "",
+        after_id: str = "",
+        to_id: str = "",
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> AsyncIterator[Element]:
+        """Yields up to `limit` elements of a hash, list, set, sorted set or stream.
 
-        A list is in order from front to back, and the other types are in no particular order. Pages
-        are fetched as needed, and together they are not a snapshot. The iteration ends early if the
-        collection is deleted or replaced, and is empty for a missing key. Any other value raises a
-        `CoterieError` with the code `wrong_value`.
+        A list is in order from front to back, a stream in the order of its IDs, and the other types
+        are in no particular order. Pages are fetched as needed, and together they are not a
+        snapshot. The iteration ends early if the collection is deleted or replaced, and is empty
+        for a missing key. Any other value raises a `CoterieError` with the code `wrong_value`.
+
+        Only a stream supports `reverse` and the bounds. `from_id` and `to_id` are inclusive, and
+        `after_id` is exclusive. Each is an ID or a time in Unix milliseconds.
         """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must not be negative, but is {limit}")
         request = collection_pb2.ListElementsRequest(
-            keyspace=self.name, key_bytes=to_bytes(key), limit=MAX_PAGE_ROWS
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            from_id=from_id,
+            after_id=after_id,
+            to_id=to_id,
+            reverse=reverse,
         )
-        while True:
+        remaining = math.inf if limit is None else limit
+        while remaining > 0:
+            request.limit = int(min(remaining, MAX_PAGE_ROWS))
             page = await self._read(
                 "ListElements", request, collection_pb2.ListElementsResponse, request.key_bytes
             )
@@ -401,6 +440,7 @@ class Keyspace:
             if not page.cursor:
                 return
             request.cursor = page.cursor
+            remaining -= len(page.elements)
 
     async def count(self, prefix: Key = "", *, start: Key = "", end: Key = "") -> int:
         """Returns the number of keys in a range. Like a scan, a count is not a snapshot."""
