@@ -518,7 +518,11 @@ mod tests {
     fn blocking_commands_wait_for_their_source_keys() {
         for line in ["BLPOP a 1.5", "BLMPOP 1.5 1 a LEFT", "BLMOVE a b LEFT LEFT 1.5"] {
             let reply = TestDatabase::default().execute(vec![Unit::Command(parse_command(line))]);
-            let blocked = Blocked { keys: vec![Key::new(b"a")], timeout_ms: Some(1500) };
+            let blocked = Blocked {
+                keys: vec![Key::new(b"a").into()],
+                timeout_ms: Some(1500),
+                ..Blocked::default()
+            };
             assert_eq!(reply.blocked, Some(blocked), "{line}");
             assert_eq!(reply.replies, [RespValue::NullArray], "{line}");
         }

@@ -936,7 +936,7 @@ mod tests {
         for line in ["BZPOPMAX z 1.5", "BZMPOP 1.5 1 z MIN"] {
             let blocked = database.execute(vec![Unit::Command(parse_command(line))]).blocked;
             let blocked = blocked.expect("the set is empty");
-            assert_eq!(blocked.keys, [Key::from("z")]);
+            assert_eq!(blocked.keys, [Key::from("z").into()]);
             assert_eq!(blocked.timeout_ms, Some(1500));
         }
     }
