@@ -58,6 +58,7 @@ mod overlay;
 pub(crate) mod pending;
 mod quiet;
 mod range_fetch;
+mod read_limit;
 mod recovery;
 mod replica_reports;
 pub mod report;

@@ -15,8 +15,8 @@ use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
 use coterie_storage::wal::WalRecord;
 
-use crate::config::{Config, GroupOptions, Limits};
-use crate::context::blocking_reads::{BlockingReadLimiter, MAX_CONCURRENT_READS};
+use crate::config::{Config, GroupOptions};
+use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::observer::ObserverContext;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
@@ -28,6 +28,7 @@ use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
+use crate::raft::read_limit::read_concurrency;
 use crate::raft::rewrites::RewriteBudget;
 use crate::raft::system::SystemClient;
 use crate::raft::system_state::load_fetched_state;
@@ -199,14 +200,4 @@ fn raft_options(lease_reads: bool) -> RaftOptions {
         max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
         lease_reads,
     }
-}
-
-/// Returns the number of disk reads that the node's Raft groups may run at once.
-///
-/// A value is charged to the memory budget only after it has been read. The limit keeps the values
-/// that are being read within about twice that budget.
-fn read_concurrency(limits: &Limits) -> usize {
-    const MIN_CONCURRENT_READS: usize = 4;
-    let values = limits.effective_max_pending_bytes().div_ceil(limits.max_call_value_bytes());
-    values.saturating_mul(2).clamp(MIN_CONCURRENT_READS, MAX_CONCURRENT_READS)
 }

@@ -35,6 +35,7 @@ use crate::context::tasks::NodeTasks;
 use crate::context::turns::RunningTurn;
 use crate::raft::calls::ShardTombstoneRuns;
 use crate::raft::overlay::RowOverlay;
+use crate::raft::read_limit::{ReadSemaphore, read_concurrency};
 use crate::raft::turn_memory::{TurnBudget, TurnGrant};
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
@@ -111,6 +112,7 @@ pub(crate) struct TurnRunner {
     tasks: Arc<NodeTasks>,
     running: FairSemaphore,
     memory: TurnBudget,
+    reads: Arc<ReadSemaphore>,
     pub(super) procedures: ProcedureRegistry,
     pub(super) limits: CallLimits,
 }
@@ -127,6 +129,7 @@ impl TurnRunner {
             tasks: Arc::clone(tasks),
             running: FairSemaphore::new(MAX_CONCURRENT_TURNS),
             memory: TurnBudget::new(limits.effective_max_pending_bytes()),
+            reads: Arc::new(ReadSemaphore::new(read_concurrency(limits))),
             procedures,
             limits: CallLimits {
                 max_key_bytes: limits.max_key_bytes,
@@ -152,7 +155,7 @@ impl TurnRunner {
         }
         let started = self.local.env.now();
         let grant = self.memory.new_grant(job.user());
-        let turn = job.run(&self.local, grant, TurnThread::Inline);
+        let turn = job.run(&self.local, &self.reads, grant, TurnThread::Inline);
         if turn.read_error.is_some() || turn.output.outcomes.is_empty() {
             job.tombstone_runs = turn.tombstone_runs;
             return None;
@@ -206,9 +209,10 @@ impl TurnRunner {
     ) -> (Box<TurnJob>, Box<FinishedTurn>) {
         let _permit = self.running.acquire(job.user()).await;
         let local = Arc::clone(&self.local);
+        let reads = Arc::clone(&self.reads);
         run_blocking(&*self.local.env, move || {
             let started = local.env.now();
-            let turn = Box::new(job.run(&local, grant, TurnThread::BlockingPool));
+            let turn = Box::new(job.run(&local, &reads, grant, TurnThread::BlockingPool));
             turn.record_metrics(&local, started);
             (job, turn)
         })
@@ -226,12 +230,14 @@ impl TurnJob {
     fn run(
         &mut self,
         local: &LocalNode,
+        reads: &ReadSemaphore,
         grant: Arc<TurnGrant>,
         thread: TurnThread,
     ) -> FinishedTurn {
         let TurnJob { group, replica, term, .. } = *self;
         let rows = TurnRows {
             store: &local.store,
+            reads,
             overlay: &self.overlay,
             group,
             key_counts: self.key_counts,
@@ -307,6 +313,7 @@ impl TurnResources for NodeResources<'_> {
 /// The applied rows of a shard.
 struct TurnRows<'a> {
     store: &'a Store,
+    reads: &'a ReadSemaphore,
     overlay: &'a RowOverlay,
     group: GroupId,
     key_counts: KeyCounts,
@@ -330,6 +337,7 @@ impl TurnRows<'_> {
         if let Some(record) = self.overlay.get(keyspace, key) {
             return to_row_state(record);
         }
+        let _permit = self.reads.acquire();
         let record = self.store.read_monotonic(self.group.location_of(keyspace), key)?;
         record.as_ref().map_or(Ok(RowState::default()), to_row_state)
     }
@@ -365,6 +373,7 @@ impl TurnRows<'_> {
             return Err(GroupError::NeedsPrefetch);
         }
         let direction = range.direction;
+        let _permit = self.reads.acquire();
         let stored = self.store.list_monotonic(self.group.location_of(keyspace), range)?;
         let mut newer = direction.iterate(self.overlay.rows_in(keyspace, &range.keys)).peekable();
         let mut older = stored.rows.iter().map(|(key, record)| (key, record)).peekable();
