@@ -593,7 +593,7 @@ fn parked_calls_of_one_user_leave_space_for_others() {
     let mut park = |user, id| {
         let pending = pending_call(user, id, input.clone());
         let scheduled = ScheduledCall { ticket: id, pending, needs_applied_log: false };
-        scheduler.park(scheduled, vec![Key::from("k")]);
+        scheduler.park(scheduled, vec![Key::from("k").into()]);
         scheduler.take_results().is_empty()
     };
     assert_eq!((0..10).filter(|id| park(1, *id)).count(), 5);
