@@ -467,9 +467,8 @@ fn removals_that_exceed_a_log_entry_succeed_and_are_reclaimed() {
     assert_eq!(database.run("ZREMRANGEBYSCORE zset 1000 (151000"), ":150000");
     assert_eq!(database.run("ZADD zset 2000 member2000"), ":1");
     assert_eq!(database.items("SPOP set 40000").len(), 40_000);
-    let members: Vec<String> =
-        serde_json::from_str(&node.get("/v1/source/set").text()).expect("a set");
-    assert_eq!(members.len(), 5000);
+    let set: Value = serde_json::from_str(&node.get("/v1/source/set").text()).expect("JSON");
+    assert_eq!(set["elements"].as_array().map(Vec::len), Some(5000));
 
     // The backup starts while most of the discarded rows still exist.
     let path = create_destination(&cluster, "backups");
