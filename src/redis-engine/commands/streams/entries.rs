@@ -124,12 +124,7 @@ impl NewId {
             [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => {
                 Ok(NewId::InMillisecond(parse_id(ms)?.ms))
             }
-            _ => match parse_id(text)? {
-                EntryId::MIN => {
-                    Err(CommandError::invalid("The ID specified in XADD must be greater than 0-0"))
-                }
-                id => Ok(NewId::Exact(id)),
-            },
+            _ => parse_id(text).map(NewId::Exact),
         }
     }
 
@@ -155,6 +150,9 @@ pub(super) fn xadd(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Com
     let id = NewId::parse(id)?;
     if fields.is_empty() || !fields.len().is_multiple_of(2) {
         return Err(CommandError::WrongArity("xadd"));
+    }
+    if matches!(id, NewId::Exact(EntryId::MIN)) {
+        return Err(CommandError::invalid("The ID specified in XADD must be greater than 0-0"));
     }
     // Check the count before the fields are converted, which allocates for each of them.
     let count = fields.len() / 2;

@@ -34,13 +34,18 @@ pub(super) fn no_group(key: &Key, name: &[u8]) -> CommandError {
     CommandError::Other(format!("NOGROUP No such key '{key}' or consumer group '{name}'"))
 }
 
-/// Returns the error for a subcommand that is unknown or has the wrong arguments.
-pub(super) fn invalid_subcommand(arguments: &[Argument]) -> CommandError {
-    CommandError::invalid(format!(
-        "unknown subcommand or wrong number of arguments for '{}'; see {} HELP",
-        to_upper(&arguments[1]),
-        to_upper(&arguments[0]),
-    ))
+/// Returns the error for a subcommand that is unknown or has the wrong arguments. `help` has one
+/// line for each subcommand other than `HELP`.
+pub(super) fn invalid_subcommand(arguments: &[Argument], help: &[&str]) -> CommandError {
+    let command = to_upper(&arguments[0]);
+    let name = to_upper(&arguments[1]);
+    if name == "HELP" || help.iter().any(|line| line.split(' ').nth(1) == Some(name.as_str())) {
+        let full_name = format!("{command}|{name}").to_lowercase();
+        return CommandError::invalid(format!(
+            "wrong number of arguments for '{full_name}' command"
+        ));
+    }
+    CommandError::invalid(format!("unknown subcommand '{name}' of {command}"))
 }
 
 /// A request for entries by one consumer.
@@ -121,7 +126,7 @@ pub(super) fn xgroup(context: &mut Context<'_, '_>, arguments: &[Argument]) -> C
             })
         }
         ("HELP", []) => Ok(RespValue::Array(HELP.map(RespValue::simple).into())),
-        _ => Err(invalid_subcommand(arguments)),
+        _ => Err(invalid_subcommand(arguments, &HELP)),
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) fn xinfo(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Co
             list_consumers(context, &group.ok_or_else(|| no_group(&to_key(key), name))?)
         }
         ("HELP", []) => Ok(RespValue::Array(HELP.map(RespValue::simple).into())),
-        _ => Err(invalid_subcommand(arguments)),
+        _ => Err(invalid_subcommand(arguments, &HELP)),
     }
 }
 

@@ -170,6 +170,14 @@ fn backlog_beyond_the_reply_limit_is_delivered_in_pages() {
 }
 
 #[test]
+fn wrong_arity_is_reported_first() {
+    let mut database = TestDatabase::default();
+    database.check("XADD s 0-0 f v f", "!ERR wrong number of arguments");
+    database.check("XGROUP create s", "!ERR wrong number of arguments for 'xgroup|create'");
+    database.check("XINFO nope s", "!ERR unknown subcommand");
+}
+
+#[test]
 fn entries_and_names_have_size_limits() {
     let mut database = database_with_entries(0);
     database
