@@ -9,22 +9,46 @@ install_debian() {
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y "${@:2}"
 }
 
-# unpack_debian_unstable PACKAGE DIRECTORY: unpacks a package of Debian's unstable release, from the
+# unpack_debian RELEASE DIRECTORY PACKAGE...: unpacks packages of another Debian release, from the
 # mirror that APT already uses. The system's own package lists and packages do not change.
-unpack_debian_unstable() {
-    local mirror
+unpack_debian() {
+    local mirror package
     # shellcheck disable=SC2016 # APT expands the field.
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
     [ -n "$mirror" ] || { echo "APT knows no Debian mirror: run apt-get update" >&2; return 1; }
-    echo "deb $mirror unstable main" >"$dir/sources.list"
+    echo "deb $mirror $1 main" >"$dir/sources.list"
     mkdir -p "$dir/lists/partial"
     # APT downloads as an unprivileged user.
     chmod 755 "$dir"
     local apt=(apt-get -qq -o "Dir::Etc::SourceList=$dir/sources.list" -o Dir::Etc::SourceParts=-
-        -o "Dir::State::Lists=$dir/lists" -o "Dir::Cache=$dir")
-    "${apt[@]}" update
-    (cd "$dir/lists/partial" && "${apt[@]}" download "$1/unstable")
-    dpkg-deb --extract "$dir/lists/partial/$1"_*.deb "$2"
+        -o "Dir::State::Lists=$dir/lists" -o "Dir::Cache=$dir" -o Acquire::Retries=3
+        -o Acquire::Languages=none -o Acquire::GzipIndexes=false -o Dir::Cache::pkgcache=packages.bin)
+    "${apt[@]}" update || return
+    for package in "${@:3}"; do
+        (cd "$dir/lists/partial" && "${apt[@]}" download "$package/$1") || return
+        dpkg-deb --extract "$dir/lists/partial/$package"_*.deb "$2" || return
+        rm "$dir/lists/partial/$package"_*.deb
+    done
+}
+
+# install_sidekiq DIRECTORY: installs Ruby and a current Sidekiq, with their commands in DIRECTORY/bin.
+install_sidekiq() {
+    rm -rf "$1"
+    micromamba create -q -y -p "$1" -c conda-forge ruby=4.0
+    local gems release
+    local packages=(ruby-{sidekiq,redis-client,connection-pool,rack,concurrent})
+    gems=$("$1/bin/ruby" -e 'puts Gem.dir')
+    # The unstable release has Sidekiq 8, but its packages can be missing while they are replaced.
+    for release in unstable trixie; do
+        if unpack_debian "$release" "$dir/$release" "${packages[@]}"; then
+            cp -r "$dir/$release"/usr/share/rubygems-integration/all/* "$gems"
+            sed "1c#!$1/bin/ruby" "$dir/$release/usr/bin/sidekiq" >"$1/bin/sidekiq"
+            chmod +x "$1/bin/sidekiq"
+            return
+        fi
+    done
+    # Other distributions have no Debian mirror.
+    "$1/bin/gem" install --install-dir "$gems" --bindir "$1/bin" --conservative sidekiq:8.1.7
 }
 
 case "$1" in
@@ -36,7 +60,12 @@ toolchain)
     cargo --version
     ;;
 redis) install_debian redis-server redis-server redis-tools python3-venv ;;
-sidekiq) install_debian sidekiq --no-install-recommends ruby-sidekiq ;;
+haproxy) install_debian haproxy --no-install-recommends haproxy ;;
+sidekiq)
+    PATH="$PWD/target/sidekiq/bin:$PATH"
+    # Sidekiq 6 has no metrics.
+    sidekiq --version 2>/dev/null | grep -v 'Sidekiq 6' || install_sidekiq "$PWD/target/sidekiq"
+    ;;
 venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
 iproute) install_debian ip iproute2 ;;
 nftables) install_debian nft nftables ;;
@@ -50,7 +79,7 @@ peers)
     peers=$(realpath -m "${2:-target/peers}")
     [ -x "$peers/bin/valkey-server" ] || micromamba create -q -y -p "$peers" -c conda-forge valkey-server
     if [ ! -x "$peers/bin/etcd" ]; then
-        unpack_debian_unstable etcd-server "$dir/etcd"
+        unpack_debian unstable "$dir/etcd" etcd-server
         cp "$dir/etcd/usr/bin/etcd" "$peers/bin/"
     fi
     "$peers/bin/valkey-server" --version

@@ -143,11 +143,16 @@ pub(crate) const STEPS: &[Step] = &[
     .skip_if(needs_redis),
     Step::new("integration", "redis-clients", "Run real Redis clients and applications", || {
         run_script("install.sh redis")?;
+        run_script("install.sh haproxy")?;
         run_script("install.sh sidekiq")?;
         build_binary()?;
         run_script("redis-clients.sh")
     })
-    .skip_if(|| needs_redis().or_else(|| needs_debian_tool("sidekiq", "needs sidekiq"))),
+    .skip_if(|| {
+        needs_redis()
+            .or_else(|| needs_debian_tool("haproxy", "needs haproxy"))
+            .or_else(|| needs_conda_tools(&["sidekiq"], "needs micromamba or sidekiq"))
+    }),
     Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
         run_script("install.sh venv")?;
         build_binary()?;

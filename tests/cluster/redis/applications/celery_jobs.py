@@ -1,9 +1,14 @@
-"""A Celery application with default settings."""
+"""A Celery application with default settings, except for those in CELERY_SETTINGS."""
+
+import json
+import os
 
 from celery import Celery
-from support import URL
+
+URL = os.environ["REDIS_URL"]
 
 app = Celery("celery_jobs", broker=URL, backend=URL)
+app.conf.update(json.loads(os.environ.get("CELERY_SETTINGS", "{}")))
 
 
 @app.task

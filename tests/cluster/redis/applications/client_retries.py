@@ -16,23 +16,18 @@ import multiprocessing
 import os
 import signal
 import socket
-import subprocess
 import sys
-import tempfile
 import threading
 import time
-import urllib.request
 from collections import Counter
-from contextlib import ExitStack
-from pathlib import Path
 
 from redis import Connection, Redis, RedisError
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from support import TIMEOUT_SECONDS, start_cluster, wait_until
 
 COTERIE = os.path.abspath(sys.argv[1])
 FIRST_PORT = int(sys.argv[2]) if len(sys.argv) > 2 else 17500
-TIMEOUT_SECONDS = 60
 PIPELINE_COMMANDS = 2000
 BACKLOG_JOBS = 1000
 # The default read timeout of redis-py.
@@ -47,56 +42,6 @@ SHORT_TIMEOUT = {"socket_timeout": 1, "retry": Retry(NoBackoff(), -1)}
 SHORT_TIMEOUT |= {"protocol": 2, "driver_info": None}
 
 names = (f"client-{number}" for number in itertools.count())
-
-
-def wait_until(condition, description):
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(0.05)
-
-
-class Node:
-    def __init__(self, index, directory, first_port):
-        self.name = f"n{index + 1}"
-        self.port = first_port + 2 * index
-        self.log = Path(directory, f"{self.name}.log")
-        self.command = [COTERIE, "serve", f"--name={self.name}", "--partitions=8"]
-        self.command += [f"--data-dir={directory}/{self.name}", f"--listen=127.0.0.1:{self.port}"]
-        self.command += [f"--peer-listen=127.0.0.1:{self.port + 1}"]
-        self.command += [f"--seeds=127.0.0.1:{first_port + 1}"] if index else []
-        self.process = None
-
-    def start(self):
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
-        wait_until(self.is_ready, f"{self.name} to be ready")
-
-    def is_ready(self):
-        assert self.process.poll() is None, self.log.read_text()[-4000:]
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            with opener.open(f"http://127.0.0.1:{self.port}/readyz", timeout=TIMEOUT_SECONDS):
-                return True
-        except OSError:
-            return False
-
-    def kill(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-
-    def run(self, *arguments):
-        """Runs a CLI command against this node until it succeeds."""
-        command = [COTERIE, "--node", f"127.0.0.1:{self.port}", *arguments]
-        wait_until(lambda: subprocess.run(command, capture_output=True).returncode == 0, command)
-
-    def connect(self):
-        """Returns a client for setup and checks, which must not time out and resend a command."""
-        return Redis(host="127.0.0.1", port=self.port, socket_timeout=TIMEOUT_SECONDS)
-
-    def become_leader(self):
-        self.run("leader", "transfer", "redis-0", self.name)
 
 
 class Client(threading.Thread):
@@ -311,14 +256,7 @@ def run_outages(nodes):
 def run_cluster(run_scenarios, first_port):
     """Starts a cluster and runs scenarios against it. Exits with 0 if all have passed."""
     socket.getaddrinfo = resolve
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as processes:
-        nodes = [Node(index, directory, first_port) for index in range(3)]
-        for node in nodes:
-            processes.callback(node.kill)
-            node.start()
-        # The first command creates the database. Its replicas may be added afterward.
-        nodes[0].connect().set("key", 1)
-        nodes[0].run("node", "check-stop", "--wait")
+    with start_cluster(COTERIE, first_port) as nodes:
         results = list(run_scenarios(nodes))
     sys.exit(0 if all(results) else 1)
 

@@ -3,9 +3,10 @@
 # Sidekiq loads this file to run the jobs. Running it directly enqueues them and checks the results.
 require "sidekiq"
 require "sidekiq/api"
+require "sidekiq/metrics/query"
 
 class RecordJob
-  include Sidekiq::Worker
+  include Sidekiq::Job
 
   def perform(name)
     Sidekiq.redis { |redis| redis.rpush("recorded", name) }
@@ -13,7 +14,7 @@ class RecordJob
 end
 
 class FailingJob
-  include Sidekiq::Worker
+  include Sidekiq::Job
 
   def perform
     raise "expected"
@@ -32,6 +33,12 @@ def recorded
   Sidekiq.redis { |redis| redis.lrange("recorded", 0, -1) }
 end
 
+# Sidekiq stores histograms of execution times with BITFIELD.
+def measured_jobs
+  metrics = Sidekiq::Metrics::Query.new.for_job("RecordJob", minutes: 10)
+  metrics.job_results["RecordJob"].hist.values.flatten.sum
+end
+
 if $PROGRAM_NAME == __FILE__
   names = (1..100).map(&:to_s)
   names.first(50).each { |name| RecordJob.perform_async(name) }
@@ -43,7 +50,9 @@ if $PROGRAM_NAME == __FILE__
   wait_until("the retry") { Sidekiq::RetrySet.new.size == 1 }
   wait_until("the heartbeat") { Sidekiq::ProcessSet.new.size == 1 }
   wait_until("the statistics") { Sidekiq::Stats.new.processed > 100 }
+  # Sidekiq can drop the measurement of a job that ends during a heartbeat.
+  wait_until("the metrics") { measured_jobs.between?(90, 101) }
   Sidekiq::RetrySet.new.each(&:kill)
   abort "the job is not in the dead set" unless Sidekiq::DeadSet.new.size == 1
-  abort "INFO has no version" unless Sidekiq.redis_info["redis_version"]
+  abort "INFO has no version" unless Sidekiq.default_configuration.redis_info["redis_version"]
 end
