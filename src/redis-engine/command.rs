@@ -13,6 +13,7 @@ use crate::reply::RespValue;
 use crate::route::{
     CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, ServerCommand, SessionCommand,
 };
+use crate::workers::RequestWrites;
 
 /// A command name or an argument. Names, options and most keys are short enough to be stored
 /// inline.
@@ -394,16 +395,6 @@ impl Publication {
     }
 }
 
-/// The commands with which workers take and acknowledge jobs. See [`QuotaSpace::ConsumersOnly`].
-#[rustfmt::skip]
-const CONSUMER_COMMANDS: [&str; 24] = [
-    "LPOP", "RPOP", "LMPOP", "LMOVE", "RPOPLPUSH", "LREM",
-    "BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH",
-    "ZPOPMIN", "ZPOPMAX", "ZMPOP", "ZREM", "BZPOPMIN", "BZPOPMAX", "BZMPOP",
-    "SPOP", "SMOVE",
-    "XREADGROUP", "XCLAIM", "XAUTOCLAIM", "XACK",
-];
-
 /// Looks up a command and checks its arity.
 pub(crate) type Resolver = fn(&[Argument]) -> Result<&'static Command, CommandError>;
 
@@ -419,6 +410,8 @@ pub struct Context<'a, 'b> {
     pub publications: Vec<Publication>,
     /// The hits and misses of the read-only commands so far.
     pub(crate) lookups: KeyLookups,
+    /// What the current unit has written. It is recorded only while the keyspace is at its quota.
+    pub(crate) request_writes: RequestWrites,
     /// Set by a blocking command that found nothing to do.
     pub(crate) blocked: Option<Blocked>,
     /// The command table. It is a field because the table imports the commands.
@@ -454,9 +447,10 @@ impl Context<'_, '_> {
         }
         if self.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
             && self.transaction.savepoint() != savepoint
-            && CONSUMER_COMMANDS.iter().any(|name| name.eq_ignore_ascii_case(command.name))
+            && command.route != Route::Script
+            && let Ok(reply) = &result
         {
-            self.transaction.mark_as_consumer();
+            self.request_writes.record(command.name, arguments, reply, self.transaction.writes());
         }
         result
     }

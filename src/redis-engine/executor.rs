@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::rows::Modified;
 use coterie_core::shard::procedure::transaction::{
     CallLimits, KeyLookups, ShardTransaction, TransactionError,
@@ -17,6 +18,7 @@ use crate::reply::RespValue;
 use crate::report::{Failure, UnitReport};
 use crate::route::Route;
 use crate::table;
+use crate::workers::{ENQUEUE_COMMANDS, RequestWrites};
 
 /// A batch ends early once its replies exceed this size. The replies of a batch that writes are
 /// replicated and cached, so that a retry can return them.
@@ -38,9 +40,6 @@ const CHEAP_COMMANDS: &[&str] = &[
     "decr", "decrby", "del", "exists", "expire", "get", "incr", "incrby", "pexpire", "psetex",
     "pttl", "set", "setex", "setnx", "ttl",
 ];
-
-/// The commands with which a producer adds a message to a queue. See [`check_message_size`].
-const ENQUEUE_COMMANDS: &[&str] = &["lpush", "lpushx", "rpush", "rpushx", "xadd"];
 
 /// A new message must leave one part in this many of the value size limit unused. With the default
 /// limit, that is 64 KiB beside a message of 8 MiB.
@@ -82,6 +81,11 @@ fn is_script(name: &[u8]) -> bool {
     table::find(name).is_some_and(|command| command.route == Route::Script)
 }
 
+fn is_transaction_or_script(unit: &Unit) -> bool {
+    let Unit::Command(arguments) = unit else { return true };
+    is_script(&arguments[0])
+}
+
 /// Decodes a batch, and reserves working memory for its arguments.
 fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Batch, CommandError> {
     transaction.reserve_memory(input.len())?;
@@ -107,6 +111,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         is_audited: batch.is_audited,
         publications: Vec::new(),
         lookups: KeyLookups::default(),
+        request_writes: RequestWrites::default(),
         blocked: None,
         resolve: table::resolve,
     };
@@ -199,6 +204,7 @@ fn execute_unit(
 ) -> CommandResult {
     let savepoint = context.transaction.savepoint();
     let publication_count = context.publications.len();
+    context.request_writes = RequestWrites::default();
     let result = match unit {
         Unit::Command(arguments) => {
             check_message_size(context.transaction.environment().limits(), arguments)?;
@@ -216,6 +222,11 @@ fn execute_unit(
     };
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
     let result = result.and_then(|reply| {
+        if context.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
+            && context.request_writes.is_from_worker(is_transaction_or_script(unit))
+        {
+            context.transaction.mark_as_consumer();
+        }
         context.transaction.check_disk_space()?;
         // The reply and the publications are kept until the batch is encoded, which copies them.
         let published_bytes = context.published_bytes_since(publication_count);

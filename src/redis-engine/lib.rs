@@ -10,7 +10,8 @@
 //!   executed in each kind of keyspace. [`unsupported`] lists the other commands of Redis.
 //! * `commands` implements them, with one module for each family. [`script`] runs Lua scripts.
 //! * [`batch`] defines the input and output of a call, and `executor` executes it. [`report`]
-//!   describes the execution for the metrics and the audit log.
+//!   describes the execution for the metrics and the audit log. `workers` decides which requests
+//!   may exceed a storage quota.
 //! * [`arguments`], [`glob`] and [`reply`] parse arguments and encode replies. [`counts`],
 //!   [`ranges`], [`scan`] and [`time_unit`] handle the arguments that several families share, and
 //!   [`options`] those of the commands that the client's node may execute too.
@@ -36,5 +37,6 @@ pub mod testing;
 pub mod time_unit;
 pub mod unsupported;
 mod wire;
+mod workers;
 
 pub use crate::executor::RedisProcedure;

@@ -55,8 +55,8 @@ pub enum QuotaSpace {
     /// All writes are accepted.
     #[default]
     Available,
-    /// A request may add data only if it also takes an element from a queue. A worker has to record
-    /// the job that it takes, so a full queue could otherwise never be drained.
+    /// Only the requests of job workers may add data. A worker has to record itself and the jobs
+    /// that it takes, so a full queue could otherwise never be drained.
     ConsumersOnly,
     /// No request may add data.
     Exhausted,

@@ -348,8 +348,7 @@ fn rewrites_stop_before_deletes_and_reads_never_stop() {
 
 #[test]
 fn only_consumers_may_add_data_at_the_quota() {
-    let take_job =
-        "EVAL redis.call('lpop',KEYS[1])return(redis.call('hset','job','a',1,'b',2,'c',3)) 1";
+    let take_job = "EVAL redis.call('lpop',KEYS[1])return(redis.call('rpush','log','a','b','c')) 1";
     for (space, line, expected) in [
         (QuotaSpace::ConsumersOnly, "RPUSH queue d", "!OOM"),
         (QuotaSpace::ConsumersOnly, &format!("{take_job} queue"), "3"),
@@ -363,6 +362,39 @@ fn only_consumers_may_add_data_at_the_quota() {
         database.shard.quota_space = space;
         database.check(line, expected);
     }
+}
+
+#[test]
+fn workers_register_and_record_jobs_at_the_quota() {
+    let mut database = database_with_full_disk();
+    database.shard.disk_space = DiskSpace::Available;
+    database.shard.quota_space = QuotaSpace::ConsumersOnly;
+    let large_value = format!("SET new {} NX EX 60", "v".repeat(256));
+    let requests: [(&[&str], bool); 13] = [
+        (&["HSET worker birth 1", "EXPIRE worker 60"], true),
+        (&["HSET worker state idle"], true),
+        (&["SET lock token NX EX 60"], true),
+        (&["EVAL return(redis.call('sadd',KEYS[1],'a')) 1 bindings"], true),
+        (&["BRPOP queue 1"], true),
+        (&["ZADD unacked_index 1 c", "HSET unacked c job"], true),
+        (&["HSET hash a heartbeat"], true),
+        (&["HSET job status queued", "RPUSH queue job"], false),
+        (&["APPEND new v"; 17], false),
+        (&["HSET hash new v"], false),
+        (&["SET new v EX 60"], false),
+        (&["SET new v NX"], false),
+        (&[large_value.as_str()], false),
+    ];
+    for (lines, is_accepted) in requests {
+        let units =
+            if lines.len() == 1 { commands(lines) } else { vec![transaction(Vec::new(), lines)] };
+        let reply = rendered(&database.execute(units)).remove(0);
+        let is_expected =
+            if is_accepted { !reply.contains('!') } else { reply.starts_with("!OOM") };
+        assert!(is_expected, "{lines:?}: {reply}");
+    }
+    let replies = rendered(&database.execute(commands(&["LPOP queue", "RPUSH queue d"])));
+    assert!(replies[1].starts_with("!OOM"), "{replies:?}");
 }
 
 #[test]

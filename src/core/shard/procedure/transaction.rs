@@ -309,7 +309,7 @@ pub struct ShardTransaction<'a> {
     write_memory: MemoryReservation,
     /// The savepoint after the last write that [`Self::check_disk_space`] has accepted.
     admitted: Savepoint,
-    /// Whether the writes after `admitted` take an element from a queue.
+    /// Whether the writes after `admitted` are those of a job worker.
     is_consumer: bool,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
@@ -734,8 +734,8 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
-    /// Records that the writes since the last [check](Self::check_disk_space) take an element from a
-    /// queue, so that [`QuotaSpace::ConsumersOnly`] accepts them.
+    /// Records that the writes since the last [check](Self::check_disk_space) are those of a job
+    /// worker, so that [`QuotaSpace::ConsumersOnly`] accepts them.
     pub fn mark_as_consumer(&mut self) {
         self.is_consumer = true;
     }
@@ -751,8 +751,9 @@ impl<'a> ShardTransaction<'a> {
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
     pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
         let space = self.environment.disk_space();
+        let is_consumer = std::mem::take(&mut self.is_consumer);
         let quota = match self.environment.quota_space() {
-            QuotaSpace::ConsumersOnly if self.is_consumer => QuotaSpace::Available,
+            QuotaSpace::ConsumersOnly if is_consumer => QuotaSpace::Available,
             quota => quota,
         };
         if space != DiskSpace::Available || quota != QuotaSpace::Available {
@@ -768,7 +769,6 @@ impl<'a> ShardTransaction<'a> {
                 });
             }
         }
-        self.is_consumer = false;
         self.admitted = self.savepoint();
         Ok(())
     }
@@ -821,7 +821,6 @@ impl<'a> ShardTransaction<'a> {
     pub fn rollback(&mut self, savepoint: Savepoint) {
         let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
         self.admitted = Savepoint(self.admitted.0.min(self.undo_log.len()));
-        self.is_consumer &= self.admitted != self.savepoint();
         self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
         for UndoRecord { table, key, previous_write, .. } in undone.into_iter().rev() {
             match previous_write {
