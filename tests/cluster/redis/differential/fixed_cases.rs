@@ -45,7 +45,7 @@ pub(super) fn check_no_command_is_unknown(node: SocketAddr, redis: SocketAddr) {
     let is_supported = |name: &str| coterie_redis::commands().any(|command| command.name == name);
     for name in names.iter().map(RespReply::summary).filter(|name| !is_supported(name)) {
         // A supported subcommand is recognized only if it has the right number of arguments.
-        let is_known = (0..3).any(|count| {
+        let is_known = (0..=3).any(|count| {
             let reply = format!("{:?}", node.call(name.replace('|', " ") + &" x".repeat(count)));
             !reply.contains("ERR unknown") || reply.contains("does not support")
         });

@@ -223,7 +223,8 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("field_type", "u1, i1, u4, i5, u8, i8, u16, i32, u63, i63, i64, i64, odd_field_type"),
     ("odd_field_type", "u64, i0, U8, i08, u2, i2"),
     ("field_offset", "0, 0, 3, #0, #1, #25, bit_offset"),
-    ("amount", "0, 1, -1, 100, -200, 70000, 9223372036854775807, -4611686018427387905"),
+    // With a lower amount, the overflow check of Redis overflows, and saturates at the wrong end.
+    ("amount", "0, 1, -1, 100, -200, 70000, 9223372036854775807, -4611686018427387904"),
     ("overflow", "WRAP, SAT, sat, FAIL"),
     ("sketch", "k:hll1, k:hll1, k:hll1, k:hll2, k:hll2, k:hll3, k:text, k:numbers"),
     ("samples", "SAMPLES count"),
