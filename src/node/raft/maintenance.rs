@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
 use coterie_core::shard::expiry::ExpiryEntry;
@@ -147,6 +148,12 @@ impl ShardMaintenance {
                 continue;
             }
             let mut scheduler = previous.remove(&group.id).unwrap_or_default();
+            // A cache deletes as many keys as it receives. If it kept their tombstones until the next
+            // backup, they would fill the disk and slow down eviction.
+            let retention = match local.quotas.eviction_threshold(group.id) {
+                Some(_) => TombstoneRetention { after_backup: Duration::ZERO, ..retention },
+                None => retention,
+            };
             // A backup in progress may need the tombstones, and places its hold only at its end.
             if let Some(watermark) = scheduler.poll(state, retention, now, now_ms)
                 && group.raft.is_leader()

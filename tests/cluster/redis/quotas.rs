@@ -168,3 +168,22 @@ fn restore_keeps_the_quota_and_all_data_above_it() {
     );
     run_expecting_failure(node, "keyspace alter default --quota-policy evict", "only strong");
 }
+
+#[test]
+fn cache_keeps_no_tombstones_for_the_next_backup() {
+    let cluster = Cluster::start_with(1, &[FLAGS[0], FLAGS[1], "--tombstone-retention=1s"]);
+    let node = &cluster.nodes[0];
+    run(node, "keyspace create cache --mode strong --shards 1 --quota 1MiB --quota-policy evict");
+    let mut client = connect(node, "cache");
+    assert_eq!(client.pipeline("SET key v"), "OK");
+    let destination = cluster.root.path().join("backups");
+    std::fs::create_dir(&destination).expect("a directory");
+    run(node, &format!("backup create {} -k cache", destination.display()));
+
+    assert_eq!(client.pipeline("DEL key"), "1");
+    wait_until("the tombstone is removed", WAIT_TIMEOUT, || {
+        let receipt = node.get("/v1/cache/key").json();
+        let is_removed = receipt["code"] == "not_found" && receipt["version"].is_null();
+        if is_removed { Ok(()) } else { Err(receipt.to_string()) }
+    });
+}
