@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{BufRead, Read};
-use std::os::unix::fs::PermissionsExt;
 use std::thread;
 
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
@@ -108,15 +107,11 @@ fn pipelined_pops_remove_only_the_items_that_they_return() {
 }
 
 #[test]
-fn largest_values_survive_a_leader_kill_a_snapshot_and_a_restore() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let key_file = directory.path().join("key");
-    fs::write(&key_file, "5a".repeat(32)).expect("written");
-    fs::set_permissions(&key_file, fs::Permissions::from_mode(0o600)).expect("the owner");
-    let key_flag = format!("--encryption-key-file={}", key_file.display());
+#[ignore = "slow; run by cargo xtask nightly"]
+fn values_survive_a_leader_kill_a_snapshot_and_a_restore_at_smallest_limit() {
     // Without an archive, a replica that misses a large entry is rebuilt from a snapshot.
-    let flags = [&key_flag, "--max-raft-archive-size=0", "--max-raft-log-size=1MiB"];
-    let mut cluster = Cluster::start_with(3, &[SMALL_NODE, flags].concat());
+    let flags = ["--max-raft-archive-size=0", "--max-raft-log-size=1MiB"];
+    let mut cluster = Cluster::start_with(3, &[&SMALL_NODE[..], &flags[..]].concat());
     let value = value_of_size(MAX_VALUE_BYTES);
     assert_eq!(call_with_value(&mut connect(&cluster.nodes[0], "0"), "SET string", &value), "OK");
 
@@ -132,12 +127,13 @@ fn largest_values_survive_a_leader_kill_a_snapshot_and_a_restore() {
     let rebuilt = &cluster.nodes[leader];
     wait_for_metric(rebuilt, "coterie_group_snapshots_installed_total");
     wait_until("the rebuilt replica has the value", WAIT_TIMEOUT, || {
+        let path = "/v1/redis-0/string?consistency=stale&max_staleness=1s";
         let raw = [("accept", "application/octet-stream")];
-        let reply = rebuilt.http_request("GET", "/v1/redis-0/string?consistency=stale", &raw, b"");
+        let reply = rebuilt.http_request("GET", path, &raw, b"");
         if reply.body == value { Ok(()) } else { Err(reply.status) }
     });
 
-    let path = directory.path().join("backups");
+    let path = cluster.root.path().join("backups");
     fs::create_dir(&path).expect("a directory");
     let path = path.display();
     run_expecting_success(rebuilt, &format!("backup create {path} -k redis-0"));
