@@ -94,8 +94,12 @@ fn worker_can_store_and_requeue_a_larger_copy_of_the_largest_message() {
 #[test]
 fn pipelined_pops_remove_only_the_items_that_they_return() {
     const ITEMS: usize = 6;
-    let cluster = Cluster::start_with(1, &["--max-pending-bytes=2MiB", "--partitions=4"]);
-    let mut client = connect(&cluster.nodes[0], "0");
+    let flags = ["--max-pending-bytes=2MiB", "--partitions=4", "--request-timeout=20s"];
+    let cluster = Cluster::start_with(3, &flags);
+    assert_eq!(connect(&cluster.nodes[0], "0").pipeline("SET k v"), "OK");
+    // On the leader, its own budget for replies would reject the pops first.
+    let follower = (leader_of_database(&cluster) + 1) % 3;
+    let mut client = connect(&cluster.nodes[follower], "0");
     let item = value_of_size(1 << 20);
     for length in 1..=ITEMS {
         assert_eq!(call_with_value(&mut client, "LPUSH jobs", &item), length.to_string());
