@@ -777,7 +777,9 @@ impl<'a> ShardTransaction<'a> {
         // The first undo record of a row holds the row's state before these writes.
         let mut previous_writes = BTreeMap::new();
         for undo in &self.undo_log[self.admitted.0..] {
-            previous_writes.entry((undo.table, &undo.key)).or_insert(undo);
+            let row = previous_writes.entry((undo.table, &undo.key));
+            let (_, is_consumption) = row.or_insert((undo, false));
+            *is_consumption |= undo.is_consumption;
         }
         let written = |table: Table, key: &Key| self.writes.table(table).get(key)?.clone();
         if previous_writes.is_empty() {
@@ -788,13 +790,12 @@ impl<'a> ShardTransaction<'a> {
             return Ok(DiskSpace::DeletesOnly);
         }
         let mut changes = Vec::with_capacity(previous_writes.len());
-        for ((table, key), undo) in previous_writes {
+        for ((table, key), (undo, is_consumption)) in previous_writes {
             let before = match &undo.previous_write {
                 Some(value) => value.clone(),
                 None => self.rows.get(table, key)?.value,
             };
             let after = written(table, key);
-            let is_consumption = undo.is_consumption;
             changes.push(RowChange { table, key, before, after, is_consumption });
         }
         required_disk_space(&changes, &self.view())

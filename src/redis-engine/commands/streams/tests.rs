@@ -2,6 +2,7 @@
 
 use coterie_core::cluster::access::Permission;
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::Procedure;
 
 use crate::batch::{Batch, Unit};
@@ -144,14 +145,27 @@ fn large_removals_fit_into_a_small_log_entry_on_a_full_disk() {
 }
 
 #[test]
-fn stream_can_be_consumed_but_not_extended_within_the_disk_reserve() {
-    let mut database = database_with_entries(100);
-    database.shard.disk_space = DiskSpace::ReserveOnly;
-    database.check("XADD s * f v", "!OOM");
-    database.check("XGROUP CREATE s other 0", "!OOM");
-    assert_eq!(count_entries(&database.run("XREADGROUP GROUP g new STREAMS s >")), 100);
-    assert_eq!(count_entries(&database.run("XAUTOCLAIM s g newer 0 0")), 100);
-    database.check("XACK s g 0-1 0-50", "2");
+fn stream_can_be_consumed_but_not_extended_on_a_full_disk_or_at_a_quota() {
+    for (disk_space, quota_space) in [
+        (DiskSpace::ReserveOnly, QuotaSpace::Available),
+        (DiskSpace::Available, QuotaSpace::Exhausted),
+    ] {
+        let mut database = database_with_entries(110);
+        database.shard.disk_space = disk_space;
+        database.shard.quota_space = quota_space;
+        database.check("XADD s * f v", "!OOM");
+        database.check("XGROUP CREATE s other 0", "!OOM");
+        let read = "XREADGROUP GROUP g new COUNT 100 STREAMS s >";
+        assert_eq!(count_entries(&database.run(read)), 100);
+        assert_eq!(count_entries(&database.run("XAUTOCLAIM s g newer 0 0")), 100);
+        database.check("XACK s g 0-1 0-50", "2");
+        // The delivery enlarges rows that the acknowledgment has already written.
+        let script = "redis.call('XACK', 's', 'g', '0-100') \
+            return redis.call('XREADGROUP', 'GROUP', 'g', 'newer', 'STREAMS', 's', '>')";
+        assert_eq!(count_entries(&database.run_arguments(&["EVAL", script, "1", "s"])), 10);
+        database.check("XDEL s 0-50", "1");
+        database.check("XTRIM s MAXLEN 5", "104");
+    }
 }
 
 #[test]
