@@ -69,11 +69,13 @@ impl<'a> ReadRequest<'a> {
     ) -> CommandResult {
         transaction.reserve_memory(self.keys.len() * WAIT_MEMORY_BYTES)?;
         let mut unused_bytes = Page::max_bytes(transaction);
+        // Half of the space is reserved in equal shares, so that a backlog does not starve the
+        // later streams.
+        let share_bytes = unused_bytes / 2 / self.keys.len();
         let mut replies = Vec::new();
         for (index, key) in self.keys.iter().enumerate() {
-            // A stream with a backlog leaves space for the streams after it.
-            let is_last = index + 1 == self.keys.len();
-            let max_bytes = if is_last { unused_bytes } else { unused_bytes / 2 };
+            let later_streams = self.keys.len() - index - 1;
+            let max_bytes = unused_bytes.saturating_sub(later_streams * share_bytes);
             let mut page = Page::new(self.count.unwrap_or(usize::MAX), max_bytes);
             if read(transaction, index, &mut page)? {
                 unused_bytes = unused_bytes.saturating_sub(page.used_bytes);

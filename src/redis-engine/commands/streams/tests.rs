@@ -174,13 +174,20 @@ fn backlog_beyond_the_reply_limit_is_delivered_in_pages() {
     database.check("COPY s t", "1");
     database.shard.limits.max_reply_bytes = 20_000;
     database.check("XRANGE s - +", "!ERR the reply exceeds");
-    let both = render(&database.run("XREAD STREAMS s t 0 0"));
-    assert_eq!(both.matches("[[0-1, ").count(), 2, "one stream starves the other");
     let read = || count_entries(&database.run("XREADGROUP GROUP g c STREAMS s t > >"));
     assert_eq!(std::iter::repeat_with(read).take_while(|count| *count > 0).sum::<usize>(), 1000);
     for command in ["XREADGROUP GROUP g c STREAMS s 0", "XAUTOCLAIM s g d 0 0 COUNT 1000000000"] {
         assert!((1..500).contains(&count_entries(&database.run(command))), "{command}");
     }
+}
+
+#[test]
+fn backlogs_do_not_starve_later_streams() {
+    let mut database = database_with_entries(200);
+    database.shard.limits.max_reply_bytes = 200_000;
+    let reply = database.run(&format!("XREAD STREAMS{}{}", " s".repeat(30), " 0".repeat(30)));
+    assert_eq!(render(&reply).matches("[[0-1, ").count(), 30);
+    assert!(count_entries(&reply) < 30 * 200);
 }
 
 #[test]
