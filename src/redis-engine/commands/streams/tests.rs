@@ -191,6 +191,22 @@ fn backlogs_do_not_starve_later_streams() {
 }
 
 #[test]
+fn scattered_removals_do_not_rewrite_a_leaf_for_each_id() {
+    let mut database = database_with_entries(1600);
+    database.run("XREADGROUP GROUP g c STREAMS s >");
+    database.shard.limits.max_write_bytes = 24_000;
+    let ids = Vec::from_iter((1..1600).step_by(32).map(|sequence| format!("0-{sequence}")));
+    for command in ["XACK s g", "XDEL s"] {
+        for removed in ["50", "0"] {
+            database.check(&format!("{command} {}", ids.join(" ")), removed);
+        }
+    }
+    database.check("XPENDING s g 0-1569 + 1 c", "[[0-1570, c, 0, 1]]");
+    database.check("XRANGE s 0-1568 0-1570", "[[0-1568, [f, v]], [0-1570, [f, v]]]");
+    database.check("XTRIM s MAXLEN 1", "1549");
+}
+
+#[test]
 fn wrong_arity_is_reported_first() {
     let mut database = TestDatabase::default();
     database.check("XADD s 0-0 f v f", "!ERR wrong number of arguments");

@@ -1,7 +1,7 @@
 //! An ordered map from 128-bit keys to a few numbers, on top of a [`CountedTree`].
 //!
 //! An entry of the tree is the key (16 bytes) followed by the numbers (8 bytes each), all
-//! big-endian. The size is fixed, so a removal never makes a node larger, and can run on a full
+//! big-endian. The size is fixed, so a removal need not make a node larger, and can run on a full
 //! disk.
 
 use std::cell::Cell;
@@ -10,6 +10,8 @@ use std::ops::{Range, RangeInclusive};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::listing::Direction;
+use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
 use crate::shard::collection::counted_tree::CountedTree;
 use crate::shard::collection::discarded::Payload;
 use crate::shard::collection::header::{CollectionError, CollectionId};
@@ -117,7 +119,16 @@ impl<const N: usize> Index<N> {
         key: u128,
     ) -> Result<Option<[u64; N]>, CollectionError> {
         let (rank, value) = self.search(transaction, key)?;
-        if value.is_some() {
+        if value.is_none() {
+            return Ok(None);
+        }
+        // Hiding lets one call remove many scattered keys, but it makes a branch larger.
+        let environment = transaction.environment();
+        let may_grow = environment.disk_space() == DiskSpace::Available
+            && environment.quota_space() == QuotaSpace::Available;
+        if may_grow {
+            self.0.remove_or_hide(transaction, rank)?;
+        } else {
             self.0.remove(transaction, rank..rank + 1)?;
         }
         Ok(value)
