@@ -184,7 +184,15 @@ pub(crate) fn run_sentinel_command(
 }
 
 /// Returns the reply to the Redis `ROLE` command. Every node accepts writes, so each is a master.
-pub(crate) fn role_reply() -> RespValue {
+///
+/// A node that is cut off reports a replica without a master instead. After a timeout, some clients
+/// reconnect to the same node, and query the Sentinels only if its role has changed.
+pub(crate) fn role_reply(is_cut_off: bool) -> RespValue {
+    if is_cut_off {
+        let [role, host, state] = ["slave", "?", "connect"].map(RespValue::bulk);
+        let [port, offset] = [0, -1].map(RespValue::Integer);
+        return RespValue::Array(vec![role, host, port, state, offset]);
+    }
     let replicas = RespValue::Array(Vec::new());
     RespValue::Array(vec![RespValue::bulk("master"), RespValue::Integer(0), replicas])
 }

@@ -632,7 +632,7 @@ impl<'a> Session<'a> {
             (ServerCommand::Pubsub, _) => {
                 server.pubsub.run_pubsub_command(&self.caller, arguments).await
             }
-            (ServerCommand::Role, _) => sentinel::role_reply(),
+            (ServerCommand::Role, _) => sentinel::role_reply(self.is_cut_off()),
             // Cluster clients send these to avoid redirects. Every node serves every key anyway.
             (ServerCommand::RoutingMode, _) => OK,
             (ServerCommand::Script, _) => {

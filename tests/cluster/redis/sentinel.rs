@@ -72,6 +72,7 @@ fn sentinel_names_the_leader_and_moves_clients_from_drained_and_isolated_nodes()
         (replies == "[]; NOQUORUM").then_some(()).ok_or(replies)
     });
     assert_eq!(connect(&cluster.nodes[survivor]).pipeline(LOOKUP), "LOADING");
+    assert_eq!(client.pipeline("ROLE"), "[slave ? 0 connect -1]");
     assert_eq!(client.pipeline("SELECT 1; GET jobs"), "OK; LOADING");
     assert_eq!(client.pipeline("PING"), "closed", "the client must look for another node");
 }
