@@ -33,19 +33,19 @@ unpack_debian() {
 
 # install_sidekiq DIRECTORY: installs Ruby and a current Sidekiq, with their commands in DIRECTORY/bin.
 install_sidekiq() {
-    rm -rf "$1"
-    micromamba create -q -y -p "$1" -c conda-forge ruby=4.0
     local gems release
     local packages=(ruby-{sidekiq,redis-client,connection-pool,rack,concurrent})
-    gems=$("$1/bin/ruby" -e 'puts Gem.dir')
-    # The unstable release has Sidekiq 8, but its packages can be missing while they are replaced.
+    # The unstable release has Sidekiq 8, but its packages can be missing or incompatible while they
+    # are replaced.
     for release in unstable trixie; do
-        if unpack_debian "$release" "$dir/$release" "${packages[@]}"; then
-            cp -r "$dir/$release"/usr/share/rubygems-integration/all/* "$gems"
-            sed "1c#!$1/bin/ruby" "$dir/$release/usr/bin/sidekiq" >"$1/bin/sidekiq"
-            chmod +x "$1/bin/sidekiq"
-            return
-        fi
+        rm -rf "$1"
+        micromamba create -q -y -p "$1" -c conda-forge ruby=4.0
+        gems=$("$1/bin/ruby" -e 'puts Gem.dir')
+        unpack_debian "$release" "$dir/$release" "${packages[@]}" || continue
+        cp -r "$dir/$release"/usr/share/rubygems-integration/all/* "$gems"
+        sed "1c#!$1/bin/ruby" "$dir/$release/usr/bin/sidekiq" >"$1/bin/sidekiq"
+        chmod +x "$1/bin/sidekiq"
+        "$1/bin/sidekiq" --version && return
     done
     # Other distributions have no Debian mirror.
     "$1/bin/gem" install --install-dir "$gems" --bindir "$1/bin" --conservative sidekiq:8.1.7
