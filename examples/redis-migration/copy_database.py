@@ -31,6 +31,9 @@ UNKNOWN_KEY_BYTES = BATCH_BYTES // 32
 PAGE_ELEMENTS = 500
 PAGE_BYTES = 1 << 20
 
+# No setting allows a larger value. Sending one could close the connection, and so end the whole copy.
+MAX_ELEMENT_BYTES = 12 << 20
+
 # A geo index is a sorted set whose scores are 52-bit geohashes. Smaller hashes are in Antarctica,
 # and are much more likely to be counters or times.
 GEO_SCORES = range(1 << 44, 1 << 52)
@@ -127,12 +130,19 @@ def split_by_size(items, size_of, max_bytes):
         yield group
 
 
+def element_bytes(element):
+    return sum(map(len, element))
+
+
 def write_commands(key, elements):
     """Returns the commands that add elements to a key."""
+    largest = max(map(element_bytes, elements), default=0)
+    if largest > MAX_ELEMENT_BYTES:
+        raise CopyError(f"a value has {largest} bytes, but a write is limited to {MAX_ELEMENT_BYTES}")
     write = COMMANDS[key.kind].write
     if key.kind == b"stream":
         return [(write, key.name, *entry) for entry in elements]
-    chunks = split_by_size(elements, lambda element: sum(map(len, element)), PAGE_BYTES)
+    chunks = split_by_size(elements, element_bytes, PAGE_BYTES)
     return [(write, key.name, *(part for element in chunk for part in element)) for chunk in chunks]
 
 
@@ -218,19 +228,34 @@ def describe_key(name):
     return Key(name, kind, size or 0)
 
 
+def copy_value(key, checks_geo):
+    """Replaces the value of a key in the target, and verifies it."""
+    if key.kind != b"string":
+        yield from call(TARGET_WRITES, "DEL", key.name)
+    is_geo = yield from copy_elements(key)
+    if key.kind == b"stream":
+        yield from copy_stream_state(key.name)
+    if is_geo and checks_geo:
+        raise CopyError(
+            "looks like a geo index, which Coterie can use only as a sorted set; "
+            "if it is an ordinary sorted set, pass --no-geo-check"
+        )
+
+
 def copy_key(key, checks_geo):
     """Copies and verifies one key. Returns a description of the problem, if there is one."""
     if key.kind == b"none":
         return None
     if key.kind not in COMMANDS:
         return f"type {key.kind.decode()} is not supported"
+    problem = None
     try:
-        if key.kind != b"string":
-            yield from call(TARGET_WRITES, "DEL", key.name)
-        is_geo = yield from copy_elements(key)
-        if key.kind == b"stream":
-            yield from copy_stream_state(key.name)
-        # The TTL is set last, so that the copy cannot expire while it is written or verified.
+        yield from copy_value(key, checks_geo)
+    except (CopyError, redis.ResponseError) as error:
+        problem = str(error)
+    # The TTL is set last, so that the copy cannot expire while it is written or verified. An
+    # incomplete copy must expire too.
+    try:
         ttl_ms = yield from call(SOURCE, "PTTL", key.name)
         if ttl_ms == -2:  # The key expired while it was read.
             yield from call(TARGET_WRITES, "DEL", key.name)
@@ -238,14 +263,9 @@ def copy_key(key, checks_geo):
         if ttl_ms >= 0:
             expires_at_ms = round(time.time() * 1000) + ttl_ms
             yield from call(TARGET_WRITES, "PEXPIREAT", key.name, expires_at_ms)
-    except (CopyError, redis.ResponseError) as error:
-        return str(error)
-    if is_geo and checks_geo:
-        return (
-            "looks like a geo index, which Coterie can use only as a sorted set; "
-            "if it is an ordinary sorted set, pass --no-geo-check"
-        )
-    return None
+    except redis.ResponseError as error:
+        return problem or str(error)
+    return problem
 
 
 def connect(url):

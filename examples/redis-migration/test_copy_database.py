@@ -80,9 +80,12 @@ def check(socket, target_url):
     # A second run replaces the first copy, and reports the keys that are rejected or unusable.
     source.geoadd("places", (13.4, 52.5, "Berlin"))
     source.set("k" * 5000, "value")
+    source.rpush("incomplete", "small", bytes(65 << 20))
+    source.expire("incomplete", 1000)
     result = copy(source_url, target_url)
     assert "b'places': looks like a geo index" in result.stderr, result
-    assert result.stdout == "copied 211 keys, 2 failed\n" and result.returncode == 1, result
+    assert result.stdout == "copied 211 keys, 3 failed\n" and result.returncode == 1, result
+    assert target.ttl("incomplete") > 0
     assert contents(target) == expected
 
     result = copy(target_url, target_url)
