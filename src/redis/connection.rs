@@ -37,7 +37,7 @@ use tokio::sync::Notify;
 
 use crate::abandonment::Abandonment;
 use crate::errors::error_reply;
-use crate::large_values::{is_large_value, reserve_in_advance};
+use crate::large_values::{MAX_SENDER_PAUSE, is_large_value, reserve_in_advance};
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
 use crate::pipeline::{EncodedReplies, MAX_PIPELINE_GAP, ReplyBuffer};
 use crate::reply_budget::MAX_SMALL_BYTES;
@@ -545,6 +545,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 if is_complete {
                     return Ok(Input::Commands(commands));
                 }
+                if has_large_value && let Some(share) = &mut share {
+                    let read = tokio::time::timeout(MAX_SENDER_PAUSE, self.read_into_buffer());
+                    if let Ok(result) = Box::pin(read).await {
+                        result?;
+                        continue;
+                    }
+                    // The client has stalled, so it keeps only the memory for what it has sent.
+                    share.release(reserved - bytes);
+                    reserved = bytes;
+                }
                 self.read_into_buffer().await?;
             }
         };
@@ -645,6 +655,7 @@ mod tests {
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
             read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
         };
         let budget = ByteBudget::new(LARGE_BYTES * 3 / 2);
         let mut other_client = budget.new_reservation();
@@ -653,6 +664,31 @@ mod tests {
         let mut input = pin!(socket.receive_commands(Some(&mut share), Duration::from_secs(60)));
         assert!(input.as_mut().now_or_never().is_none());
         drop(other_client);
+        assert!(matches!(input.await, Ok(Input::Commands(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_client_releases_the_memory_for_the_rest_of_its_value() {
+        const LARGE_BYTES: usize = 2 << 20;
+        let (mut client, stream) = tokio::io::duplex(2 * LARGE_BYTES);
+        let head = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n");
+        client.write_all(head.as_bytes()).await.expect("an open stream");
+        let mut socket = RespConnection {
+            stream,
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
+        };
+        let budget = ByteBudget::new(2 * LARGE_BYTES);
+        let mut share = budget.new_reservation();
+        let mut input = pin!(socket.receive_commands(Some(&mut share), Duration::from_secs(60)));
+        assert!(tokio::time::timeout(MAX_SENDER_PAUSE / 2, input.as_mut()).await.is_err());
+        assert!(budget.used_bytes() > LARGE_BYTES);
+        assert!(tokio::time::timeout(MAX_SENDER_PAUSE, input.as_mut()).await.is_err());
+        assert!(budget.used_bytes() < MAX_SMALL_BYTES);
+        let rest = "x".repeat(LARGE_BYTES) + "\r\n";
+        client.write_all(rest.as_bytes()).await.expect("an open stream");
         assert!(matches!(input.await, Ok(Input::Commands(_))));
     }
 

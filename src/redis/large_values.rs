@@ -15,6 +15,10 @@ use coterie_redis_engine::batch::Unit;
 /// How long a command waits for the memory to receive a large value.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 
+/// How long a client may send nothing before it loses the memory that was reserved in advance. This
+/// is well below [`MAX_MEMORY_WAIT`], so that a stalled client does not make waiting commands fail.
+pub(crate) const MAX_SENDER_PAUSE: Duration = Duration::from_secs(3);
+
 /// How often a waiting command checks for free memory.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
