@@ -6,10 +6,11 @@
 //! (see [`ExpiryScanEvent`]). Scan results may be stale, so the command that deletes a value must
 //! check the value's expiry again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::raft::entry::LogPosition;
 use crate::shard::digest::StateDigest;
+use crate::shard::machine::MAX_TXN_READ_BYTES;
 use crate::types::{Expiry, Key, KeyspaceId, Row};
 
 /// A key and the time at which its value expires.
@@ -30,8 +31,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 160;
 pub enum ExpiryScanEvent {
     /// The scan has started. It will visit every row that is stored at this moment.
     Started,
-    /// The scan found these expiring values.
-    Found(Vec<ExpiryEntry>),
+    /// The scan found these expiring values, each with its size in bytes.
+    Found(Vec<(ExpiryEntry, usize)>),
     /// The scan could not read some rows and must be repeated.
     Failed,
 }
@@ -39,7 +40,8 @@ pub enum ExpiryScanEvent {
 /// An index of the values in one Raft group that expire soonest, ordered by expiry time.
 #[derive(Debug, Default)]
 pub struct ExpiryIndex {
-    by_expiry: BTreeSet<ExpiryEntry>,
+    /// The size of each value in bytes.
+    by_expiry: BTreeMap<ExpiryEntry, usize>,
     by_key: BTreeMap<(KeyspaceId, Key), Expiry>,
     bytes: usize,
     /// The memory limit. When the index is full, the entries that expire last are evicted first.
@@ -68,8 +70,8 @@ impl ExpiryIndex {
     pub fn on_applied(&mut self, entry: LogPosition, rows: &[Row]) {
         for Row { keyspace, key, record } in rows {
             self.remove(*keyspace, key);
-            if let Some(expiry) = record.expires_at.filter(|_| record.value.is_some()) {
-                self.add((expiry, *keyspace, key.clone()));
+            if let (Some(expiry), Some(value)) = (record.expires_at, &record.value) {
+                self.add((expiry, *keyspace, key.clone()), value.len());
             }
         }
         // Find the proposed deletions whose outcome is now known. A proposal has been either
@@ -108,7 +110,7 @@ impl ExpiryIndex {
                 self.evicted_range = last.map(|(_, last)| (last, last));
             }
             ExpiryScanEvent::Found(expiries) => {
-                expiries.into_iter().for_each(|expiry| self.add(expiry))
+                expiries.into_iter().for_each(|(entry, value_bytes)| self.add(entry, value_bytes))
             }
             ExpiryScanEvent::Failed => self.is_scanned = false,
         }
@@ -123,13 +125,13 @@ impl ExpiryIndex {
 
     /// Adds an entry to the index, unless its key is already indexed. That only happens if `entry`
     /// comes from a scan of the store, in which case the existing entry is at least as recent.
-    fn add(&mut self, entry: ExpiryEntry) {
+    fn add(&mut self, entry: ExpiryEntry, value_bytes: usize) {
         let (expiry, keyspace, key) = entry;
         if self.by_key.contains_key(&(keyspace, key.clone())) {
             return;
         }
         self.bytes += ENTRY_OVERHEAD_BYTES + key.0.len();
-        self.by_expiry.insert((expiry, keyspace, key.clone()));
+        self.by_expiry.insert((expiry, keyspace, key.clone()), value_bytes);
         self.by_key.insert((keyspace, key), expiry);
         self.evict_to_fit();
     }
@@ -152,7 +154,7 @@ impl ExpiryIndex {
     fn evict_to_fit(&mut self) {
         let max_bytes = self.max_bytes.unwrap_or(INITIAL_MAX_BYTES);
         while self.bytes > max_bytes
-            && let Some((expiry, keyspace, key)) = self.by_expiry.last().cloned()
+            && let Some((expiry, keyspace, key)) = self.by_expiry.keys().next_back().cloned()
         {
             self.remove(keyspace, &key);
             let (first, last) = self.evicted_range.unwrap_or((expiry, expiry));
@@ -179,21 +181,31 @@ impl ExpiryIndex {
     /// Returns whether [`ExpiryIndex::expired_entries`] would return any entry.
     pub fn has_expired_entries(&self, now_ms: u64) -> bool {
         self.proposed_deletions.is_empty()
-            && self.by_expiry.first().is_some_and(|(expiry, ..)| expiry.0 <= now_ms)
+            && self.by_expiry.keys().next().is_some_and(|(expiry, ..)| expiry.0 <= now_ms)
     }
 
     /// Returns a bounded number of the entries that have expired by `now_ms`. Returns an empty list
     /// while an earlier proposal to delete expired values is still in flight.
+    ///
+    /// Replicas read a value to delete it, and other groups wait meanwhile. The list therefore ends
+    /// once its values reach [`MAX_TXN_READ_BYTES`].
     pub fn expired_entries(&self, now_ms: u64) -> Vec<ExpiryEntry> {
         if !self.has_expired_entries(now_ms) {
             return Vec::new();
         }
         let mut bytes = 0;
-        let is_included = |(expiry, _, key): &&ExpiryEntry| {
+        let mut read_bytes = 0;
+        let mut expired = Vec::new();
+        for (entry, value_bytes) in &self.by_expiry {
+            let (expiry, _, key) = entry;
             bytes += ENTRY_OVERHEAD_BYTES + key.0.len();
-            expiry.0 <= now_ms && bytes <= MAX_PROPOSED_BYTES
-        };
-        self.by_expiry.iter().take_while(is_included).cloned().collect()
+            if expiry.0 > now_ms || bytes > MAX_PROPOSED_BYTES || read_bytes >= MAX_TXN_READ_BYTES {
+                break;
+            }
+            read_bytes += *value_bytes as u64;
+            expired.push(entry.clone());
+        }
+        expired
     }
 
     /// Records that the leader has proposed deleting the expired values in `expiries`. `entry` is
@@ -250,7 +262,7 @@ mod tests {
         // Report the results of a scan that read the store before the last changes. Its stale
         // expiry for "moved" must be ignored, while the unindexed key "found" must be added.
         let found = [(4, "moved"), (6, "found")];
-        let found = found.map(|(expiry, key)| (Expiry(expiry), KEYSPACE, Key::from(key)));
+        let found = found.map(|(expiry, key)| ((Expiry(expiry), KEYSPACE, Key::from(key)), 1));
         expiries.on_scan_event(ExpiryScanEvent::Found(found.into()));
         assert!(expired_keys(&expiries, 4).is_empty());
         let [early, found, moved] = [(5_u64, "early"), (6, "found"), (7, "moved")]
@@ -293,6 +305,23 @@ mod tests {
     }
 
     #[test]
+    fn large_values_are_deleted_a_few_at_a_time() {
+        let max_bytes = MAX_TXN_READ_BYTES as usize;
+        let value = Bytes::from(vec![0_u8; max_bytes / 2]);
+        let mut rows = ["a", "b", "c"].map(|key| row(key, Some("v"), Some(5)));
+        for row in &mut rows {
+            row.record.value = Some(value.clone());
+        }
+        let mut expiries = ExpiryIndex::default();
+        expiries.on_applied(log_position(1, 1), &rows);
+        assert_eq!(expiries.expired_entries(5).len(), 2);
+        // A value above the limit is deleted alone.
+        let scanned = (Expiry(4), KEYSPACE, Key::from("scanned"));
+        expiries.on_scan_event(ExpiryScanEvent::Found(vec![(scanned.clone(), max_bytes + 1)]));
+        assert_eq!(expiries.expired_entries(5), [scanned]);
+    }
+
+    #[test]
     fn full_index_evicts_entries_that_expire_last() {
         let mut expiries = ExpiryIndex::default();
         expiries.on_scan_event(ExpiryScanEvent::Started);
@@ -326,7 +355,8 @@ mod tests {
             if expiries.needs_scan(now_ms) {
                 scans += 1;
                 expiries.on_scan_event(ExpiryScanEvent::Started);
-                expiries.on_scan_event(ExpiryScanEvent::Found(stored.clone()));
+                let found = stored.iter().map(|entry| (entry.clone(), 1)).collect();
+                expiries.on_scan_event(ExpiryScanEvent::Found(found));
             }
             let proposed = expiries.expired_entries(now_ms);
             proposed.iter().for_each(|(_, keyspace, key)| expiries.remove(*keyspace, key));

@@ -109,12 +109,12 @@ async fn scan_shard(
             }
         };
         let expiry = |(key, record): &(Key, Record)| {
-            let expiry = record.expires_at.filter(|_| record.value.is_some())?;
-            Some((expiry, keyspace.id, key.clone()))
+            let entry: ExpiryEntry = (record.expires_at?, keyspace.id, key.clone());
+            Some((entry, record.value.as_ref()?.len()))
         };
         let now_ms = clock.confirmed_reached_ms();
-        let (expired, upcoming): (Vec<ExpiryEntry>, Vec<ExpiryEntry>) =
-            page.rows.iter().filter_map(expiry).partition(|(expiry, ..)| expiry.0 <= now_ms);
+        let (expired, upcoming): (Vec<_>, Vec<_>) =
+            page.rows.iter().filter_map(expiry).partition(|((expiry, ..), _)| expiry.0 <= now_ms);
         if !upcoming.is_empty() {
             report(upcoming);
         }
@@ -134,13 +134,16 @@ async fn scan_shard(
 
 /// Replaces expired values with tombstones, and returns whether that succeeded. This goes through
 /// the Raft log, so all replicas expire the same values.
-async fn expire_values(strong: &StrongKeyspaceCoordinator<'_>, expired: &[ExpiryEntry]) -> bool {
-    let Some((_, _, key)) = expired.first() else { return true };
+async fn expire_values(
+    strong: &StrongKeyspaceCoordinator<'_>,
+    expired: &[(ExpiryEntry, usize)],
+) -> bool {
+    let Some(((_, _, key), _)) = expired.first() else { return true };
     let key = key.clone();
     let options = RequestOptions::default();
     // Any operation on an expired value replaces it with a tombstone. Use a read rather than a
     // delete: if the key has been overwritten since the scan, it must keep its new value.
-    let to_read = |(_, _, key): &ExpiryEntry| (key.clone(), Action::Read);
+    let to_read = |((_, _, key), _): &(ExpiryEntry, usize)| (key.clone(), Action::Read);
     let operation = Operation::Transact(expired.iter().map(to_read).collect());
     strong.serve(Request { key, operation, options }).await.is_ok()
 }
