@@ -21,6 +21,7 @@ use coterie_core::plant;
 use coterie_core::raft::Raft;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::collection::garbage::WrittenElements;
 use coterie_core::shard::eviction::EvictionReply;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse, MAX_CALL_WAIT};
@@ -123,6 +124,8 @@ pub(super) struct LeaderCalls {
     written_during_turn: Vec<(Table, Key)>,
     /// Whether a call that reclaims garbage or evicts keys is queued or running.
     pub(super) is_reclaiming: bool,
+    /// The writes since the last batch of garbage was queued.
+    written_elements: WrittenElements,
     evictor: Evictor,
     /// The memory grant of each unapplied turn, with the index of the turn's last entry.
     unapplied_grants: VecDeque<(LogIndex, Arc<TurnGrant>)>,
@@ -136,6 +139,7 @@ impl LeaderCalls {
             tombstone_runs: ShardTombstoneRuns::default(),
             written_during_turn: Vec::new(),
             is_reclaiming: false,
+            written_elements: WrittenElements::default(),
             evictor: Evictor::default(),
             unapplied_grants: VecDeque::new(),
         }
@@ -260,12 +264,16 @@ impl LeaderCalls {
         let keys = rows.iter().filter(|row| row.keyspace == group.keyspace);
         self.scheduler
             .on_entry_applied(index, keys.map(|row| (&row.key, row.record.value.is_some())));
-        for row in rows.iter().filter(|row| row.record.value.is_some()) {
+        for row in rows {
+            let Some(value) = &row.record.value else { continue };
             let table = match row.keyspace {
                 keyspace if keyspace == group.keyspace => Table::Keys,
                 KeyspaceId::ELEMENTS => Table::Elements,
                 _ => continue,
             };
+            if table == Table::Elements {
+                self.written_elements.record(value.len());
+            }
             if self.scheduler.is_turn_running() {
                 self.written_during_turn.push((table, row.key.clone()));
             } else {
@@ -358,7 +366,7 @@ impl CallRunner<'_> {
             self.deps.local.quotas.record_evictions(id.keyspace, evicted_keys);
         }
         if has_more_garbage {
-            self.reclaim_garbage(id);
+            self.reclaim_garbage(id, true);
         }
     }
 
@@ -373,7 +381,7 @@ impl CallRunner<'_> {
     /// A full batch is followed by the next one without waiting for housekeeping.
     pub(super) fn start_reclaiming_garbage(&mut self) {
         for id in self.host.group_ids_matching(has_garbage_to_reclaim) {
-            self.reclaim_garbage(id);
+            self.reclaim_garbage(id, false);
         }
     }
 
@@ -417,13 +425,16 @@ impl CallRunner<'_> {
     }
 
     /// Queues a batch of garbage in a group that this node leads, unless storage is overloaded.
-    fn reclaim_garbage(&mut self, id: GroupId) {
+    fn reclaim_garbage(&mut self, id: GroupId, follows_full_batch: bool) {
         let now = self.host.now;
         if self.host.has_capacity_for_catching_up(id, 0)
             && let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls)
             && !calls.is_reclaiming
         {
-            calls.start_reclaiming(ProcedureId::RECLAIM_GARBAGE, Bytes::new(), now);
+            // The first batch is small, because the writes before it may span any length of time.
+            let written = std::mem::take(&mut calls.written_elements);
+            let input = if follows_full_batch { written.to_input() } else { Bytes::new() };
+            calls.start_reclaiming(ProcedureId::RECLAIM_GARBAGE, input, now);
             self.deps.local.metrics.garbage_batches.inc();
         }
     }

@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 
+use crate::codec::{Format, Reader, codec_structs};
 use crate::listing::{Direction, KeyRange};
 use crate::shard::collection::counted_tree::CountedTree;
 use crate::shard::collection::discarded::{Detached, DiscardRecord, OwnedRows, first_record};
@@ -18,34 +19,69 @@ use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::Key;
 
-/// The maximum number of rows that one call deletes. The other calls of its turn wait for it.
-const MAX_BATCH_ROWS: usize = 256;
+/// The number of rows that one call deletes in an idle shard. The other calls of its turn wait for it.
+const BATCH_ROWS: usize = 256;
 
 /// The number of elements that are read at a time. Their values may be large.
 const PAGE_ROWS: usize = 32;
 
-/// A call ends once the rows that it has deleted reach this size.
-const MAX_BATCH_BYTES: usize = 1 << 20;
+/// In an idle shard, a call ends once the rows that it has deleted reach this size.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The most that writes can add to a batch. The deletes must fit into one log entry.
+const MAX_WRITTEN: WrittenElements = WrittenElements { rows: 1 << 16, bytes: 16 << 20 };
+
+const FORMAT: Format = Format { name: "a call that reclaims garbage", version: 1 };
+
+/// The element rows that were written since the previous batch. Each of them may become garbage, so
+/// the next batch is larger by this amount. With a fixed size, bulk writes would outpace the batches.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WrittenElements {
+    rows: u64,
+    bytes: u64,
+}
+
+codec_structs! { WrittenElements { rows, bytes } }
+
+impl WrittenElements {
+    /// Counts one row.
+    pub fn record(&mut self, value_bytes: usize) {
+        self.rows += 1;
+        self.bytes += value_bytes as u64;
+    }
+
+    /// Returns the input for [`ReclaimGarbage`].
+    pub fn to_input(self) -> Bytes {
+        FORMAT.encode(&self)
+    }
+}
 
 /// Deletes one batch of unreachable elements, and the markers of collections that have no more. Its
-/// input is empty. Its reply is empty unless the batch was full, so that the next one should follow.
+/// input is empty or holds [`WrittenElements`]. Its reply is empty unless the batch was full, so that
+/// the next one should follow.
 #[derive(Debug)]
 pub struct ReclaimGarbage;
 
 impl Procedure for ReclaimGarbage {
-    fn execute(&self, _input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        let written = FORMAT.decode(Reader::new(input)).unwrap_or_default();
         // After an error, the rows deleted so far are still a valid batch.
-        let is_full = reclaim_batch(transaction).unwrap_or(false);
+        let is_full = reclaim_batch(transaction, written).unwrap_or(false);
         let reply = if is_full { Bytes::from_static(&[1]) } else { Bytes::new() };
         ProcedureOutput { reply, wait_for: Vec::new() }
     }
 }
 
 /// Deletes one batch, and returns whether it has reached a limit.
-fn reclaim_batch(transaction: &mut ShardTransaction<'_>) -> Result<bool, TransactionError> {
+fn reclaim_batch(
+    transaction: &mut ShardTransaction<'_>,
+    written: WrittenElements,
+) -> Result<bool, TransactionError> {
+    let max_rows = BATCH_ROWS + written.rows.min(MAX_WRITTEN.rows) as usize;
+    let max_bytes = BATCH_BYTES + written.bytes.min(MAX_WRITTEN.bytes) as usize;
     let markers = CollectionId::garbage_range();
-    let markers = transaction.scan_elements(&markers, Direction::Forward, MAX_BATCH_ROWS)?;
-    let mut batch = Batch { transaction, rows: 0, bytes: 0 };
+    let markers = transaction.scan_elements(&markers, Direction::Forward, max_rows)?;
+    let mut batch = Batch { transaction, rows: 0, bytes: 0, max_rows, max_bytes };
     for (marker, _) in markers {
         let savepoint = batch.transaction.savepoint();
         if let Err(error) = batch.reclaim_collection(marker) {
@@ -69,11 +105,13 @@ struct Batch<'t, 'a> {
     rows: usize,
     /// The size of their values.
     bytes: usize,
+    max_rows: usize,
+    max_bytes: usize,
 }
 
 impl Batch<'_, '_> {
     fn is_full(&self) -> bool {
-        self.rows >= MAX_BATCH_ROWS || self.bytes >= MAX_BATCH_BYTES
+        self.rows >= self.max_rows || self.bytes >= self.max_bytes
     }
 
     fn reclaim_collection(&mut self, marker: Key) -> Result<(), CollectionError> {
@@ -221,8 +259,8 @@ pub(super) mod tests {
     pub(crate) fn reclaim_once(shard: &mut MemoryShard) -> bool {
         let limits = std::mem::replace(&mut shard.limits, MemoryShard::default().limits);
         let is_full = shard.transact(|transaction| {
-            let is_full = reclaim_batch(transaction).unwrap();
-            assert!(transaction.writes().len() <= MAX_BATCH_ROWS + PAGE_ROWS);
+            let is_full = reclaim_batch(transaction, WrittenElements::default()).unwrap();
+            assert!(transaction.writes().len() <= BATCH_ROWS + PAGE_ROWS);
             is_full
         });
         shard.limits = limits;
@@ -250,9 +288,28 @@ pub(super) mod tests {
         fill.unwrap();
         let mut remaining = Vec::new();
         for _ in 0..5 {
-            let is_full = shard.transact(reclaim_batch).unwrap().unwrap();
+            let is_full = reclaim_once(&mut shard);
             remaining.push((shard.row_count(Table::Elements), is_full));
         }
         assert_eq!(remaining, [(754, true), (498, true), (242, true), (5, false), (5, false)]);
+    }
+
+    #[test]
+    fn batch_grows_with_the_preceding_writes() {
+        let id = CollectionId([1; CollectionId::BYTES]);
+        let value = Bytes::from(vec![0; BATCH_BYTES / BATCH_ROWS]);
+        let mut shard = MemoryShard::default();
+        let mut written = WrittenElements::default();
+        let fill = shard.transact(|transaction| {
+            for index in 0..4 * BATCH_ROWS {
+                let key = id.element_key(&[&index.to_be_bytes()]);
+                transaction.put_element(key, value.clone()).unwrap();
+            }
+            transaction.put_element(id.garbage_key(), Bytes::new()).unwrap();
+        });
+        fill.unwrap();
+        (0..2 * BATCH_ROWS).for_each(|_| written.record(value.len()));
+        shard.transact(|it| ReclaimGarbage.execute(&written.to_input(), it)).unwrap();
+        assert_eq!(shard.row_count(Table::Elements), BATCH_ROWS + 1);
     }
 }
