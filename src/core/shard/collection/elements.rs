@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::listing::Direction;
-use crate::shard::collection::discarded::{has_discarded_rows, mark_copied_records};
+use crate::listing::{Direction, KeyRange};
+use crate::shard::collection::discarded::has_discarded_rows;
 use crate::shard::collection::entries::EntryRange;
 use crate::shard::collection::header::{
     CollectionError, CollectionHeader, CollectionId, CollectionType,
@@ -242,24 +242,35 @@ pub fn copy(
     header: &CollectionHeader,
 ) -> Result<CollectionHeader, CollectionError> {
     // Where possible, discarded rows are left out, because they may far outnumber the elements.
-    let mut unread = match header.collection_type {
+    let rows = match header.collection_type {
         CollectionType::List => return List::from_header(header.clone())?.copy(transaction),
         CollectionType::SortedSet if has_discarded_rows(transaction, header.id)? => {
             return SortedSet::from_header(header.clone())?.copy(transaction);
         }
+        CollectionType::Stream if has_discarded_rows(transaction, header.id)? => {
+            return Stream::from_header(header.clone())?.copy(transaction);
+        }
         CollectionType::Hash | CollectionType::Set => Map::from_header(header.clone())?.row_range(),
         _ => header.id.element_range(),
     };
-    // The ID occurs only as the prefix of row keys, so the rows are valid under any other ID.
     let id = CollectionId::generate(transaction);
+    copy_rows(transaction, rows, id)?;
+    Ok(CollectionHeader { id, ..header.clone() })
+}
+
+/// Copies a range of another collection's rows to the collection `id`. An ID occurs only as the
+/// prefix of row keys, so the rows remain valid.
+pub(super) fn copy_rows(
+    transaction: &mut ShardTransaction<'_>,
+    mut unread: KeyRange,
+    id: CollectionId,
+) -> Result<(), CollectionError> {
     loop {
         let page = transaction.scan_element_page(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
         id.put_copies(transaction, page.rows)?;
-        let Some(last_key) = page.reached else { break };
+        let Some(last_key) = page.reached else { return Ok(()) };
         unread = unread.after(&last_key, Direction::Forward);
     }
-    mark_copied_records(transaction, id)?;
-    Ok(CollectionHeader { id, ..header.clone() })
 }
 
 #[cfg(test)]

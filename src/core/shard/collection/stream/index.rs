@@ -68,6 +68,16 @@ impl<const N: usize> Index<N> {
         Ok(entries.map(|entry| Self::decode(&entry?)))
     }
 
+    /// Returns the slot at `rank`, which must be below the length.
+    pub(super) fn slot_at(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        rank: u64,
+    ) -> Result<Slot<N>, CollectionError> {
+        let (_, entry) = self.0.cursor(transaction).seek(rank)?;
+        Self::decode(&entry)
+    }
+
     /// Returns the first key in `direction`.
     pub(super) fn first_key(
         &self,

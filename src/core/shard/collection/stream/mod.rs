@@ -25,15 +25,19 @@ mod tests;
 use std::ops::RangeInclusive;
 
 use crate::codec::codec_structs;
-use crate::listing::Direction;
+use crate::listing::{Direction, KeyRange};
 use crate::plant;
-use crate::shard::collection::discarded::discard_prefix;
-use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::shard::collection::discarded::{discard_prefix, mark_copied_records};
+use crate::shard::collection::elements::copy_rows;
+use crate::shard::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType,
+};
 use crate::shard::collection::reader::ReadBudget;
 use crate::shard::collection::stream::entry::{EntryId, StreamEntry};
 use crate::shard::collection::stream::group::{Group, GroupCursor};
 use crate::shard::collection::stream::index::Index;
 use crate::shard::collection::stream::records::{Directory, FORMAT, decode_record, read_record};
+use crate::shard::procedure::rows::DISCARD_RECORD_TAG;
 use crate::shard::procedure::transaction::ShardTransaction;
 use crate::types::Key;
 
@@ -345,6 +349,33 @@ impl Stream {
             self.store(transaction, key)?;
         }
         Ok(())
+    }
+
+    /// Copies the stream to a new ID, without the rows of trimmed entries and removed groups.
+    pub(super) fn copy(
+        &self,
+        transaction: &mut ShardTransaction<'_>,
+    ) -> Result<CollectionHeader, CollectionError> {
+        let id = CollectionId::generate(transaction);
+        let mut copy = Stream::open(CollectionHeader { id, ..self.header.clone() }, self.counters);
+        for rank in 0..self.len() {
+            let (entry_id, [number]) = self.entries.slot_at(transaction, rank)?;
+            let row = transaction.get_element(&self.entry_key(number))?;
+            let row = row.ok_or(CollectionError::Corrupt("a stream entry is missing"))?;
+            transaction.put_element(copy.entry_key(number), row)?;
+            copy.entries.push(transaction, rank, entry_id, [number])?;
+        }
+        let rows =
+            |prefix: &[u8]| KeyRange::with_prefix(self.header.id.element_key(&[prefix]).as_bytes());
+        copy_rows(transaction, rows(DIRECTORY_TAG), id)?;
+        let groups: Vec<u64> = self.directory().numbers(transaction)?.collect::<Result<_, _>>()?;
+        for number in groups {
+            copy_rows(transaction, rows(&group_prefix(number)), id)?;
+        }
+        // Some of the groups' rows may be discarded. The records of omitted rows have no effect.
+        copy_rows(transaction, rows(&[DISCARD_RECORD_TAG]), id)?;
+        mark_copied_records(transaction, id)?;
+        copy.flush(transaction)
     }
 
     fn take_number(&mut self) -> u64 {

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
+use crate::shard::collection::elements;
 use crate::shard::collection::garbage::ReclaimGarbage;
-use crate::shard::collection::header::CollectionId;
 use crate::shard::collection::stream::group::{PendingEntry, PendingFilter};
 use crate::shard::procedure::Procedure;
 use crate::shard::procedure::memory::MemoryShard;
@@ -45,6 +45,33 @@ fn assign(transaction: &mut ShardTransaction<'_>, group: &mut Group, id: EntryId
     let consumer = group.find_or_add_consumer(transaction, name, 0).unwrap().id;
     let pending = PendingEntry { id, consumer, delivered_ms: 0, deliveries: 1 };
     group.put_pending(transaction, pending).unwrap();
+}
+
+#[test]
+fn copy_omits_trimmed_entries() {
+    let id = |sequence| EntryId { ms: 1, sequence };
+    let mut shard = MemoryShard::default();
+    update(&mut shard, |stream, transaction| {
+        (0..1000).for_each(|number| stream.append(transaction, &entry(id(number))).unwrap());
+        stream.create_group(transaction, GROUP, GroupCursor::default()).unwrap();
+        stream.trim(transaction, 950).unwrap();
+    });
+    shard.limits.max_write_bytes = 20_000;
+    let header = update(&mut shard, |stream, transaction| {
+        let header = stream.flush(transaction).unwrap();
+        let header = elements::copy(transaction, &header).unwrap();
+        header.store(transaction, &Key::from("copy")).unwrap();
+        header
+    });
+    shard.limits = MemoryShard::default().limits;
+    while reclaim(&mut shard) {}
+    let copy = Stream::from_header(header).unwrap();
+    update(&mut shard, |stream, transaction| {
+        assert_eq!((copy.len(), copy.counters), (50, stream.counters));
+        assert!(copy.group(transaction, GROUP).unwrap().is_some());
+        let entries = copy.range(transaction, id(0)..=id(1000), Direction::Forward).unwrap();
+        assert!(entries.map(Result::unwrap).eq((950..1000).map(id).map(entry)));
+    });
 }
 
 #[derive(Default)]
