@@ -169,6 +169,8 @@ def run_fault(fault, nodes):
             processes.enter_context(writer.client)
         bystander = Jobs("Celery on another node", processes, f"redis://{HOST}:{survivor.port}/0")
         workloads = [*writers, bystander, sentinel_jobs(processes, nodes)]
+        # Otherwise a backlog would build up while the workers start.
+        wait_until(lambda: len(find_workers(nodes)) >= 2, "the workers to start")
         for workload in workloads:
             workload.start()
         wait_for_progress(workloads, redis)
@@ -190,19 +192,26 @@ def run_fault(fault, nodes):
             )
 
 
+def find_workers(nodes):
+    """Returns the connections that wait for jobs, each with its node."""
+    workers = []
+    for node in nodes:
+        with node.connect() as redis:
+            workers += [(node, client) for client in redis.client_list() if client["cmd"] == "brpop"]
+    return workers
+
+
 def attract_worker(victim, nodes):
     """Returns whether the Sentinel worker waits for jobs at `victim`.
 
     An election on an overloaded machine can send it to another node. It must then connect again.
     """
-    for node in nodes:
-        with node.connect() as redis:
-            for client in redis.client_list():
-                if client["name"] == "celery" and client["cmd"] == "brpop":
-                    if node is victim:
-                        return True
-                    victim.become_leader()
-                    redis.client_kill_filter(_id=client["id"])
+    for node, client in find_workers(nodes):
+        if client["name"] == "celery":
+            if node is victim:
+                return True
+            victim.become_leader()
+            node.connect().client_kill_filter(_id=client["id"])
     return False
 
 
