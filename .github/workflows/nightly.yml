@@ -37,7 +37,7 @@ jobs:
           - nightly --only advisories,install
           - nightly --only churn,small-memory
           - nightly --only fuzz
-          - nightly --only idle,large-shard
+          - nightly --only idle,large-shard,large-values
           - nightly --only large-cluster
           - nightly --only sim-operations-long
           - nightly --only large-removals

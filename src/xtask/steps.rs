@@ -251,6 +251,12 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
     }),
+    // These tests time out if they compete for a few cores.
+    Step::new("nightly", "large-values", "Store values of 8 MiB on the smallest nodes", || {
+        let options = "--ignored --nocapture --test-threads 1";
+        cargo_test(&format!("--release --test cluster redis::large_values:: -- {options}"))
+            .run_tests()
+    }),
     Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
     Step::new("nightly", "install", "Install the Debian package and form a cluster", || {
         run_script("install.sh debootstrap")?;

@@ -112,7 +112,7 @@ fn pipelined_pops_remove_only_the_items_that_they_return() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask nightly"]
-fn values_survive_a_leader_kill_a_snapshot_and_a_restore_at_smallest_limit() {
+fn values_survive_a_leader_kill_a_snapshot_and_a_restore() {
     // Without an archive, a replica that misses a large entry is rebuilt from a snapshot.
     let flags = ["--max-raft-archive-size=0", "--max-raft-log-size=1MiB"];
     let mut cluster = Cluster::start_with(3, &[&SMALL_NODE[..], &flags[..]].concat());
@@ -150,7 +150,7 @@ fn values_survive_a_leader_kill_a_snapshot_and_a_restore_at_smallest_limit() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask nightly"]
-fn many_clients_with_large_values_stay_below_smallest_limit() {
+fn many_clients_with_large_values_stay_below_the_memory_limit() {
     let value = &value_of_size(MAX_MESSAGE_BYTES);
     for engine in ["--engine=sled", "--engine=lsm"] {
         let cluster = Cluster::start_with(3, &[&SMALL_NODE[..], &[engine]].concat());
