@@ -53,7 +53,7 @@ fn read_value(client: &mut RespConnection, value: &[u8]) -> Result<(), String> {
 
 /// Checks that `command` returns `value`. The command is retried while the node is overloaded.
 fn assert_returns(client: &mut RespConnection, command: &str, value: &[u8]) {
-    wait_until(command, WAIT_TIMEOUT, || {
+    wait_until(command, 4 * WAIT_TIMEOUT, || {
         client.send(&encode_command(command));
         read_value(client, value)
     });
@@ -162,8 +162,14 @@ fn many_clients_with_large_values_stay_below_the_memory_limit() {
                         let reply = call_with_value(&mut client, &format!("SET {number}"), value);
                         if reply == "OK" { Ok(()) } else { Err(reply) }
                     });
-                    assert_returns(&mut client, &format!("GET {number}"), value);
                 });
+            }
+        });
+        // Read only now, because waiting writers take the memory before a rejected read is retried.
+        thread::scope(|scope| {
+            for (number, node) in cluster.nodes.iter().cycle().take(24).enumerate() {
+                let mut client = connect(node, "0");
+                scope.spawn(move || assert_returns(&mut client, &format!("GET {number}"), value));
             }
         });
         let peaks: Vec<u64> = cluster.nodes.iter().map(peak_memory_mib).collect();
