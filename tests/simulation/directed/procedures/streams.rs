@@ -319,6 +319,7 @@ impl StreamRun {
         faults::prepare_machines(cluster, &plan);
         // A blocking read is not in a transaction, and a full disk would reject only its journal entry.
         let may_block = !plan.iter().any(|it| matches!(it.fault, Fault::FullDisk { .. }));
+        let joins = plan.iter().filter(|it| matches!(it.fault, Fault::Join { .. })).count();
         let first_leader = self.leader();
         let started = cluster.scheduler.now();
         let is_operator_done = Cell::new(false);
@@ -340,7 +341,10 @@ impl StreamRun {
             Situation::SnapshotInstalled,
             cluster.running_nodes().iter().any(|it| has_installed_snapshot(it)),
         );
-        if !wait_until(cluster, TIMEOUT, || cluster.is_settled()).await {
+        // A replaced node remains a member for a moment after its partitions have moved.
+        let has_changed =
+            || cluster.is_settled() && cluster.running_nodes().len() == INITIAL_NODES + joins;
+        if !wait_until(cluster, TIMEOUT, has_changed).await {
             return Err(unavailable(cluster.describe_nodes()));
         }
         let problems = wait_until_groups_healthy(cluster).await;
