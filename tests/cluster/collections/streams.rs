@@ -1,8 +1,7 @@
 //! Streams through gRPC, HTTP, the Rust client and the CLI.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use coterie_client::Client;
+use coterie_test_support::certificates::unix_time;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -69,7 +68,7 @@ fn concurrent_appends_are_ordered_and_visible_through_all_protocols() {
 fn retry_in_a_session_appends_once_at_any_node_and_after_a_leader_change() {
     let mut cluster = Cluster::start_with(3, &["--partitions=4"]);
     Database::create(&cluster.nodes[0], "data", 1);
-    let started_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_millis();
+    let started_ms = unix_time().as_millis();
     let append = |node: &NodeProcess, sequence: u64, text: &str| {
         let session = format!("0123456789abcdef@{started_ms}/{sequence}");
         let headers = [("coterie-session", session.as_str())];

@@ -549,7 +549,7 @@ fn run_seed(seed: u64, bug: Option<PlantedBug>) -> Checked<BTreeSet<Situation>> 
         })
     };
     let panicked = |_| Err(unavailable("the run panicked".to_owned()));
-    std::thread::spawn(simulate).join().unwrap_or_else(panicked)
+    std::thread::scope(|scope| scope.spawn(simulate).join()).unwrap_or_else(panicked)
 }
 
 /// The number of seeds that may be searched for a situation or for the effect of a planted bug.
