@@ -298,6 +298,7 @@ fn move_to_removed_node_is_aborted() {
 
 /// A randomly generated event.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "most events are commands")]
 enum RingEvent {
     Command(SystemCommand),
     /// The system group leader advances the partition moves. The given nodes report an outdated
