@@ -18,7 +18,7 @@ use crate::reply::RespValue;
 use crate::report::{Failure, UnitReport};
 use crate::route::Route;
 use crate::table;
-use crate::workers::{ENQUEUE_COMMANDS, RequestWrites};
+use crate::workers::{ENQUEUE_COMMANDS, RequestKind, RequestWrites};
 
 /// A batch ends early once its replies exceed this size. The replies of a batch that writes are
 /// replicated and cached, so that a retry can return them.
@@ -81,9 +81,9 @@ fn is_script(name: &[u8]) -> bool {
     table::find(name).is_some_and(|command| command.route == Route::Script)
 }
 
-fn is_transaction_or_script(unit: &Unit) -> bool {
-    let Unit::Command(arguments) = unit else { return true };
-    is_script(&arguments[0])
+fn request_kind(unit: &Unit) -> RequestKind {
+    let Unit::Command(arguments) = unit else { return RequestKind::Transaction };
+    if is_script(&arguments[0]) { RequestKind::Script } else { RequestKind::Command }
 }
 
 /// Decodes a batch, and reserves working memory for its arguments.
@@ -222,8 +222,9 @@ fn execute_unit(
     };
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
     let result = result.and_then(|reply| {
+        let publishes = context.publications.len() > publication_count;
         if context.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
-            && context.request_writes.is_from_worker(is_transaction_or_script(unit))
+            && context.request_writes.is_from_worker(request_kind(unit), publishes)
         {
             context.transaction.mark_as_consumer();
         }

@@ -11,15 +11,19 @@ use crate::reply::RespValue;
 /// The commands with which a producer adds a message to a queue.
 pub(crate) const ENQUEUE_COMMANDS: &[&str] = &["lpush", "lpushx", "rpush", "rpushx", "xadd"];
 
-/// The commands with which workers take and acknowledge jobs.
+/// The commands with which workers join a group, and take and acknowledge jobs.
 #[rustfmt::skip]
 const CONSUMER_COMMANDS: &[&str] = &[
     "lpop", "rpop", "lmpop", "lmove", "rpoplpush", "lrem",
     "blpop", "brpop", "blmpop", "blmove", "brpoplpush",
     "zpopmin", "zpopmax", "zmpop", "zrem", "bzpopmin", "bzpopmax", "bzmpop",
     "spop", "smove",
-    "xreadgroup", "xclaim", "xautoclaim", "xack",
+    "xgroup", "xreadgroup", "xclaim", "xautoclaim", "xack",
 ];
+
+/// The commands with which workers record themselves and their jobs.
+const BOOKKEEPING_COMMANDS: &[&str] =
+    &["hset", "hsetnx", "hmset", "hincrby", "hincrbyfloat", "sadd", "zadd", "zincrby"];
 
 /// A transaction or script with more writing commands is a bulk load, not the record of a job.
 const MAX_BOOKKEEPING_COMMANDS: usize = 16;
@@ -27,13 +31,23 @@ const MAX_BOOKKEEPING_COMMANDS: usize = 16;
 /// The maximum total size of the arguments of a lock or a heartbeat.
 const MAX_HEARTBEAT_BYTES: usize = 256;
 
+/// How a request groups its commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Command,
+    Transaction,
+    Script,
+}
+
 /// Summarizes the commands of one request that have written something.
 #[derive(Debug, Default)]
 pub(crate) struct RequestWrites {
     commands: usize,
     consumes: bool,
     enqueues: bool,
+    has_bookkeeping: bool,
     has_lock_or_heartbeat: bool,
+    may_renew_lock: bool,
 }
 
 impl RequestWrites {
@@ -49,18 +63,36 @@ impl RequestWrites {
         self.commands += 1;
         self.consumes |= CONSUMER_COMMANDS.contains(&name);
         self.enqueues |= ENQUEUE_COMMANDS.contains(&name);
+        self.has_bookkeeping |= BOOKKEEPING_COMMANDS.contains(&name);
         self.has_lock_or_heartbeat |= is_lock_or_heartbeat(name, arguments, reply, writes);
+        self.may_renew_lock |= name == "set" && is_small(arguments) && has_ttl(arguments, writes);
     }
 
     /// Returns whether the request takes a job, or does bookkeeping without adding a job.
-    pub(crate) fn is_from_worker(&self, is_transaction_or_script: bool) -> bool {
-        let is_bookkeeping = if is_transaction_or_script {
-            (1..=MAX_BOOKKEEPING_COMMANDS).contains(&self.commands) && !self.enqueues
+    pub(crate) fn is_from_worker(&self, kind: RequestKind, publishes: bool) -> bool {
+        let is_bookkeeping = if matches!(kind, RequestKind::Transaction | RequestKind::Script) {
+            // Caches also write strings in transactions, so a string counts only as a lock or as a
+            // published result (Celery). A script renews a lock without `NX` (BullMQ).
+            let renews_lock = self.may_renew_lock && kind == RequestKind::Script;
+            (1..=MAX_BOOKKEEPING_COMMANDS).contains(&self.commands)
+                && !self.enqueues
+                && (self.has_bookkeeping || self.has_lock_or_heartbeat || renews_lock || publishes)
         } else {
             self.has_lock_or_heartbeat
         };
         self.consumes || is_bookkeeping
     }
+}
+
+fn is_small(arguments: &[SmallBytes]) -> bool {
+    arguments.iter().map(|argument| argument.len()).sum::<usize>() <= MAX_HEARTBEAT_BYTES
+}
+
+/// Returns whether the command's key has been written with a TTL.
+fn has_ttl(arguments: &[SmallBytes], writes: &WriteSet) -> bool {
+    let [_, key, ..] = arguments else { return false };
+    let written = writes.table(Table::Keys).get(&Key::new(key)).and_then(Option::as_ref);
+    written.is_some_and(|value| value.expires_at.is_some())
 }
 
 fn is_lock_or_heartbeat(
@@ -69,12 +101,11 @@ fn is_lock_or_heartbeat(
     reply: &RespValue,
     writes: &WriteSet,
 ) -> bool {
-    let [_, key, _, options @ ..] = arguments else { return false };
-    if arguments.iter().map(|argument| argument.len()).sum::<usize>() > MAX_HEARTBEAT_BYTES {
+    let [_, _, _, options @ ..] = arguments else { return false };
+    if !is_small(arguments) {
         return false;
     }
-    let written = writes.table(Table::Keys).get(&Key::new(key)).and_then(Option::as_ref);
-    let expires = written.is_some_and(|value| value.expires_at.is_some());
+    let expires = has_ttl(arguments, writes);
     match name {
         "set" => expires && options.iter().any(|option| option.eq_ignore_ascii_case(b"nx")),
         // The reply is the number of new fields.

@@ -151,9 +151,8 @@ impl Rules {
 
     fn check_quotas(&mut self) {
         let rule = "A full quota rejects the requests that add data, except those of job workers";
-        let may_be_worker = |cell: &Cell| cell.row.mentions("EVAL") || cell.row.mentions("MULTI");
         let pass = self.prepare(rule, Options::default(), &|cell| match cell.row.effect {
-            Effect::Add if may_be_worker(cell) => Some(Expect::Success),
+            Effect::Add if cell.row.mentions("XGROUP") => Some(Expect::Success),
             Effect::Add => Some(Expect::Rejected(QUOTA_EXCEEDED)),
             // A shard recognizes these requests in the same way as on a full disk.
             _ if cell.kind.is_strong() && cell.row.protocol == Protocol::Redis => None,

@@ -370,7 +370,7 @@ fn workers_register_and_record_jobs_at_the_quota() {
     database.shard.disk_space = DiskSpace::Available;
     database.shard.quota_space = QuotaSpace::ConsumersOnly;
     let large_value = format!("SET new {} NX EX 60", "v".repeat(256));
-    let requests: [(&[&str], bool); 13] = [
+    let requests: [(&[&str], bool); 22] = [
         (&["HSET worker birth 1", "EXPIRE worker 60"], true),
         (&["HSET worker state idle"], true),
         (&["SET lock token NX EX 60"], true),
@@ -379,7 +379,16 @@ fn workers_register_and_record_jobs_at_the_quota() {
         (&["ZADD unacked_index 1 c", "HSET unacked c job"], true),
         (&["HSET hash a heartbeat"], true),
         (&["HSET job status queued", "RPUSH queue job"], false),
-        (&["APPEND new v"; 17], false),
+        (&["HINCRBY new count 1"; 17], false),
+        (&["XGROUP CREATE stream group 0 MKSTREAM"], true),
+        (&["SETEX result 60 v", "PUBLISH result v"], true),
+        (&["SET other_lock token NX EX 60", "GET other_lock"], true),
+        (&["EVAL return(redis.call('set',KEYS[1],'v','PX','60000')) 1 job_lock"], true),
+        (&["EVAL return(redis.call('set',KEYS[1],'v')) 1 new"], false),
+        (&["SET new v", "GET new"], false),
+        (&["SET new v EX 60", "SET newer v EX 60"], false),
+        (&["MSET new v newer v", "EXPIRE new 60"], false),
+        (&[large_value.as_str(), "GET new"], false),
         (&["HSET hash new v"], false),
         (&["SET new v EX 60"], false),
         (&["SET new v NX"], false),
