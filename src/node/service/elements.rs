@@ -213,7 +213,13 @@ async fn execute(
         Some(ElementReply::NotAStream) => {
             Err(RequestError::WrongValue { operation_index: None, problem: ValueError::NotAStream })
         }
-        Some(ElementReply::Failed(reason)) => Err(RequestError::invalid_field("elements", reason)),
+        Some(ElementReply::Failed(reason)) => {
+            let field = match request.operation {
+                ElementOperation::Append(_) => "key",
+                _ => "elements",
+            };
+            Err(RequestError::invalid_field(field, reason))
+        }
         Some(reply) => Ok(reply),
         None => Err(undecodable_reply_error()),
     }
