@@ -136,8 +136,8 @@ impl ListElements {
         self
     }
 
-    /// Sets the lowest ID to return from a stream. In all bounds, a time in Unix milliseconds stands
-    /// for all IDs with that time, and an empty string sets no bound.
+    /// Sets the lowest ID to return from a stream. In all bounds, a time in Unix milliseconds covers
+    /// all IDs with that time, and an empty string sets no bound.
     #[allow(clippy::wrong_self_convention, reason = "the option has this name in all interfaces")]
     pub fn from_id(mut self, id: impl Into<String>) -> Self {
         self.call.request.from_id = id.into();
