@@ -1,12 +1,14 @@
 //! The key layout of the LSM tree, which all keyspaces share.
 //!
 //! ```text
-//! key                           value
-//! prefix 0, "f"                 the format version
-//! prefix 0, "l"                 the applied LSN
-//! prefix 0, "g"                 the garbage estimate, in bytes
-//! prefix 0, "k", keyspace ID    the keyspace's prefix
-//! prefix, partition, user key   the row
+//! key                                     value
+//! prefix 0, "f"                           the format version
+//! prefix 0, "l"                           the applied LSN
+//! prefix 0, "g"                           the garbage estimate, in bytes
+//! prefix 0, "c"                           1, once any row has been split into chunks
+//! prefix 0, "k", keyspace ID              the keyspace's prefix
+//! prefix, 0, partition, user key          the row, or its first chunk
+//! prefix, 1, partition, user key, index   a further chunk
 //! ```
 //!
 //! Numbers are big-endian. Each keyspace is allocated a numeric key prefix (called `area` in the
@@ -24,15 +26,25 @@ pub(super) type KeyspacePrefix = u64;
 /// The key prefix that is reserved for the engine's metadata instead of a keyspace's rows.
 pub(super) const META_PREFIX: KeyspacePrefix = 0;
 
-pub(super) const FORMAT: u64 = 1;
+pub(super) const FORMAT: u64 = 2;
 pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
 pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
 pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";
+pub(super) const HAS_CHUNKS_KEY: &[u8] = b"\0\0\0\0\0\0\0\0c";
 pub(super) const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
 
 /// The length of the prefix that precedes the user key in a row's key: 8 bytes that identify the
-/// keyspace, and a 2-byte partition number.
-pub(super) const PREFIX_BYTES: usize = 10;
+/// keyspace, a tag and a 2-byte partition number.
+pub(super) const PREFIX_BYTES: usize = 11;
+
+const ROW_TAG: u8 = 0;
+const CHUNK_TAG: u8 = 1;
+
+/// Rows are split into chunks of this size. The last chunk is always shorter, and may be empty.
+///
+/// A compaction or scan holds one block from each sorted run, and an entry cannot span blocks. With
+/// 64 runs in level 0, whole rows of 8 MiB would need 512 MiB, whereas chunks need 16 MiB.
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) fn keyspace_metadata_key(keyspace: KeyspaceId) -> Vec<u8> {
     [KEYSPACES_PREFIX, &keyspace.0.to_be_bytes()].concat()
@@ -43,7 +55,14 @@ pub(super) fn parse_keyspace_metadata_key(key: &[u8]) -> Option<KeyspaceId> {
 }
 
 pub(super) fn row_key(area: KeyspacePrefix, partition: PartitionId, key: &[u8]) -> Vec<u8> {
-    [&area.to_be_bytes()[..], &partition.0.to_be_bytes(), key].concat()
+    [&area.to_be_bytes()[..], &[ROW_TAG], &partition.0.to_be_bytes(), key].concat()
+}
+
+/// Returns the key of a further chunk of the row at `row_key`. Indexes start at 1.
+pub(super) fn chunk_key(row_key: &[u8], index: usize) -> Vec<u8> {
+    let mut key = [row_key, &(index as u32).to_be_bytes()].concat();
+    key[size_of::<KeyspacePrefix>()] = CHUNK_TAG;
+    key
 }
 
 pub(super) fn parse_keyspace_prefix(key: &[u8]) -> Option<KeyspacePrefix> {
@@ -64,7 +83,7 @@ pub(super) fn row_key_range(
     let end = match (&keys.end, partition.0.checked_add(1)) {
         (Some(end), _) => row_key(area, partition, end.as_bytes()),
         (None, Some(next)) => row_key(area, PartitionId(next), b""),
-        (None, None) => (area + 1).to_be_bytes().to_vec(),
+        (None, None) => [&area.to_be_bytes()[..], &[ROW_TAG + 1]].concat(),
     };
     row_key(area, partition, keys.start.as_bytes())..end
 }

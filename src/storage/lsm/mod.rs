@@ -111,17 +111,16 @@ impl LsmEngine {
         if is_large { self.flush() } else { Ok(()) }
     }
 
-    /// Reads a page of a partition after the key `after`, passing each value through `map_value`.
-    fn read_page<T>(
+    /// Reads a page of a partition.
+    fn read_page(
         &self,
         area: KeyspacePrefix,
         location: KeyspacePartition,
         keys: &KeyRange,
         direction: Direction,
         max_rows: usize,
-        map_value: impl Fn(&[u8]) -> T,
-    ) -> Result<Page<T>, EngineError> {
-        let mut page = Page { rows: Vec::<(Key, T)>::new(), reached: None };
+    ) -> Result<Page<Bytes>, EngineError> {
+        let mut page = Page { rows: Vec::<(Key, Bytes)>::new(), reached: None };
         if keys.is_empty() {
             return Ok(page);
         }
@@ -133,8 +132,9 @@ impl LsmEngine {
                 page.reached = page.rows.last().map(|(key, _)| key.clone());
                 break;
             }
+            let Some(value) = self.tree.complete_row(&key, &value)? else { continue };
             bytes += value.len();
-            page.rows.push((Key::new(&key[PREFIX_BYTES..]), map_value(&value)));
+            page.rows.push((Key::new(&key[PREFIX_BYTES..]), value));
         }
         Ok(page)
     }
@@ -209,10 +209,7 @@ impl Engine for LsmEngine {
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let Some(area) = self.keyspace_prefix(location.0) else { return Ok(None) };
         let key = layout::row_key(area, location.1, key.as_bytes());
-        let read = || {
-            let stored = self.tree.view.read().get(&key).with_operation_context("reading a row")?;
-            Ok(stored.as_deref().map(Bytes::copy_from_slice))
-        };
+        let read = || self.tree.get(&key);
         self.tree.row_cache.get_or_load(&key, || self.tree.guard.run_point_read(read))
     }
 
@@ -234,8 +231,7 @@ impl Engine for LsmEngine {
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let Some(area) = self.keyspace_prefix(location.0) else { return Ok(Page::default()) };
-        let scan =
-            || self.read_page(area, location, keys, direction, max_rows, Bytes::copy_from_slice);
+        let scan = || self.read_page(area, location, keys, direction, max_rows);
         self.tree.guard.run_read_operation("scanning a partition", scan)
     }
 
@@ -252,9 +248,8 @@ impl Engine for LsmEngine {
                 .filter(|(cursor_location, _)| *cursor_location == location)
                 .map(|(_, key)| key);
             let keys = KeyRange::above(after.as_ref());
-            let page =
-                self.read_page(area, location, &keys, Direction::Forward, max_rows, |_| ())?;
-            for (key, ()) in &page.rows {
+            let page = self.read_page(area, location, &keys, Direction::Forward, max_rows)?;
+            for (key, _) in &page.rows {
                 self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
             }
             *delete_cursor = page.reached.map(|key| (location, key));

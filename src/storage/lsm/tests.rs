@@ -309,6 +309,54 @@ fn too_many_level_0_runs_cause_error_not_corruption() {
 }
 
 #[test]
+fn large_rows_are_split_and_leave_no_chunks_behind() {
+    const CHUNK: usize = layout::CHUNK_BYTES;
+    // The key range of the last partition is next to that of the chunks.
+    let location = (KeyspaceId(5), PartitionId(u16::MAX));
+    let entry_sizes = |harness: &LsmHarness| -> Vec<usize> {
+        let entries = harness.lsm().tree.lsm.range(1_u64.to_be_bytes().., LATEST_SEQNO, None);
+        entries.map(|entry| entry.into_inner().unwrap().1.len()).collect()
+    };
+    let mut harness = LsmHarness::start();
+    for bytes in [CHUNK - 1, 3 * CHUNK + 1, CHUNK, 0, 2 * CHUNK, CHUNK + 1] {
+        harness.write_and_checkpoint(location, 2, Some(bytes));
+        harness.crash_and_reopen();
+        let value = harness.lsm().get(location, &numbered_key(1)).unwrap();
+        assert!(value == Some(random_value(1, bytes)), "{bytes} bytes");
+        assert_eq!(harness.value_lengths(location), [bytes; 2]);
+        let sizes = entry_sizes(&harness);
+        assert_eq!(sizes.len(), 2 * (bytes / CHUNK + 1));
+        assert!(sizes.iter().all(|size| *size <= CHUNK));
+    }
+    harness.write_and_checkpoint(location, 1, None);
+    assert!(harness.lsm().delete_partition(location, 10).unwrap());
+    assert!(entry_sizes(&harness).is_empty());
+}
+
+#[test]
+fn read_never_mixes_the_chunks_of_two_versions() {
+    let harness = LsmHarness::start();
+    let engine = harness.lsm();
+    let (keyspace, partition) = MAIN_PARTITION;
+    engine.create_keyspace(keyspace).unwrap();
+    let versions = [3, 1, 0, 2]
+        .map(|chunks: u8| Bytes::from(vec![chunks; usize::from(chunks) * layout::CHUNK_BYTES + 1]));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for (lsn, value) in (1..200).zip(versions.iter().cycle()) {
+                let value = Some(value.clone());
+                let change = RowChange { keyspace, partition, key: numbered_key(0), value };
+                engine.apply(&[change], Lsn(lsn)).unwrap();
+            }
+        });
+        while !writer.is_finished() {
+            let rows = try_scan_all(engine, MAIN_PARTITION).unwrap();
+            assert!(rows.iter().all(|(_, value)| versions.contains(value)));
+        }
+    });
+}
+
+#[test]
 fn page_of_large_values_ends_early() {
     let harness = LsmHarness::start();
     harness.write_and_checkpoint(MAIN_PARTITION, 6, Some(MIB as usize));
@@ -387,5 +435,5 @@ fn newer_format_is_rejected_but_not_reported_as_corruption() {
     harness.lsm().checkpoint().unwrap();
     let error = harness.reopen().unwrap_err();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
-    assert!(error.to_string().contains("unsupported format 2"), "{error}");
+    assert!(error.to_string().contains("unsupported format 3"), "{error}");
 }

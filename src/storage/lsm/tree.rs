@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use coterie_core::types::{KeyspaceId, Lsn};
 use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
@@ -20,7 +21,7 @@ use rlimit::Resource;
 
 use super::LATEST_SEQNO;
 use super::garbage::GarbageEstimate;
-use super::layout::{self, KeyspacePrefix, META_PREFIX};
+use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
 use super::view::ReadView;
 use super::writeback::WritebackPacer;
 use crate::disk::sync_parent_dir;
@@ -60,6 +61,10 @@ pub(super) struct LsmTree {
     pub(super) garbage: Mutex<GarbageEstimate>,
     pub(super) view: RwLock<ReadView>,
     pub(super) row_cache: RowCache,
+    /// Held while a row of several chunks is read or replaced, so that no read mixes two versions.
+    chunk_lock: RwLock<()>,
+    /// Whether any row has ever had several chunks. Until then, writes do not look for old chunks.
+    has_chunks: AtomicBool,
 }
 
 /// The engine state that is shared with the compaction filters, which discard the rows of dropped
@@ -117,10 +122,14 @@ impl LsmTree {
                 garbage,
                 view,
                 row_cache,
+                chunk_lock: RwLock::default(),
+                has_chunks: AtomicBool::default(),
             };
             let applied = Lsn(tree.get_meta(layout::APPLIED_KEY)?.unwrap_or(0));
             tree.guard.check_no_data_loss(applied)?;
             tree.check_format()?;
+            let has_chunks = tree.get_meta(layout::HAS_CHUNKS_KEY)?.is_some();
+            tree.has_chunks.store(has_chunks, Ordering::Relaxed);
             *tree.garbage.lock() =
                 GarbageEstimate::new(tree.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0));
             *tree.shared.areas.write() = tree.read_keyspace_prefixes()?;
@@ -173,19 +182,97 @@ impl LsmTree {
         self.write_to_memtable(&self.garbage.lock(), key, number.as_ref().map(|bytes| &bytes[..]));
     }
 
+    /// Reads a row, bypassing the row cache.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get_entry(key)?.map_or(Ok(None), |first_chunk| self.complete_row(key, &first_chunk))
+    }
+
+    /// Returns the row whose first chunk has been read. A row with further chunks is read again, so
+    /// the result may be a newer version, or `None` if the row has been deleted since.
+    pub(super) fn complete_row(
+        &self,
+        key: &[u8],
+        first_chunk: &[u8],
+    ) -> Result<Option<Bytes>, EngineError> {
+        if first_chunk.len() < CHUNK_BYTES {
+            return Ok(Some(Bytes::copy_from_slice(first_chunk)));
+        }
+        let _chunk_guard = self.chunk_lock.read();
+        let Some(first_chunk) = self.get_entry(key)? else { return Ok(None) };
+        let mut row = first_chunk.to_vec();
+        let mut chunks = 1;
+        while row.len() == chunks * CHUNK_BYTES {
+            match self.get_entry(&layout::chunk_key(key, chunks))? {
+                Some(chunk) => row.extend_from_slice(&chunk),
+                // Compactions remove the entries of a dropped keyspace in any order.
+                None if self.is_in_dropped_keyspace(key) => return Ok(None),
+                None => return Err(corruption_error("a chunk of a large row is missing")),
+            }
+            chunks += 1;
+        }
+        Ok(Some(row.into_boxed_slice().into()))
+    }
+
+    fn is_in_dropped_keyspace(&self, key: &[u8]) -> bool {
+        let prefix = layout::parse_keyspace_prefix(key);
+        !self.shared.areas.read().values().any(|area| Some(*area) == prefix)
+    }
+
+    fn get_entry(&self, key: &[u8]) -> Result<Option<Slice>, EngineError> {
+        self.view.read().get(key).with_operation_context("reading a row")
+    }
+
     /// Writes a row to the memtable, or removes it if `value` is `None`.
     pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
-        let row_bytes = |value: &[u8]| (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        // A flush needs this mutex too, so it persists either all chunks of the row or none.
         let mut garbage = self.garbage.lock();
-        garbage.on_write(|| {
-            let shadowed = self.view.read().get(key).with_operation_context("reading a row")?;
-            let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
-            Ok(shadowed.as_deref().map_or(0, row_bytes) + delete_bytes)
-        })?;
+        let old_chunks = self.count_further_chunks(key)?;
+        let new_chunks = value.map_or(0, |value| value.len() / CHUNK_BYTES);
+        if new_chunks > 0 && !self.has_chunks.swap(true, Ordering::Relaxed) {
+            self.write_to_memtable(&garbage, layout::HAS_CHUNKS_KEY, Some(&1_u64.to_be_bytes()));
+        }
+        let chunk = |index: usize| {
+            let rest = value?.get(index * CHUNK_BYTES..)?;
+            Some(&rest[..rest.len().min(CHUNK_BYTES)])
+        };
+        let last_index = old_chunks.max(new_chunks);
+        let chunk_guard = (last_index > 0).then(|| self.chunk_lock.write());
+        self.put_entry(&mut garbage, key, chunk(0))?;
+        for index in 1..=last_index {
+            self.put_entry(&mut garbage, &layout::chunk_key(key, index), chunk(index))?;
+        }
+        drop(chunk_guard);
         // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
         // value.
-        self.write_to_memtable(&garbage, key, value);
         self.row_cache.invalidate(key);
+        Ok(())
+    }
+
+    /// Returns the number of stored chunks of a row, excluding the first.
+    fn count_further_chunks(&self, key: &[u8]) -> Result<usize, EngineError> {
+        let mut count = 0;
+        while self.has_chunks.load(Ordering::Relaxed)
+            && self.get_entry(&layout::chunk_key(key, count + 1))?.is_some()
+        {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Writes or removes one entry of the tree, and updates the garbage estimate.
+    fn put_entry(
+        &self,
+        garbage: &mut GarbageEstimate,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), EngineError> {
+        let row_bytes = |value: &[u8]| (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        garbage.on_write(|| {
+            let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
+            let shadowed = self.get_entry(key);
+            shadowed.map(|shadowed| shadowed.as_deref().map_or(0, row_bytes) + delete_bytes)
+        })?;
+        self.write_to_memtable(garbage, key, value);
         Ok(())
     }
 
