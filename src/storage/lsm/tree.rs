@@ -199,18 +199,18 @@ impl LsmTree {
         }
         let _chunk_guard = self.chunk_lock.read();
         let Some(first_chunk) = self.get_entry(key)? else { return Ok(None) };
-        let mut row = first_chunk.to_vec();
-        let mut chunks = 1;
-        while row.len() == chunks * CHUNK_BYTES {
-            match self.get_entry(&layout::chunk_key(key, chunks))? {
-                Some(chunk) => row.extend_from_slice(&chunk),
+        let mut chunks = vec![first_chunk];
+        while chunks.last().is_some_and(|chunk| chunk.len() == CHUNK_BYTES) {
+            match self.get_entry(&layout::chunk_key(key, chunks.len()))? {
+                Some(chunk) => chunks.push(chunk),
                 // Compactions remove the entries of a dropped keyspace in any order.
                 None if self.is_in_dropped_keyspace(key) => return Ok(None),
                 None => return Err(corruption_error("a chunk of a large row is missing")),
             }
-            chunks += 1;
         }
-        Ok(Some(row.into_boxed_slice().into()))
+        let mut row = Vec::with_capacity(chunks.iter().map(|chunk| chunk.len()).sum());
+        chunks.into_iter().for_each(|chunk| row.extend_from_slice(&chunk));
+        Ok(Some(row.into()))
     }
 
     fn is_in_dropped_keyspace(&self, key: &[u8]) -> bool {
@@ -235,11 +235,16 @@ impl LsmTree {
             let rest = value?.get(index * CHUNK_BYTES..)?;
             Some(&rest[..rest.len().min(CHUNK_BYTES)])
         };
-        let last_index = old_chunks.max(new_chunks);
-        let chunk_guard = (last_index > 0).then(|| self.chunk_lock.write());
-        self.put_entry(&mut garbage, key, chunk(0))?;
-        for index in 1..=last_index {
-            self.put_entry(&mut garbage, &layout::chunk_key(key, index), chunk(index))?;
+        let further_keys: Vec<Vec<u8>> =
+            (1..=old_chunks.max(new_chunks)).map(|index| layout::chunk_key(key, index)).collect();
+        let keys = std::iter::once(key).chain(further_keys.iter().map(Vec::as_slice)).enumerate();
+        // Finish all reads before the first write, so that an error cannot leave a partial row.
+        for (index, key) in keys.clone() {
+            self.estimate_garbage(&mut garbage, key, chunk(index))?;
+        }
+        let chunk_guard = (!further_keys.is_empty()).then(|| self.chunk_lock.write());
+        for (index, key) in keys {
+            self.write_to_memtable(&garbage, key, chunk(index));
         }
         drop(chunk_guard);
         // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
@@ -259,8 +264,8 @@ impl LsmTree {
         Ok(count)
     }
 
-    /// Writes or removes one entry of the tree, and updates the garbage estimate.
-    fn put_entry(
+    /// Updates the garbage estimate for an entry that is about to be written or removed.
+    fn estimate_garbage(
         &self,
         garbage: &mut GarbageEstimate,
         key: &[u8],
@@ -271,9 +276,7 @@ impl LsmTree {
             let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
             let shadowed = self.get_entry(key);
             shadowed.map(|shadowed| shadowed.as_deref().map_or(0, row_bytes) + delete_bytes)
-        })?;
-        self.write_to_memtable(garbage, key, value);
-        Ok(())
+        })
     }
 
     /// Writes to the memtable. The `_locked` argument proves that the caller holds the `garbage`
