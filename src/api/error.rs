@@ -273,9 +273,11 @@ mod tests {
             RequestError::GroupOverloaded { group, max_uncommitted_bytes, max_queued_requests };
         let several = RequestError::SeveralSiblings { siblings: 2 };
         let full = RequestError::ShardDiskFull { shard: "orders/1".to_owned() };
+        let at_quota = RequestError::QuotaExceeded { keyspace: "orders".to_owned() };
         vec![
             (busy, Code::ResourceExhausted, 429, "overloaded"),
             (full, Code::ResourceExhausted, 507, "disk_full"),
+            (at_quota, Code::ResourceExhausted, 507, "quota_exceeded"),
             (several, Code::FailedPrecondition, 409, "several_siblings"),
             (RequestError::TooManySiblings, Code::FailedPrecondition, 409, "too_many_siblings"),
             (RequestError::RecordTooLarge, Code::FailedPrecondition, 409, "record_too_large"),
