@@ -540,8 +540,8 @@ const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Suggested retry delay after a conflict. A transaction holds its locks for two Raft rounds.
 const CONFLICT_RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Suggested retry delay after a disk-full error. It is long because space is freed only by a
-/// storage checkpoint or by an operator.
+/// Suggested retry delay when a disk or a quota is full. It is long because space is freed only by
+/// deletes, by a storage checkpoint or by an operator.
 const DISK_FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl RequestError {
@@ -648,7 +648,7 @@ impl RequestError {
         match self.code() {
             OVERLOADED => Some(OVERLOAD_RETRY_AFTER),
             TRANSACTION_CONFLICT => Some(CONFLICT_RETRY_AFTER),
-            DISK_FULL => Some(DISK_FULL_RETRY_AFTER),
+            DISK_FULL | QUOTA_EXCEEDED => Some(DISK_FULL_RETRY_AFTER),
             _ => None,
         }
     }
@@ -749,6 +749,7 @@ macro_rules! kinds {
 }
 
 const DISK_FULL: &str = "disk_full";
+const QUOTA_EXCEEDED: &str = "quota_exceeded";
 
 // Short names for the values in the outcome and exit code columns of the `kinds!` table below.
 const NOT_ATTEMPTED: Option<Outcome> = Some(Outcome::NotAttempted);
@@ -780,7 +781,7 @@ kinds! {
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ShardDiskFull { .. } => DISK_FULL, NOT_ATTEMPTED, ResourceExhausted, 507, None;
-    E::QuotaExceeded { .. } => "quota_exceeded", FAILED, ResourceExhausted, 507, EXIT_FAILED;
+    E::QuotaExceeded { .. } => QUOTA_EXCEEDED, FAILED, ResourceExhausted, 507, EXIT_FAILED;
     E::Conflict => TRANSACTION_CONFLICT, NOT_ATTEMPTED, Aborted, 409, None;
     E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>
