@@ -222,9 +222,8 @@ fn execute_unit(
     };
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
     let result = result.and_then(|reply| {
-        let publishes = context.publications.len() > publication_count;
         if context.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
-            && context.request_writes.is_from_worker(request_kind(unit), publishes)
+            && context.request_writes.is_from_worker(request_kind(unit))
         {
             context.transaction.mark_as_consumer();
         }

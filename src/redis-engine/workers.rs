@@ -48,6 +48,7 @@ pub(crate) struct RequestWrites {
     has_bookkeeping: bool,
     has_lock_or_heartbeat: bool,
     may_renew_lock: bool,
+    has_setex: bool,
 }
 
 impl RequestWrites {
@@ -65,18 +66,21 @@ impl RequestWrites {
         self.enqueues |= ENQUEUE_COMMANDS.contains(&name);
         self.has_bookkeeping |= BOOKKEEPING_COMMANDS.contains(&name);
         self.has_lock_or_heartbeat |= is_lock_or_heartbeat(name, arguments, reply, writes);
+        self.has_setex |= name == "setex";
         self.may_renew_lock |= name == "set" && is_small(arguments) && has_ttl(arguments, writes);
     }
 
     /// Returns whether the request takes a job, or does bookkeeping without adding a job.
-    pub(crate) fn is_from_worker(&self, kind: RequestKind, publishes: bool) -> bool {
+    pub(crate) fn is_from_worker(&self, kind: RequestKind) -> bool {
         let is_bookkeeping = if matches!(kind, RequestKind::Transaction | RequestKind::Script) {
             // Caches also write strings in transactions, so a string counts only as a lock or as a
-            // published result (Celery). A script renews a lock without `NX` (BullMQ).
+            // result. Celery stores each result with one `SETEX`; the `PUBLISH` that follows it does
+            // not reach the leader. A script renews a lock without `NX` (BullMQ).
+            let is_result = self.has_setex && self.commands == 1;
             let renews_lock = self.may_renew_lock && kind == RequestKind::Script;
             (1..=MAX_BOOKKEEPING_COMMANDS).contains(&self.commands)
                 && !self.enqueues
-                && (self.has_bookkeeping || self.has_lock_or_heartbeat || renews_lock || publishes)
+                && (self.has_bookkeeping || self.has_lock_or_heartbeat || renews_lock || is_result)
         } else {
             self.has_lock_or_heartbeat
         };

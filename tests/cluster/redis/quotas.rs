@@ -43,6 +43,20 @@ fn wait_for_reply(client: &mut RespConnection, command: &str, expected: &str) {
 }
 
 #[test]
+fn celery_result_is_stored_at_the_quota() {
+    let cluster = Cluster::start_with(1, &FLAGS);
+    let node = &cluster.nodes[0];
+    let mut client = connect(node, "0");
+    fill(&mut client, "SET", 0..3, "OK");
+    run(node, "keyspace alter redis-0 --quota 1KiB");
+    wait_for_reply(&mut client, "RPUSH jobs a", "OOM");
+    let reply = client.pipeline("MULTI; SETEX result 600 done; PUBLISH result done; EXEC");
+    assert_eq!(client.pipeline("GET result"), "done", "{reply}");
+    let reply = client.pipeline("MULTI; SETEX a 600 v; SETEX b 600 v; EXEC");
+    assert!(reply.contains("OOM"), "{reply}");
+}
+
+#[test]
 fn cache_evicts_keys_and_leaves_the_queue_alone() {
     const QUOTA: u64 = 200 * KEY_BYTES;
     let cluster = Cluster::start_with(1, &FLAGS);
