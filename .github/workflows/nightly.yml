@@ -37,9 +37,11 @@ jobs:
           - nightly --only advisories,install
           - nightly --only churn,small-memory
           - nightly --only fuzz
-          - nightly --only idle,large-shard
+          - nightly --only idle,large-shard,large-values
           - nightly --only large-cluster
           - nightly --only sim-operations-long
+          - nightly --only large-removals
+          - nightly --only sim-streams
           - nightly --only sim-rollbacks
           - nightly --only sim-scale
     steps:

@@ -281,7 +281,7 @@ fn is_temporary(error: &ClientError) -> bool {
         )
 }
 
-/// Rejects a row whose type a keyspace of the given `kind` cannot store.
+/// Checks that keyspaces of the given `kind` support the row's type.
 fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
     let unsupported = |field, feature: &str, supported: &str| {
         let kind = if kind == "lww" { "last-write-wins" } else { kind };
@@ -326,6 +326,7 @@ async fn import_row(
     }
     if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
         let put = keyspace.put_elements(&row.key, &part.collection_type, part.elements.clone());
+        let put = put.last_id(part.last_id.clone());
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
         return Ok(RowOutcome::Imported);
     }

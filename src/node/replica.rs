@@ -12,6 +12,7 @@ pub mod local;
 pub(crate) mod ownership_check;
 pub(crate) mod rollback;
 pub(crate) mod sizes;
+pub(crate) mod usage_scan;
 pub(crate) mod value_budget;
 pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
@@ -46,6 +47,7 @@ use crate::context::health::NodeHealth;
 use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
 use crate::context::meters::KeyspaceRateLimiters;
+use crate::context::quotas::KeyspaceQuotas;
 use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
@@ -81,11 +83,14 @@ pub struct LocalNode {
     pub(crate) admission: AdmissionControl,
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
+    /// The storage quotas of the keyspaces, and their usage.
+    pub quotas: Arc<KeyspaceQuotas>,
     pub(crate) hot_keys: HotKeySampler,
     /// The turns (batches of procedure calls) that are running on this node.
     pub turns: RunningTurns,
     encryption: EncryptionState,
-    pub(crate) metrics: Arc<Metrics>,
+    /// The metrics of this node.
+    pub metrics: Arc<Metrics>,
     /// The tracer for distributed tracing, or `None` if no trace collector is configured.
     pub tracer: Option<Arc<Tracer>>,
     /// Access to the files in the data directory, other than those that the storage engine manages.

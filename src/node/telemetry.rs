@@ -90,6 +90,11 @@ metrics! {
     client_connections_limit: IntGauge, "Maximum number of client connections";
     client_connections_closed: Counter,
         "Client connections closed by this node: inactive, not reading, or evicted at the limit";
+    redis_received_bytes: Counter, "Bytes received from Redis clients";
+    redis_sent_bytes: Counter, "Bytes sent to Redis clients";
+    redis_key_hits: Counter, "Keys that the read-only commands of this node's Redis clients found";
+    redis_key_misses: Counter,
+        "Keys that the read-only commands of this node's Redis clients did not find";
     pending_bytes: IntGauge,
         "Bytes of partially received requests and unread responses";
     pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
@@ -119,6 +124,10 @@ metrics! {
         "Runs that replicas returned to this node instead of tombstones and expired values";
     list_resolved_keys: Family<Label<String>, Counter>,
         "Keys that listings requested again because one replica had a value inside another's run";
+    keyspace_quota_bytes: Family<Label<String>, IntGauge>, "Storage quota of each keyspace that has one";
+    keyspace_quota_used_bytes: Family<Label<String>, IntGauge>,
+        "Cluster-wide usage of each keyspace that has a storage quota";
+    evicted_keys: Family<Label<String>, Counter>, "Keys that this node has evicted from a cache as a shard's leader";
     keyspace_wide_tag_rows: Family<Label<String>, IntGauge>,
         "Rows of the largest hash tag on this node, or 0 if no tag has more than a million";
     concurrent_writes_discarded: Counter,
@@ -161,13 +170,14 @@ metrics! {
     transactions_recovered: Counter, "Prepared transactions that this node finished for their coordinator";
     transactions_prepared: IntGauge, "Prepared transactions in the shards that this node leads";
     transaction_conflicts: Counter, "Attempts of writes that conflicted with a transaction across shards";
+    keys_expired: Counter, "Expired keys that this node's replicas of strong keyspaces removed";
     turns: Counter, "Turns in which a shard that this node leads executed calls to procedures";
     turns_discarded: Counter, "Turns whose writes were discarded because the Raft log or the leader changed, or a call was cancelled";
     turn_seconds: Histogram, "Time to execute the calls of one turn";
     calls_executed: Counter, "Calls to procedures, such as batches of Redis commands, executed on this node";
     calls_parked: IntGauge, "Calls that wait on this node for a key to be written, such as blocking pops";
-    garbage_collections: IntGauge, "Deleted collections whose elements are still stored in this node's replicas";
-    garbage_batches: Counter, "Batches of deleted collections' elements whose removal this node has started";
+    garbage_collections: IntGauge, "Collections whose deleted elements are still stored in this node's replicas";
+    garbage_batches: Counter, "Batches of deleted elements whose removal this node has started";
     sessions: IntGauge, "Client sessions in this node's replicas of strong keyspaces";
     session_bytes: IntGauge, "Estimated memory use of client sessions in bytes";
     watch_history_events: IntGauge, "Events in the watch history";

@@ -3,6 +3,7 @@
 //! Both are encoded with [`encode`](Batch::encode) and `decode` methods, because they travel between
 //! nodes, and the output is cached in the client's session.
 
+use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_core::types::{Key, Revision};
 use smallvec::SmallVec;
 
@@ -66,6 +67,18 @@ impl Unit {
     }
 }
 
+impl Blocked {
+    /// Changes the command that has blocked into the one that later attempts must send.
+    pub fn rewrite(&self, unit: &mut Unit) {
+        let Unit::Command(arguments) = unit else { return };
+        for (position, replacement) in &self.replacements {
+            if let Some(argument) = arguments.get_mut(*position) {
+                argument.clone_from(replacement);
+            }
+        }
+    }
+}
+
 /// A key as `WATCH` saw it.
 ///
 /// `WATCH` is a linearizable read, which reports the shard's revision. Every later write or delete
@@ -96,4 +109,6 @@ pub struct BatchReply {
     pub publications: Vec<Publication>,
     /// The reports for the executed units, in order. Units with nothing to report are omitted.
     pub reports: Vec<UnitReport>,
+    /// The hits and misses of the read-only commands, including those that scripts called.
+    pub lookups: KeyLookups,
 }

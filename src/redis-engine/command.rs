@@ -3,14 +3,17 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::collection::header::CollectionError;
-use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::transaction::{KeyLookups, ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::waits::WaitKey;
 use coterie_core::types::Key;
 
 use crate::reply::RespValue;
 use crate::route::{
-    CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, SessionCommand,
+    CrossShardOperation, KeyRead, KeyWrite, QuorumOperation, Route, ServerCommand, SessionCommand,
 };
+use crate::workers::RequestWrites;
 
 /// A command name or an argument. Names, options and most keys are short enough to be stored
 /// inline.
@@ -31,8 +34,6 @@ pub enum Effect {
     Read,
     /// It may write.
     Write,
-    /// It may write, or block until it can.
-    Blocking,
 }
 
 /// Which arguments of a command are keys. Position 0 is the name.
@@ -109,8 +110,10 @@ pub struct Command {
     pub name: &'static str,
     /// The number of arguments including the name. A negative value `-n` means at least `n`.
     pub arity: i32,
-    /// Whether the command writes or blocks.
+    /// Whether the command writes.
     pub effect: Effect,
+    /// Whether the command may wait for data, outside of a transaction or script.
+    pub is_blocking: bool,
     /// Which arguments are keys.
     pub keys: KeySpec,
     /// How the command is executed outside of a transaction or script.
@@ -121,7 +124,7 @@ pub struct Command {
     /// The operation to perform in a quorum keyspace, or `None` if the command is not supported
     /// there. Set only for commands that are routed by their keys.
     pub quorum: Option<QuorumOperation>,
-    /// Whether the command only adds elements. Such a command cannot consume an element that a
+    /// Whether the command at most adds elements. Such a command cannot consume an element that a
     /// blocked client is waiting for.
     pub(crate) only_adds_elements: bool,
     /// Whether the command derives keys from patterns, as `SORT` does.
@@ -149,6 +152,7 @@ impl Command {
             name,
             arity,
             effect: Effect::Read,
+            is_blocking: false,
             keys: KeySpec::None,
             route,
             cross_shard: None,
@@ -179,6 +183,10 @@ impl Command {
         Command { quorum: Some(QuorumOperation::Write(write)), ..self }
     }
 
+    pub(crate) const fn blocking(self) -> Command {
+        Command { is_blocking: true, ..self }
+    }
+
     pub(crate) const fn only_adding_elements(self) -> Command {
         Command { only_adds_elements: true, ..self }
     }
@@ -194,7 +202,9 @@ impl Command {
 
     /// Returns whether a script can call the command.
     pub fn is_allowed_in_scripts(&self) -> bool {
-        self.handler.is_some() && self.route != Route::Script
+        // The handler of `INFO` supplies only a part of the reply.
+        self.handler.is_some()
+            && !matches!(self.route, Route::Script | Route::Server(ServerCommand::Info))
     }
 
     /// Returns whether the command is allowed before authentication.
@@ -243,7 +253,7 @@ pub enum CommandError {
     /// The command has too few or too many arguments.
     #[error("ERR wrong number of arguments for '{0}' command")]
     WrongArity(&'static str),
-    /// The command is not supported.
+    /// Neither Coterie nor Redis has such a command.
     #[error("ERR unknown command '{0}'")]
     UnknownCommand(String),
     /// The reply would exceed its size limit.
@@ -290,7 +300,7 @@ fn error_prefix(error: &TransactionError) -> &'static str {
         TransactionError::PermissionDenied { .. }
         | TransactionError::KeyspacePermissionDenied(_) => "NOPERM",
         TransactionError::OtherShard { .. } | TransactionError::SeveralShards => "CROSSSLOT",
-        TransactionError::DiskFull => "OOM",
+        TransactionError::DiskFull | TransactionError::QuotaExceeded => "OOM",
         _ => "ERR",
     }
 }
@@ -332,7 +342,7 @@ impl From<CollectionError> for CommandError {
             CollectionError::ReadTooLarge { max_bytes } => {
                 CommandError::ReplyTooLarge { max_bytes }
             }
-            corrupt @ CollectionError::Corrupt(_) => CommandError::invalid(corrupt),
+            other => CommandError::invalid(other),
         }
     }
 }
@@ -359,12 +369,14 @@ impl Default for ScriptLimits {
 }
 
 /// A request to run a blocking command again later.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Blocked {
     /// The keys whose change may let the command proceed.
-    pub keys: Vec<Key>,
+    pub keys: Vec<WaitKey>,
     /// How long the client is willing to wait in total, or `None` to wait indefinitely.
     pub timeout_ms: Option<u64>,
+    /// The positions and new values of the arguments that later attempts must change.
+    pub replacements: Vec<(usize, Argument)>,
 }
 
 /// A message that a script or transaction publishes once its writes are committed.
@@ -396,6 +408,10 @@ pub struct Context<'a, 'b> {
     pub(crate) is_audited: bool,
     /// The messages to publish after the commit.
     pub publications: Vec<Publication>,
+    /// The hits and misses of the read-only commands so far.
+    pub(crate) lookups: KeyLookups,
+    /// What the current unit has written. It is recorded only while the keyspace is at its quota.
+    pub(crate) request_writes: RequestWrites,
     /// Set by a blocking command that found nothing to do.
     pub(crate) blocked: Option<Blocked>,
     /// The command table. It is a field because the table imports the commands.
@@ -421,9 +437,20 @@ impl Context<'_, '_> {
             self.check_reply_size(reply.size_bytes())?;
             Ok(reply)
         });
+        let lookups = self.transaction.take_lookups();
+        if command.effect == Effect::Read {
+            self.lookups = self.lookups + lookups;
+        }
         if result.is_err() {
             self.transaction.rollback(savepoint);
             self.publications.truncate(publication_count);
+        }
+        if self.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
+            && self.transaction.savepoint() != savepoint
+            && command.route != Route::Script
+            && let Ok(reply) = &result
+        {
+            self.request_writes.record(command.name, arguments, reply, self.transaction.writes());
         }
         result
     }
@@ -441,7 +468,8 @@ impl Context<'_, '_> {
     /// Records that a blocking command has nothing to pop. The handler then returns the reply for a
     /// timeout. In a transaction or script, that reply is sent immediately.
     pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) {
-        self.blocked = Some(Blocked { keys, timeout_ms });
+        let keys = keys.into_iter().map(WaitKey::from).collect();
+        self.blocked = Some(Blocked { keys, timeout_ms, replacements: Vec::new() });
     }
 
     /// Reserves working memory for a reply, or a part of one, until the innermost scope ends.

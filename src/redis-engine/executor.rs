@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::rows::Modified;
-use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::shard::procedure::transaction::{
+    CallLimits, KeyLookups, ShardTransaction, TransactionError,
+};
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput};
 use coterie_core::types::Key;
 
@@ -15,6 +18,7 @@ use crate::reply::RespValue;
 use crate::report::{Failure, UnitReport};
 use crate::route::Route;
 use crate::table;
+use crate::workers::{ENQUEUE_COMMANDS, RequestKind, RequestWrites};
 
 /// A batch ends early once its replies exceed this size. The replies of a batch that writes are
 /// replicated and cached, so that a retry can return them.
@@ -36,6 +40,10 @@ const CHEAP_COMMANDS: &[&str] = &[
     "decr", "decrby", "del", "exists", "expire", "get", "incr", "incrby", "pexpire", "psetex",
     "pttl", "set", "setex", "setnx", "ttl",
 ];
+
+/// A new message must leave one part in this many of the value size limit unused. With the default
+/// limit, that is 64 KiB beside a message of 8 MiB.
+const HEADROOM_DIVISOR: usize = 129;
 
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
@@ -73,6 +81,11 @@ fn is_script(name: &[u8]) -> bool {
     table::find(name).is_some_and(|command| command.route == Route::Script)
 }
 
+fn request_kind(unit: &Unit) -> RequestKind {
+    let Unit::Command(arguments) = unit else { return RequestKind::Transaction };
+    if is_script(&arguments[0]) { RequestKind::Script } else { RequestKind::Command }
+}
+
 /// Decodes a batch, and reserves working memory for its arguments.
 fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Batch, CommandError> {
     transaction.reserve_memory(input.len())?;
@@ -97,6 +110,8 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         script_limits: batch.script_limits,
         is_audited: batch.is_audited,
         publications: Vec::new(),
+        lookups: KeyLookups::default(),
+        request_writes: RequestWrites::default(),
         blocked: None,
         resolve: table::resolve,
     };
@@ -112,6 +127,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         }
         let savepoint = context.transaction.savepoint();
         let publication_count = context.publications.len();
+        let earlier_lookups = context.lookups;
         let mut report = UnitReport { position: replies.len(), ..UnitReport::default() };
         let result = execute_unit(&mut context, unit, &mut report);
         let result = result.inspect_err(|error| report.set_error(error));
@@ -128,6 +144,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         if needs_own_batch && !replies.is_empty() {
             context.transaction.rollback(savepoint);
             context.publications.truncate(publication_count);
+            context.lookups = earlier_lookups;
             break;
         }
         if !report.is_empty() {
@@ -136,7 +153,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         // Every timeout is a null array, even if the command returns a null string in a script.
         replies.push(if blocked.is_some() { RespValue::NullArray } else { reply });
         if blocked.is_some() {
-            return BatchReply { replies, blocked, publications: Vec::new(), reports };
+            return BatchReply { replies, blocked, reports, ..BatchReply::default() };
         }
         let is_aborted = context.transaction.abort_reason().is_some();
         let has_more = replies.len() < batch.units.len();
@@ -149,13 +166,14 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
             ready_keys.extend(written.filter(|key| environment.is_awaited(key)).cloned());
         }
     }
-    BatchReply { replies, blocked: None, publications: context.publications, reports }
+    let Context { publications, lookups, .. } = context;
+    BatchReply { replies, blocked: None, publications, reports, lookups }
 }
 
 /// Returns whether the unit is a blocking command. Those do not block in transactions and scripts.
 fn may_block(unit: &Unit) -> bool {
     let Unit::Command(arguments) = unit else { return false };
-    table::resolve(arguments).is_ok_and(|command| command.effect == Effect::Blocking)
+    table::resolve(arguments).is_ok_and(|command| command.is_blocking)
 }
 
 /// Returns whether a unit names one of `keys` in a write that may remove elements.
@@ -186,8 +204,12 @@ fn execute_unit(
 ) -> CommandResult {
     let savepoint = context.transaction.savepoint();
     let publication_count = context.publications.len();
+    context.request_writes = RequestWrites::default();
     let result = match unit {
-        Unit::Command(arguments) => report.run(context, 0, arguments),
+        Unit::Command(arguments) => {
+            check_message_size(context.transaction.environment().limits(), arguments)?;
+            report.run(context, 0, arguments)
+        }
         Unit::Transaction { watched, commands } => {
             for key in watched {
                 if has_changed(context.transaction, key)? {
@@ -200,6 +222,11 @@ fn execute_unit(
     };
     // Check the unit as a whole, so that a script or a transaction can move data on a full disk.
     let result = result.and_then(|reply| {
+        if context.transaction.environment().quota_space() == QuotaSpace::ConsumersOnly
+            && context.request_writes.is_from_worker(request_kind(unit))
+        {
+            context.transaction.mark_as_consumer();
+        }
         context.transaction.check_disk_space()?;
         // The reply and the publications are kept until the batch is encoded, which copies them.
         let published_bytes = context.published_bytes_since(publication_count);
@@ -212,6 +239,23 @@ fn execute_unit(
         context.publications.truncate(publication_count);
     }
     result
+}
+
+/// Rejects a new message for a queue unless it leaves headroom below the size limits.
+///
+/// A worker pops a message, and then stores a copy with some metadata. If that copy were rejected,
+/// the message would be lost. Transactions and scripts are exempt, because workers use them to
+/// return such a copy to its queue.
+fn check_message_size(limits: CallLimits, arguments: &[Argument]) -> Result<(), TransactionError> {
+    let max_stored_bytes = limits.max_value_bytes.min(limits.max_write_bytes);
+    let max_bytes = max_stored_bytes - max_stored_bytes / HEADROOM_DIVISOR;
+    let is_command = |name: &&str| name.as_bytes().eq_ignore_ascii_case(&arguments[0]);
+    match arguments.iter().skip(2).find(|argument| argument.len() > max_bytes) {
+        Some(message) if ENQUEUE_COMMANDS.iter().any(is_command) => {
+            Err(TransactionError::ValueTooLarge { bytes: message.len(), max_bytes })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Executes the commands of a transaction.

@@ -11,7 +11,7 @@ use crate::reply::RespValue;
 use crate::report::{CommandReport, Failure, UnitReport};
 
 const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 4 };
-const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 3 };
+const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 4 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
 pub(crate) const MAX_REPLY_DEPTH: usize = MAX_DEPTH - 2;
@@ -94,10 +94,10 @@ codec_structs! {
     ScriptLimits { max_time_ms, max_memory_bytes }
     WatchedKey { key, existed, revision }
 
-    BatchReply { replies, blocked, publications, reports }
+    BatchReply { replies, blocked, publications, reports, lookups }
     UnitReport { position, failure, commands }
     CommandReport { position, failure, accesses }
-    Blocked { keys, timeout_ms }
+    Blocked { keys, timeout_ms, replacements }
     Publication { channel, message }
 }
 
@@ -114,6 +114,7 @@ codec_enum! { Failure {
     4 => (Failure::Discarded);
     5 => (Failure::AfterWrites);
     6 => (Failure::Other);
+    7 => (Failure::QuotaExceeded);
 } }
 
 // Variants that have a RESP3 type marker use it as their tag.
@@ -130,13 +131,15 @@ codec_enum! { RespValue {
     b'~' => (RespValue::Set(values)) values;
     b'%' => (RespValue::Map(values)) values;
     b'p' => (RespValue::Pairs(values)) values;
+    b'm' => (RespValue::NestedMap(values)) values;
     b'>' => (RespValue::Push(values)) values;
 } }
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::Revision;
+    use coterie_core::shard::procedure::transaction::KeyLookups;
     use coterie_core::types::tampering::any_tampered_copy;
+    use coterie_core::types::{Key, Revision};
     use proptest::prelude::*;
 
     use super::*;
@@ -170,16 +173,21 @@ mod tests {
             RespValue::Array(vec![RespValue::Map(values.clone())]),
             RespValue::Set(values.clone()),
             RespValue::Pairs(values.clone()),
+            RespValue::NestedMap(values.clone()),
             RespValue::Push(values),
         ];
-        let blocked = Some(Blocked { keys: vec!["k".into()], timeout_ms: Some(5) });
+        let blocked = Some(Blocked {
+            keys: vec![Key::from("k").into()],
+            timeout_ms: Some(5),
+            replacements: vec![(3, Argument::new(b"1-1"))],
+        });
         let publications = vec![Publication { channel: "c".into(), message: "m".into() }];
         let mut denied = CommandReport { position: 1, ..CommandReport::default() };
         denied.failure = Some(Failure::Denied("k".into()));
         denied.accesses.read.insert("r".into());
         let failure = Some(Failure::Discarded);
         let reports = vec![UnitReport { position: 2, failure, commands: vec![denied] }];
-        BatchReply { replies, blocked, publications, reports }
+        BatchReply { replies, blocked, publications, reports, lookups: KeyLookups::single(true) }
     }
 
     #[test]

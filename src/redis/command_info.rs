@@ -18,7 +18,7 @@ const MAX_DESCRIBED_COMMANDS: usize = 1000;
 pub(crate) fn call_mode(command: &Command) -> CallMode {
     match command.effect {
         Effect::Read => CallMode::ReadOnly,
-        _ => CallMode::Write,
+        Effect::Write => CallMode::Write,
     }
 }
 
@@ -40,7 +40,7 @@ fn info_entry(command: &Command) -> RespValue {
     let flags = [
         ("readonly", is_data_command && command.effect == Effect::Read),
         ("write", is_data_command && command.effect != Effect::Read),
-        ("blocking", command.effect == Effect::Blocking),
+        ("blocking", command.is_blocking),
         ("pubsub", family_of(command) == "Pub/sub"),
         ("noscript", !command.is_allowed_in_scripts()),
         ("no_auth", command.allows_unauthenticated()),
@@ -100,7 +100,9 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
         let across_shards = match (command.route, command.keys) {
             (Route::Database(_), _) => Support::Yes,
             (_, KeySpec::None) => Support::NotApplicable,
-            (_, keys) if keys.is_single() => Support::NotApplicable,
+            (_, KeySpec::Range { first, last, .. }) if first as isize == last => {
+                Support::NotApplicable
+            }
             _ => supported_if(command.cross_shard.is_some()),
         };
         let on_quorum_keyspaces = match command.route {
@@ -116,7 +118,7 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
             family: family_of(command),
             arity: command.arity,
             is_write: command.effect != Effect::Read,
-            is_blocking: command.effect == Effect::Blocking,
+            is_blocking: command.is_blocking,
             in_scripts: command.is_allowed_in_scripts(),
             across_shards,
             on_quorum_keyspaces,
@@ -174,10 +176,10 @@ pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, R
         }
         ("GETKEYS", command) => {
             let spec = table::resolve(command).map_err(|error| match error {
-                CommandError::UnknownCommand(_) => {
-                    CommandError::invalid("Invalid command specified")
+                CommandError::WrongArity(_) => {
+                    CommandError::invalid("Invalid number of arguments specified for command")
                 }
-                _ => CommandError::invalid("Invalid number of arguments specified for command"),
+                _ => CommandError::invalid("Invalid command specified"),
             })?;
             let keys = spec.key_arguments(command).map(|key| RespValue::Bulk(to_value(key)));
             let keys: Vec<RespValue> = keys.collect();

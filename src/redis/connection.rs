@@ -13,14 +13,15 @@
 //! the meantime belongs to the same pipeline.
 //!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
-//! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
+//! `TRYAGAIN`. Closing the connection instead would leave the client without a reply. A command
+//! with a [large value](crate::large_values) first waits for memory.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
@@ -36,6 +37,7 @@ use tokio::sync::Notify;
 
 use crate::abandonment::Abandonment;
 use crate::errors::error_reply;
+use crate::large_values::{MAX_SENDER_PAUSE, is_large_value, reserve_in_advance};
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
 use crate::pipeline::{EncodedReplies, MAX_PIPELINE_GAP, ReplyBuffer};
 use crate::reply_budget::MAX_SMALL_BYTES;
@@ -98,6 +100,8 @@ struct RespConnection<S> {
     parser: CommandParser,
     /// The minimum size of the next read.
     read_bytes: usize,
+    /// The bytes that were received since the metric was last updated.
+    uncounted_bytes: usize,
 }
 
 /// Serves the Redis clients of one node.
@@ -120,6 +124,7 @@ impl RedisServer {
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
             read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
         };
         let mut client = ClientLoop {
             node: &self.state.node,
@@ -193,6 +198,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 () = must_close => return Err(None),
                 input = self.socket.receive_commands(share.as_mut(), max_time) => input,
             };
+            let received_bytes = std::mem::take(&mut self.socket.uncounted_bytes);
+            node.local.metrics.redis_received_bytes.inc_by(received_bytes as u64);
             if let Err(Some(error)) = &input {
                 self.session.record_rejected_input(error);
             }
@@ -265,7 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 .await?;
             if let Some(command) = progress.blocked {
                 let reply = Box::pin(self.wait_while_blocked(&command)).await?;
-                self.session.report_activity(false);
+                self.session.finish_waiting();
                 self.session.tracker.record_write(&reply);
                 self.send_replies(self.session.buffer_reply(reply), has_more_commands).await?;
             }
@@ -311,8 +318,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         Ok(error_reply(RequestError::not_serving("the node is shutting down")))
     }
 
-    /// Sends `replies`. If the node is drained or shutting down and the pipeline has ended, also
-    /// closes the connection.
+    /// Sends `replies`. Also closes the connection if the node is drained or shutting down and the
+    /// pipeline has ended, or if a command has failed because the node is cut off.
     async fn send_replies(
         &mut self,
         replies: ReplyBuffer,
@@ -321,6 +328,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let node = self.node;
         let env = &node.local.env;
         let is_stopping = self.is_shutting_down || node.draining().check_not_drained().is_err();
+        // Most clients look for another node only when they lose their connection. After a write,
+        // closing it could make the client repeat that write.
+        let must_move = replies.has_loading_error()
+            && !self.session.tracker.has_effect()
+            && self.session.is_cut_off();
         let tracker = &mut self.session.tracker;
         let mut has_more = has_more_commands || self.socket.has_input();
         let mut is_finished = false;
@@ -342,7 +354,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let EncodedReplies { bytes, must_close } = tracker.encode(replies, has_more);
         self.send(bytes).await?;
         self.session.tracker.on_replies_sent(env.now());
-        if is_finished || must_close {
+        if is_finished || must_close || must_move {
             self.socket.close_gracefully().await;
             return Err(None);
         }
@@ -360,6 +372,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);
+        self.node.local.metrics.redis_sent_bytes.inc_by(out.len() as u64);
         self.socket.write(&out).await.map_err(|_| None)
     }
 }
@@ -461,6 +474,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         match self.stream.read(&mut probe).await {
             Ok(0) | Err(_) => Err(None),
             Ok(bytes) => {
+                self.uncounted_bytes += bytes;
                 self.buffer.extend_from_slice(&probe[..bytes]);
                 Ok(())
             }
@@ -483,6 +497,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         self.wait_for_input().await?;
         let read_commands = async {
             let mut reserved = 0;
+            let mut has_large_value = false;
             loop {
                 // A read of short arguments takes twenty times its size once it is parsed. If the
                 // input does not fit, commands are therefore parsed and admitted one at a time.
@@ -494,27 +509,51 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 let commands = self.parse_commands(max_bytes, max_commands)?;
                 let is_complete = !commands.is_empty();
                 let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
-                if is_exhausted && parsed > MAX_SMALL_BYTES {
+                if is_exhausted && parsed > MAX_SMALL_BYTES.max(reserved) {
                     let name = Some(&commands[0][0]).filter(|name| name.len() <= MAX_SMALL_BYTES);
                     return Ok(Input::Discarded(name.cloned().unwrap_or_default()));
                 }
                 let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
                 if let Some(share) = &mut share {
                     let added = bytes.saturating_sub(reserved);
+                    let large_bytes = (self.parser.next_argument_bytes(&self.buffer))
+                        .filter(|bytes| is_large_value(*bytes) && !is_complete && !has_large_value);
                     // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
                     // after it would run in the wrong keyspace or outside of their transaction.
                     // An inline command has a small limit of its own.
-                    if is_complete || bytes <= MAX_SMALL_BYTES || !self.parser.has_partial_command()
+                    if is_complete
+                        || bytes <= MAX_SMALL_BYTES
+                        || !self.parser.has_partial_command()
+                        || large_bytes.is_some()
                     {
                         share.force_grow(added);
-                    } else if !share.try_grow(added) {
+                    } else if added > 0 && !share.try_grow(added) {
                         share.release(reserved);
                         return self.discard_command().await.map(Input::Discarded);
                     }
                     reserved += added;
+                    // Reserve a large value as a whole. Otherwise several clients could each get a
+                    // part of the budget, and all fail. The margin is for the input that follows.
+                    if let Some(value_bytes) = large_bytes {
+                        has_large_value = true;
+                        let advance_bytes = value_bytes + MAX_SMALL_BYTES;
+                        if Box::pin(reserve_in_advance(share, advance_bytes)).await {
+                            reserved += advance_bytes;
+                        }
+                    }
                 }
                 if is_complete {
                     return Ok(Input::Commands(commands));
+                }
+                if has_large_value && let Some(share) = &mut share {
+                    let read = tokio::time::timeout(MAX_SENDER_PAUSE, self.read_into_buffer());
+                    if let Ok(result) = Box::pin(read).await {
+                        result?;
+                        continue;
+                    }
+                    // The client has stalled, so it keeps only the memory for what it has sent.
+                    share.release(reserved - bytes);
+                    reserved = bytes;
                 }
                 self.read_into_buffer().await?;
             }
@@ -568,9 +607,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         // Reserve about as much space as is already buffered, so that a large command is read in
         // progressively larger chunks.
         self.buffer.reserve(self.buffer.len().clamp(self.read_bytes, READ_SIZE_RANGE.1));
-        match self.stream.read_buf(&mut self.buffer).await {
+        match self.stream.read_buf(&mut (&mut self.buffer).limit(READ_SIZE_RANGE.1)).await {
             Ok(0) | Err(_) => Err(None),
             Ok(bytes) => {
+                self.uncounted_bytes += bytes;
                 self.read_bytes = match bytes >= self.read_bytes {
                     true => (2 * self.read_bytes).min(MAX_PIPELINE_READ_BYTES),
                     false => READ_SIZE_RANGE.0,
@@ -598,10 +638,58 @@ mod tests {
             buffer: BytesMut::from(command.as_bytes()),
             parser: CommandParser::default(),
             read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
         };
         let mut share = ByteBudget::new(budget_bytes).new_reservation();
         let input = socket.receive_commands(Some(&mut share), Duration::from_secs(60)).await;
         matches!(input.expect("a valid command"), Input::Discarded(_))
+    }
+
+    #[tokio::test]
+    async fn command_with_a_large_value_waits_for_memory() {
+        const LARGE_BYTES: usize = 2 << 20;
+        let value = "x".repeat(LARGE_BYTES);
+        let command = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n{value}\r\n");
+        let mut socket = RespConnection {
+            stream: std::io::Cursor::new(command.into_bytes()),
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
+        };
+        let budget = ByteBudget::new(LARGE_BYTES * 3 / 2);
+        let mut other_client = budget.new_reservation();
+        other_client.force_grow(LARGE_BYTES);
+        let mut share = budget.new_reservation();
+        let mut input = pin!(socket.receive_commands(Some(&mut share), Duration::from_secs(60)));
+        assert!(input.as_mut().now_or_never().is_none());
+        drop(other_client);
+        assert!(matches!(input.await, Ok(Input::Commands(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_client_releases_the_memory_for_the_rest_of_its_value() {
+        const LARGE_BYTES: usize = 2 << 20;
+        let (mut client, stream) = tokio::io::duplex(2 * LARGE_BYTES);
+        let head = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n");
+        client.write_all(head.as_bytes()).await.expect("an open stream");
+        let mut socket = RespConnection {
+            stream,
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
+        };
+        let budget = ByteBudget::new(2 * LARGE_BYTES);
+        let mut share = budget.new_reservation();
+        let mut input = pin!(socket.receive_commands(Some(&mut share), Duration::from_secs(60)));
+        assert!(tokio::time::timeout(MAX_SENDER_PAUSE / 2, input.as_mut()).await.is_err());
+        assert!(budget.used_bytes() > LARGE_BYTES);
+        assert!(tokio::time::timeout(MAX_SENDER_PAUSE, input.as_mut()).await.is_err());
+        assert!(budget.used_bytes() < MAX_SMALL_BYTES);
+        let rest = "x".repeat(LARGE_BYTES) + "\r\n";
+        client.write_all(rest.as_bytes()).await.expect("an open stream");
+        assert!(matches!(input.await, Ok(Input::Commands(_))));
     }
 
     #[tokio::test]

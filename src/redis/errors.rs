@@ -6,6 +6,7 @@ use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_redis_engine::command::CommandError;
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::unsupported::subcommand_error;
 
 /// The end of the error message for a write that may have been applied.
 pub(crate) const UNKNOWN_OUTCOME: &str =
@@ -22,7 +23,7 @@ pub(crate) const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
-const ERROR_PREFIXES: [(&str, &str); 9] = [
+const ERROR_PREFIXES: [(&str, &str); 10] = [
     ("unauthenticated", "NOAUTH"),
     ("permission_denied", "NOPERM"),
     // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
@@ -34,6 +35,7 @@ const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("rate_limited", TRY_AGAIN),
     ("transaction_conflict", TRY_AGAIN),
     ("disk_full", "OOM"),
+    ("quota_exceeded", "OOM"),
 ];
 
 /// The prefixes of the errors for input that exceeds a size limit.
@@ -106,9 +108,9 @@ fn error_prefix(error: &RequestError) -> &'static str {
     entry.map_or("ERR", |(_, prefix)| prefix)
 }
 
-/// Returns the error for an unknown subcommand.
+/// Returns the error for an unknown or unsupported subcommand.
 pub(crate) fn unknown_subcommand(command: &str, name: &str) -> RespValue {
-    RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
+    subcommand_error(command, name).into()
 }
 
 /// Combines the replies to the parts of a multi-key command, which were executed independently.

@@ -1,10 +1,12 @@
-//! The `INFO` command. It describes this node, except for the numbers of keys.
+//! The `INFO` command. It describes this node, except for the numbers of keys, and the storage
+//! quota of the selected database.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::ring::partition_ids;
 use coterie_node::telemetry::process::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
@@ -12,8 +14,10 @@ use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
 use crate::database::{Database, DatabaseClient, DatabaseName};
-use crate::scan;
+use crate::server_info::{eviction_policy, quota_usage};
 use crate::state::ServerState;
+use crate::statistics::{CommandTotals, Rate};
+use crate::{scan, shard};
 
 /// The Redis version whose commands and replies are emulated.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
@@ -21,7 +25,7 @@ pub(crate) const REDIS_VERSION: &str = "7.2.0";
 /// How long `INFO` waits for the size of a database before it omits the database.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-const SECTIONS: [&str; 9] = [
+const SECTIONS: [&str; 10] = [
     "Server",
     "Clients",
     "Memory",
@@ -29,6 +33,7 @@ const SECTIONS: [&str; 9] = [
     "Stats",
     "Replication",
     "CPU",
+    "Commandstats",
     "Cluster",
     "Keyspace",
 ];
@@ -37,19 +42,25 @@ const SECTIONS: [&str; 9] = [
 pub(crate) async fn run_info_command(
     server: &ServerState,
     client: DatabaseClient<'_>,
+    keyspace: &str,
     arguments: &[Argument],
 ) -> RespValue {
     let requested: Vec<String> = arguments[1..].iter().map(|name| to_upper(name)).collect();
-    let wants_all = requested.is_empty()
-        || requested.iter().any(|name| matches!(&**name, "ALL" | "DEFAULT" | "EVERYTHING"));
+    let is_requested = |name: &str| requested.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let wants_all = is_requested("all") || is_requested("everything");
+    let wants_default = requested.is_empty() || is_requested("default");
     let mut sections = Vec::new();
     for title in SECTIONS {
-        if !wants_all && !requested.contains(&title.to_ascii_uppercase()) {
+        if !(wants_all || is_requested(title) || wants_default && title != "Commandstats") {
             continue;
         }
         let mut text = format!("# {title}\r\n");
-        for (name, value) in section_fields(server, title) {
+        for (name, value) in section_fields(server, keyspace, title) {
             let _infallible = write!(text, "{name}:{value}\r\n");
+        }
+        if title == "Commandstats" {
+            let commands = server.statistics.lock().commands.clone();
+            text.extend(commands.into_iter().map(|(name, totals)| describe_command(name, totals)));
         }
         if title == "Keyspace" {
             let mut lines = Vec::new();
@@ -63,8 +74,13 @@ pub(crate) async fn run_info_command(
     RespValue::bulk(sections.join("\r\n"))
 }
 
-fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, String)> {
+fn section_fields(
+    server: &ServerState,
+    keyspace: &str,
+    title: &str,
+) -> Vec<(&'static str, String)> {
     let node = &server.node;
+    let usage = quota_usage(node, keyspace);
     match title {
         "Server" => {
             let uptime_seconds = node.local.env.now().since(server.started_at).as_secs();
@@ -92,18 +108,20 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
             ]
         }
         "Memory" => {
-            let bytes = resident_bytes().unwrap_or(0);
-            let peak_bytes = peak_resident_bytes().unwrap_or(0);
+            let resident = resident_bytes().unwrap_or(0);
+            // Monitoring tools compare this with `maxmemory`.
+            let bytes = usage.map_or(resident, |usage| usage.used_bytes);
+            let peak_bytes = peak_resident_bytes().unwrap_or(0).max(bytes);
             let in_mebibytes = |bytes: u64| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
             vec![
                 ("used_memory", bytes.to_string()),
                 ("used_memory_human", in_mebibytes(bytes)),
                 ("used_memory_peak", peak_bytes.to_string()),
                 ("used_memory_peak_human", in_mebibytes(peak_bytes)),
-                ("used_memory_rss", bytes.to_string()),
+                ("used_memory_rss", resident.to_string()),
                 ("number_of_cached_scripts", server.scripts.len().to_string()),
-                ("maxmemory", "0".to_owned()),
-                ("maxmemory_policy", "noeviction".to_owned()),
+                ("maxmemory", usage.map_or(0, |usage| usage.quota.max_bytes).to_string()),
+                ("maxmemory_policy", eviction_policy(usage).to_owned()),
             ]
         }
         "Persistence" => vec![
@@ -112,12 +130,23 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
         ],
         "Stats" => {
             let connections = server.connections_received.load(Ordering::Relaxed);
-            let commands = server.commands_processed.load(Ordering::Relaxed);
             let subscriptions = server.pubsub.counts();
+            let metrics = &node.local.metrics;
+            let in_kibibytes = |rate: Rate| format!("{:.2}", rate.per_second / 1024.0);
+            let mut statistics = server.statistics.lock();
+            statistics.update_rates(node.local.env.now(), metrics);
             vec![
                 ("total_connections_received", connections.to_string()),
-                ("total_commands_processed", commands.to_string()),
-                ("evicted_keys", "0".to_owned()),
+                ("total_commands_processed", statistics.total_calls().to_string()),
+                ("instantaneous_ops_per_sec", format!("{:.0}", statistics.command_rate.per_second)),
+                ("total_net_input_bytes", metrics.redis_received_bytes.get().to_string()),
+                ("total_net_output_bytes", metrics.redis_sent_bytes.get().to_string()),
+                ("instantaneous_input_kbps", in_kibibytes(statistics.received_byte_rate)),
+                ("instantaneous_output_kbps", in_kibibytes(statistics.sent_byte_rate)),
+                ("keyspace_hits", metrics.redis_key_hits.get().to_string()),
+                ("keyspace_misses", metrics.redis_key_misses.get().to_string()),
+                ("expired_keys", metrics.keys_expired.get().to_string()),
+                ("evicted_keys", usage.map_or(0, |usage| usage.evicted_keys).to_string()),
                 ("pubsub_channels", subscriptions.channels.to_string()),
                 ("pubsub_patterns", subscriptions.patterns.to_string()),
                 ("pubsubshard_channels", subscriptions.shard_channels.to_string()),
@@ -137,8 +166,15 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
     }
 }
 
+/// Returns the line of a command in the section `commandstats`.
+fn describe_command(name: &str, CommandTotals { calls, time }: CommandTotals) -> String {
+    let total_us = time.as_micros();
+    let mean_us = total_us as f64 / calls as f64;
+    format!("cmdstat_{name}:calls={calls},usec={total_us},usec_per_call={mean_us:.2}\r\n")
+}
+
 /// Returns the line of a database in the keyspace section, if it is a strong keyspace that has keys
-/// and that the caller may read. Keys with a TTL are not counted, but parsers require the fields.
+/// and that the caller may read. The average TTL is not known, but parsers require the field.
 async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> Option<String> {
     // Consult the local state first, because opening an unknown keyspace queries the system group.
     let state = client.node.cluster().system_state()?;
@@ -146,8 +182,19 @@ async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> O
     let mut database = Database::open(client, name).await.ok()??;
     database.authorize_all_keys(false).ok()?;
     database.options.timeout = Some(KEY_COUNT_TIMEOUT);
-    let RespValue::Integer(keys @ 1..) = scan::count_keys(&database).await.ok()? else {
-        return None;
-    };
-    Some(format!("db{}:keys={keys},expires=0,avg_ttl=0\r\n", name.number?))
+    let mut calls = Vec::new();
+    for shard in partition_ids(database.layout.shard_count()) {
+        calls.push(shard::execute_one(&database, shard, scan::bare_command("info")));
+    }
+    let mut keys = 0;
+    let mut expires = 0;
+    for reply in join_all(calls).await {
+        let RespValue::Array(counts) = reply else { return None };
+        let [RespValue::Integer(total), RespValue::Integer(expiring)] = counts[..] else {
+            return None;
+        };
+        keys += total;
+        expires += expiring;
+    }
+    (keys > 0).then_some(format!("db{}:keys={keys},expires={expires},avg_ttl=0\r\n", name.number?))
 }

@@ -23,7 +23,8 @@
 //! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts` (with `compiler`),
 //! `clients`, `info`, `command_info` and `server_info`. `state` holds the state that is shared
 //! between connections. `records` describes commands for the metrics and the audit log, and
-//! `admin_events` logs administrative commands.
+//! `admin_events` logs administrative commands. `sentinel` directs clients to a healthy node.
+//! `statistics` counts commands for `INFO`.
 
 mod abandonment;
 mod admin_events;
@@ -38,6 +39,7 @@ mod errors;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod info;
+mod large_values;
 mod parser;
 mod pipeline;
 mod pubsub;
@@ -47,10 +49,12 @@ mod reply_budget;
 mod routing;
 mod scan;
 mod scripts;
+mod sentinel;
 mod server_info;
 mod session;
 mod shard;
 mod state;
+mod statistics;
 mod transaction;
 
 pub use crate::command_info::{CommandInfo, Support, commands};

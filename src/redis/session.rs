@@ -11,15 +11,17 @@ use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
+use coterie_core::types::Moment;
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
 };
+use coterie_node::service::endpoints::Endpoints;
 use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
-use coterie_redis_engine::command::{Argument, Command, CommandError, Effect, Publication};
+use coterie_redis_engine::command::{Argument, Command, CommandError, Publication};
 use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, SessionCommand};
 use coterie_redis_engine::table;
@@ -38,7 +40,7 @@ use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
 use crate::transaction::Transaction;
-use crate::{command_info, routing, scan, server_info};
+use crate::{command_info, routing, scan, sentinel, server_info};
 
 /// Maximum memory of the arguments of a command such as `AUTH` or `CLIENT`. The limit is small
 /// because such arguments are short names, which the session may store or repeat in a reply.
@@ -59,6 +61,8 @@ pub(crate) struct Session<'a> {
     abandonment: &'a Abandonment,
     pub(crate) tracker: PipelineTracker,
     last_command: &'static str,
+    /// The names of the accepted commands that are not in the node's statistics yet.
+    uncounted_commands: Vec<&'static str>,
     must_close: bool,
 }
 
@@ -142,6 +146,7 @@ impl<'a> Session<'a> {
             replies: ReplyBudget::new(&server.node.clients.pending),
             abandonment,
             tracker: PipelineTracker::default(),
+            uncounted_commands: Vec::new(),
             must_close: false,
         };
         // A client certificate may already identify the user. Set the user now, because each user
@@ -211,6 +216,12 @@ impl<'a> Session<'a> {
         has_subscriptions(self.subscriber.counts())
     }
 
+    /// Returns whether this node reaches too few nodes to serve the selected database.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        Endpoints::new(self.server.node.cluster())
+            .is_ok_and(|endpoints| endpoints.is_cut_off(&self.database.keyspace))
+    }
+
     /// Returns whether a command requires the connection to be closed after the pending replies.
     pub(crate) fn must_close(&self) -> bool {
         self.must_close
@@ -273,7 +284,7 @@ impl<'a> Session<'a> {
         commands: &mut std::vec::IntoIter<CommandArguments>,
     ) -> Progress {
         self.denial = self.check_may_send_commands().err();
-        let count_before = commands.len();
+        let started_at = self.server.node.local.env.now();
         let mut pipeline = Pipeline::default();
         let mut blocked = None;
         while blocked.is_none()
@@ -297,10 +308,24 @@ impl<'a> Session<'a> {
         }
         self.flush(&mut pipeline).await;
         self.replies.release();
-        let count = count_before - commands.len();
-        self.server.commands_processed.fetch_add(count as u64, Ordering::Relaxed);
+        self.update_statistics(started_at);
         self.report_activity(blocked.is_some());
         Progress { out: pipeline.out, blocked }
+    }
+
+    /// Adds the commands that were executed since `started_at` to the node's statistics.
+    fn update_statistics(&mut self, started_at: Moment) {
+        /// The capacity that an idle connection keeps, so that short pipelines do not allocate.
+        const RETAINED_NAMES: usize = 16;
+
+        let local = &self.server.node.local;
+        let now = local.env.now();
+        let mut statistics = self.server.statistics.lock();
+        statistics.update_rates(now, &local.metrics);
+        statistics.record(&self.uncounted_commands, now.since(started_at));
+        drop(statistics);
+        self.uncounted_commands.clear();
+        self.uncounted_commands.shrink_to(RETAINED_NAMES);
     }
 
     /// Publishes `first` and the messages of the `PUBLISH` commands at the start of `commands`, in
@@ -317,6 +342,7 @@ impl<'a> Session<'a> {
             && name.eq_ignore_ascii_case(b"publish")
         {
             publications.push(to_publication(channel, message));
+            self.uncounted_commands.push("publish");
             commands.next();
         }
         let replies = self.server.pubsub.publish(&self.caller, publications, false).await;
@@ -345,6 +371,12 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Ends the wait of a blocked command. The connection charges the encoded reply itself.
+    pub(crate) fn finish_waiting(&mut self) {
+        self.replies.release();
+        self.report_activity(false);
+    }
+
     /// Validates a command, and then queues it, adds it to the pipeline or executes it.
     async fn dispatch(
         &mut self,
@@ -358,6 +390,7 @@ impl<'a> Session<'a> {
             self.transaction.reject(&arguments[0], rejection)
         })?;
         self.last_command = command.name;
+        self.uncounted_commands.push(command.name);
         if self.transaction.queue.is_some() && !matches!(command.route, Route::Session(_)) {
             let queued = self.transaction.enqueue(command, arguments);
             if let Err(rejection) = queued {
@@ -367,7 +400,7 @@ impl<'a> Session<'a> {
             return Ok(Step::Reply(RespValue::simple("QUEUED")));
         }
         let reply = match command.route {
-            Route::Keys if command.effect == Effect::Blocking => {
+            Route::Keys if command.is_blocking => {
                 self.flush(pipeline).await;
                 return Box::pin(self.try_blocking(arguments)).await;
             }
@@ -576,9 +609,17 @@ impl<'a> Session<'a> {
             }
             (ServerCommand::Cluster, _) => server_info::cluster_command_reply(node, arguments),
             (ServerCommand::Command, _) => command_info::run_command_command(arguments)?,
-            (ServerCommand::Config, _) => server_info::config_reply(node, arguments),
+            (ServerCommand::Config, _) => {
+                server_info::config_reply(node, &self.database.keyspace, arguments)
+            }
             (ServerCommand::Info, _) => {
-                info::run_info_command(server, self.database_client(), arguments).await
+                info::run_info_command(
+                    server,
+                    self.database_client(),
+                    &self.database.keyspace,
+                    arguments,
+                )
+                .await
             }
             (ServerCommand::Publish | ServerCommand::Spublish, _) => {
                 let publication = to_publication(&arguments[1], &arguments[2]);
@@ -591,11 +632,13 @@ impl<'a> Session<'a> {
             (ServerCommand::Pubsub, _) => {
                 server.pubsub.run_pubsub_command(&self.caller, arguments).await
             }
+            (ServerCommand::Role, _) => sentinel::role_reply(self.is_cut_off()),
             // Cluster clients send these to avoid redirects. Every node serves every key anyway.
             (ServerCommand::RoutingMode, _) => OK,
             (ServerCommand::Script, _) => {
                 server.scripts.run_script_command(&self.caller, arguments).await
             }
+            (ServerCommand::Sentinel, _) => sentinel::run_sentinel_command(node, arguments)?,
             (ServerCommand::Time, _) => {
                 let time_ms = node.local.clock.corrected_wall_ms();
                 let parts = [time_ms / 1000, time_ms % 1000 * 1000];
@@ -871,11 +914,12 @@ fn to_publication(channel: &Argument, message: &Argument) -> Publication {
 }
 
 fn is_limited_to_small_arguments(route: Route) -> bool {
-    use ServerCommand::{Client, Cluster, Config, Info};
+    use ServerCommand::{Client, Cluster, Config, Info, Sentinel};
     use SessionCommand::{Auth, Hello, Select};
     matches!(
         route,
-        Route::Server(Client | Cluster | Config | Info) | Route::Session(Auth | Hello | Select)
+        Route::Server(Client | Cluster | Config | Info | Sentinel)
+            | Route::Session(Auth | Hello | Select)
     )
 }
 

@@ -143,11 +143,16 @@ pub(crate) const STEPS: &[Step] = &[
     .skip_if(needs_redis),
     Step::new("integration", "redis-clients", "Run real Redis clients and applications", || {
         run_script("install.sh redis")?;
+        run_script("install.sh haproxy")?;
         run_script("install.sh sidekiq")?;
         build_binary()?;
         run_script("redis-clients.sh")
     })
-    .skip_if(|| needs_redis().or_else(|| needs_debian_tool("sidekiq", "needs sidekiq"))),
+    .skip_if(|| {
+        needs_redis()
+            .or_else(|| needs_debian_tool("haproxy", "needs haproxy"))
+            .or_else(|| needs_conda_tools(&["sidekiq"], "needs micromamba or sidekiq"))
+    }),
     Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
         run_script("install.sh venv")?;
         build_binary()?;
@@ -204,6 +209,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "large-removals", "Remove more elements than a log entry holds", || {
+        cargo_test("--test cluster collections::removals -- --ignored").run_tests()
+    }),
     Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
         cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
     }),
@@ -214,6 +222,16 @@ pub(crate) const STEPS: &[Step] = &[
             .run_tests()?;
         cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
     }),
+    Step::new(
+        "nightly",
+        "sim-streams",
+        "Simulate streams and their backups with more seeds",
+        || {
+            cargo_test("--test simulation streams_survive -- --nocapture")
+                .env("COTERIE_SIM_STREAM_SEEDS", &env_or("COTERIE_SIM_STREAM_SEEDS", "500"))
+                .run_tests()
+        },
+    ),
     Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
         cargo_test("--test simulation rollbacks:: -- --ignored").run_tests()
     }),
@@ -232,6 +250,12 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
+    }),
+    // These tests time out if they compete for a few cores.
+    Step::new("nightly", "large-values", "Store values of 8 MiB on the smallest nodes", || {
+        let options = "--ignored --nocapture --test-threads 1";
+        cargo_test(&format!("--release --test cluster redis::large_values:: -- {options}"))
+            .run_tests()
     }),
     Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
     Step::new("nightly", "install", "Install the Debian package and form a cluster", || {

@@ -9,13 +9,17 @@ mod databases;
 mod default_ttl;
 mod differential;
 mod failures;
+mod large_values;
 mod order;
 mod pubsub;
+mod quotas;
 mod records;
 mod rejections;
 mod retries;
 mod scripts;
 pub(crate) mod secure_node;
+mod sentinel;
+mod statistics;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

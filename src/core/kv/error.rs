@@ -179,6 +179,21 @@ pub enum RequestError {
         /// The name of the shard, such as `orders/3`.
         shard: String,
     },
+    /// The write would add data to a keyspace that has reached its storage quota.
+    #[error(
+        "keyspace {keyspace:?} has reached its storage quota, and the write had no effect; delete \
+         data, or raise the quota with `coterie keyspace alter {keyspace} --quota SIZE`"
+    )]
+    QuotaExceeded {
+        /// The name of the keyspace.
+        keyspace: String,
+    },
+    /// A cache stayed far above its quota until the deadline of a write.
+    #[error("shard {shard} is still evicting keys to get below its storage quota; safe to retry")]
+    EvictionBehind {
+        /// The name of the shard, such as `cache/3`.
+        shard: String,
+    },
     /// The node has not joined its cluster yet, or is shutting down. Nothing was sent to any
     /// replica.
     #[error("node is not serving requests: {reason}")]
@@ -525,8 +540,8 @@ const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Suggested retry delay after a conflict. A transaction holds its locks for two Raft rounds.
 const CONFLICT_RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Suggested retry delay after a disk-full error. It is long because space is freed only by a
-/// storage checkpoint or by an operator.
+/// Suggested retry delay when a disk or a quota is full. It is long because space is freed only by
+/// deletes, by a storage checkpoint or by an operator.
 const DISK_FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl RequestError {
@@ -633,7 +648,7 @@ impl RequestError {
         match self.code() {
             OVERLOADED => Some(OVERLOAD_RETRY_AFTER),
             TRANSACTION_CONFLICT => Some(CONFLICT_RETRY_AFTER),
-            DISK_FULL => Some(DISK_FULL_RETRY_AFTER),
+            DISK_FULL | QUOTA_EXCEEDED => Some(DISK_FULL_RETRY_AFTER),
             _ => None,
         }
     }
@@ -734,6 +749,7 @@ macro_rules! kinds {
 }
 
 const DISK_FULL: &str = "disk_full";
+const QUOTA_EXCEEDED: &str = "quota_exceeded";
 
 // Short names for the values in the outcome and exit code columns of the `kinds!` table below.
 const NOT_ATTEMPTED: Option<Outcome> = Some(Outcome::NotAttempted);
@@ -762,9 +778,10 @@ kinds! {
     E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
     E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
-    E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
+    E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ShardDiskFull { .. } => DISK_FULL, NOT_ATTEMPTED, ResourceExhausted, 507, None;
+    E::QuotaExceeded { .. } => QUOTA_EXCEEDED, FAILED, ResourceExhausted, 507, EXIT_FAILED;
     E::Conflict => TRANSACTION_CONFLICT, NOT_ATTEMPTED, Aborted, 409, None;
     E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>

@@ -26,6 +26,7 @@ use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::Outcome;
 use coterie_core::load::shares::UserId;
+use coterie_core::plant;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::collection::backup_format_3::convert_header;
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
@@ -42,7 +43,7 @@ use crate::backup::parts::{
 };
 use crate::backup::{BackupJobError, BackupWorker};
 use crate::context::env::run_blocking;
-use crate::shard::procedure_client::ShardCall;
+use crate::shard::procedure_client::{CallSession, ShardCall};
 
 /// The memory for the headers of one round. If a shard has more collections, they are restored in
 /// several rounds, each of which reads the chunks again.
@@ -167,6 +168,7 @@ impl CollectionRestore<'_> {
         for (backup, part) in self.chain {
             let selected = part.chunks.iter().filter(|chunk| chunk.has_elements == has_elements);
             chunks.extend(selected.map(|chunk| (backup.as_str(), chunk)));
+            plant!(RestoreSkipsIncrementalElements if has_elements, break);
         }
         chunks
     }
@@ -338,7 +340,7 @@ async fn send_step(
             input: input.clone(),
             permissions: KeyPermissions::All,
             user: UserId::ANONYMOUS,
-            has_session: true,
+            session: CallSession::Pooled,
             max_wait: Duration::ZERO,
             timeout: STEP_TIMEOUT,
             cancellation: None,

@@ -32,7 +32,7 @@ use crate::raft::archive::ArchiveReader;
 use crate::raft::calls::CallRunner;
 use crate::raft::copies::KeyspaceCopies;
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::disk_reserve::check_disk_space;
+use crate::raft::free_space::check_free_space;
 use crate::raft::frozen::on_rollback_evidence;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, StepEffects};
@@ -284,7 +284,12 @@ impl RaftDriver {
                         replica.rewrites.last_arrival = deps.local.env.now();
                     }
                 }
-                let request = check_disk_space(deps, host, group, &request)
+                if let GroupRequest::Read { key, .. } = &request
+                    && let Some(reads) = deps.local.quotas.recent_reads(group)
+                {
+                    reads.record(key, deps.local.clock.corrected_wall_ms());
+                }
+                let request = check_free_space(deps, host, group, &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {
                     Ok(request) => self.host.handle_request(group, request, requester),
@@ -413,6 +418,12 @@ impl RaftDriver {
         for (group, _, rows) in effects.applied.drain(..) {
             self.snapshots.record_changed_rows(group, &rows);
             self.copies.record_changed_rows(group, &rows);
+            // A tombstone has an expiry time only if it replaces an expired value.
+            let tombstones = rows.iter().filter(|row| row.record.value.is_none());
+            let expired = tombstones.filter(|row| row.record.expires_at.is_some()).count();
+            if expired > 0 && group != GroupId::SYSTEM {
+                self.deps.local.metrics.keys_expired.inc_by(expired as u64);
+            }
         }
         if self.write_pause.end().is_some() {
             effects.calls_due.clear();

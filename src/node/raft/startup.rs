@@ -8,6 +8,7 @@ use coterie_core::raft::RaftOptions;
 use coterie_core::shard::collection::garbage::ReclaimGarbage;
 use coterie_core::shard::collection::requests::ServeElements;
 use coterie_core::shard::collection::staging::StageCollections;
+use coterie_core::shard::eviction::EvictKeys;
 use coterie_core::shard::procedure::call::CancelCall;
 use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{GroupId, NodeId};
@@ -27,6 +28,7 @@ use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
+use crate::raft::read_limit::read_concurrency;
 use crate::raft::rewrites::RewriteBudget;
 use crate::raft::system::SystemClient;
 use crate::raft::system_state::load_fetched_state;
@@ -90,7 +92,12 @@ pub(crate) fn start_groups(
         topology: Arc::clone(topology),
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
-        blocking_reads: BlockingReadLimiter::new(&local.env, tasks, &local.metrics),
+        blocking_reads: BlockingReadLimiter::new(
+            &local.env,
+            tasks,
+            &local.metrics,
+            read_concurrency(&config.limits),
+        ),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
         write_pacer: Arc::clone(&write_pacer),
         tasks: Arc::clone(tasks),
@@ -111,6 +118,7 @@ fn with_built_in_procedures(registry: ProcedureRegistry) -> ProcedureRegistry {
         .with(ProcedureId::RECLAIM_GARBAGE, ReclaimGarbage)
         .with(ProcedureId::ELEMENTS, ServeElements)
         .with(ProcedureId::STAGE_COLLECTIONS, StageCollections)
+        .with(ProcedureId::EVICT_KEYS, EvictKeys)
         .with(ProcedureId::CANCEL, CancelCall)
 }
 

@@ -10,7 +10,8 @@
 //! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
 //! 6. A write waits while the storage engines of its replicas are behind, for up to half of its
 //!    timeout.
-//! 7. The request must fit within the keyspace's rate limits. This comes last, so that a request
+//! 7. A write that adds data to a quorum keyspace must be within the keyspace's storage quota.
+//! 8. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
 //! If the audit log's queue is full, an audited request is rejected before these rules apply, and
@@ -24,8 +25,8 @@
 //! The value holds the deadline and the reserved resources, and gives the service access to the
 //! coordinators.
 //!
-//! Disk space is checked by the nodes that store the data, not here. See decision 0102 in
-//! `docs/decisions`.
+//! Disk space, and the quota of a strong keyspace, are checked by the nodes that store the data, not
+//! here. See decision 0102 in `docs/decisions`.
 
 mod description;
 mod keyspaces;
@@ -54,6 +55,7 @@ pub use self::pacing::with_arrival_time;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
+use crate::context::quotas::QuotaUsage;
 use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
@@ -68,6 +70,9 @@ use crate::telemetry::OperationKind;
 /// Estimated memory of one operation of a transaction or an update, and of its result, excluding
 /// keys and values.
 const OPERATION_MEMORY_BYTES: u64 = 384;
+
+/// The maximum memory that admission reserves for the copy of a call's input.
+const MAX_CALL_COPY_BYTES: u64 = 1 << 20;
 
 /// Admits and records the requests of all data services.
 pub struct RequestService {
@@ -182,6 +187,7 @@ impl RequestService {
             Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
             timeout = deadline.since(self.local.env.now());
         }
+        self.check_quota(&keyspace, scope)?;
         self.charge_to_rate_limits(keyspace.keyspace_id(), cost, options)?;
         Ok(Admitted {
             attached,
@@ -312,14 +318,8 @@ impl RequestService {
     pub fn record_rejection(&self, request: RejectedRequest, code: &'static str) {
         let RejectedRequest { operation, command, keyspace, keys, caller } = request;
         let keyspace = Some(keyspace.unwrap_or_else(|| UNPARSED_KEYSPACE.into()));
-        let reads = !matches!(
-            operation,
-            OperationKind::Put
-                | OperationKind::Delete
-                | OperationKind::Expire
-                | OperationKind::WriteBatch
-        );
-        let access = DataAccess { reads, writes: operation.writes() };
+        // Any write can reveal data, depending on options that may not have been parsed.
+        let access = DataAccess { reads: true, writes: operation.writes() };
         let options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
         let mut audit_event = self.audit.start_audit_event(operation, access, &options, || keys);
         if let Some(event) = &mut audit_event {
@@ -355,8 +355,15 @@ impl RequestService {
         cost: RequestCost,
         may_wait: bool,
     ) -> Result<Option<ByteReservation>, RequestError> {
-        // A Raft group holds each value twice: in the log entry and in the resulting row.
-        let bytes = cost.bytes * if mode == Mode::Strong { 2 } else { 1 };
+        // A Raft group holds each value twice: in the log entry and in the resulting row. The
+        // working memory of its turn covers the copies of a large call. If they were charged here
+        // too, one call could use up the budget, and its own reply would be rejected.
+        let copied_bytes = match scope {
+            Scope::Call { .. } => cost.bytes.min(MAX_CALL_COPY_BYTES),
+            _ if mode == Mode::Strong => cost.bytes,
+            _ => 0,
+        };
+        let bytes = cost.bytes + copied_bytes;
         // The operations of a call stay encoded, whereas those of other requests are decoded.
         let operations = match scope {
             Scope::KeyValue(request) => match &request.operation {
@@ -383,6 +390,23 @@ impl RequestService {
         }
         let reserved = values.reserve_for_user(user, bytes, must_fit);
         reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
+    }
+
+    /// Rejects a write that adds data to a full quorum keyspace. Replicas do not check the quota, so
+    /// the outcome is definite, and hints, repairs and transfers are never rejected.
+    fn check_quota(
+        &self,
+        keyspace: &ResolvedKeyspace,
+        scope: Scope<'_>,
+    ) -> Result<(), RequestError> {
+        if let (ResolvedKeyspace::Quorum(id), Scope::KeyValue(request)) = (keyspace, scope)
+            && request.operation.adds_data()
+            && self.local.quotas.usage(*id).is_some_and(QuotaUsage::is_full)
+        {
+            let keyspace = request.options.keyspace_name().to_owned();
+            return Err(RequestError::QuotaExceeded { keyspace });
+        }
+        Ok(())
     }
 
     /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted. For

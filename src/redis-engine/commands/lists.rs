@@ -8,7 +8,7 @@ use coterie_core::shard::collection::reader::ReadBudget;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, parse_timeout_ms, to_key, to_upper};
-use crate::command::Effect::{Blocking, Read, Write};
+use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{MultiPop, parse_at_least, parse_pop_count};
 use crate::ranges::{resolve_index, resolve_range};
@@ -18,11 +18,11 @@ const LMPOP_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: fal
 const BLMPOP_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("blmove", 6, Blocking, KeySpec::FIRST_TWO, blmove),
-    Command::new("blmpop", -5, Blocking, BLMPOP_KEYS, blmpop),
-    Command::new("blpop", -3, Blocking, KeySpec::ALL_BUT_LAST, blpop),
-    Command::new("brpop", -3, Blocking, KeySpec::ALL_BUT_LAST, brpop),
-    Command::new("brpoplpush", 4, Blocking, KeySpec::FIRST_TWO, brpoplpush),
+    Command::new("blmove", 6, Write, KeySpec::FIRST_TWO, blmove).blocking(),
+    Command::new("blmpop", -5, Write, BLMPOP_KEYS, blmpop).blocking(),
+    Command::new("blpop", -3, Write, KeySpec::ALL_BUT_LAST, blpop).blocking(),
+    Command::new("brpop", -3, Write, KeySpec::ALL_BUT_LAST, brpop).blocking(),
+    Command::new("brpoplpush", 4, Write, KeySpec::FIRST_TWO, brpoplpush).blocking(),
     Command::new("lindex", 3, Read, KeySpec::FIRST, lindex),
     Command::new("linsert", 5, Write, KeySpec::FIRST, linsert),
     Command::new("llen", 2, Read, KeySpec::FIRST, llen),
@@ -106,7 +106,6 @@ impl<'a> Search<'a> {
             Direction::Reverse => len - compared..len,
         };
         let items = list.iter(context.transaction, indexes.clone(), self.direction);
-        let mut budget = ReadBudget::new(context.transaction);
         let mut matches = Vec::new();
         for (index, item) in self.direction.iterate(indexes).zip(items) {
             if item? != self.item {
@@ -116,7 +115,8 @@ impl<'a> Search<'a> {
                 self.skipped_matches -= 1;
                 continue;
             }
-            budget.charge(0)?;
+            // The capacity of the vector is up to twice its length.
+            context.transaction.reserve_memory(2 * size_of::<u64>())?;
             matches.push(index);
             if matches.len() as u64 == self.max_matches {
                 break;
@@ -157,6 +157,8 @@ fn lpos(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     }
     let list = List::load(context.transaction, &to_key(&arguments[1]))?;
     let matches = list.map(|list| search.run(context, &list)).transpose()?.unwrap_or_default();
+    let mut budget = ReadBudget::new(context.transaction);
+    matches.iter().try_for_each(|_| budget.charge(0))?;
     let mut matches = matches.into_iter().map(RespValue::count);
     Ok(match has_count {
         true => RespValue::Array(matches.collect()),
@@ -218,7 +220,7 @@ fn ltrim(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     let stop = parse_integer(&arguments[3])?;
     let key = to_key(&arguments[1]);
     if let Some(mut list) = List::load_for_write(context.transaction, &key)? {
-        list.trim(resolve_range(start, stop, list.len()));
+        list.trim(context.transaction, resolve_range(start, stop, list.len()))?;
         list.store(context.transaction, &key)?;
     }
     Ok(OK)
@@ -516,7 +518,11 @@ mod tests {
     fn blocking_commands_wait_for_their_source_keys() {
         for line in ["BLPOP a 1.5", "BLMPOP 1.5 1 a LEFT", "BLMOVE a b LEFT LEFT 1.5"] {
             let reply = TestDatabase::default().execute(vec![Unit::Command(parse_command(line))]);
-            let blocked = Blocked { keys: vec![Key::new(b"a")], timeout_ms: Some(1500) };
+            let blocked = Blocked {
+                keys: vec![Key::new(b"a").into()],
+                timeout_ms: Some(1500),
+                ..Blocked::default()
+            };
             assert_eq!(reply.blocked, Some(blocked), "{line}");
             assert_eq!(reply.replies, [RespValue::NullArray], "{line}");
         }

@@ -20,7 +20,7 @@ use coterie_core::types::Key;
 use crate::arguments::{
     parse_double, parse_integer, parse_lenient_double, parse_timeout_ms, to_key, to_upper,
 };
-use crate::command::Effect::{Blocking, Read, Write};
+use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{MultiPop, RandomCount, parse_at_least, parse_pop_count};
 use crate::ranges::resolve_range;
@@ -33,9 +33,11 @@ const TIMEOUT_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destinatio
 const DESTINATION_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: true };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("bzmpop", -5, Blocking, TIMEOUT_AND_KEYS, bzmpop),
-    Command::new("bzpopmax", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse)),
-    Command::new("bzpopmin", -3, Blocking, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward)),
+    Command::new("bzmpop", -5, Write, TIMEOUT_AND_KEYS, bzmpop).blocking(),
+    Command::new("bzpopmax", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse))
+        .blocking(),
+    Command::new("bzpopmin", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward))
+        .blocking(),
     Command::new("zadd", -4, Write, KEY, |c, a| zadd(c, a, AddOptions::default()))
         .only_adding_elements(),
     Command::new("zcard", 2, Read, KEY, zcard),
@@ -276,13 +278,12 @@ fn zrank(context: &Context<'_, '_>, arguments: &[Argument], direction: Direction
 fn zrandmember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     if arguments.len() == 2 {
         let Some(set) = load(context, &arguments[1])? else { return Ok(RespValue::Null) };
-        let entry = set.members().sample(context.transaction, 1)?.pop();
+        let entry = set.sample(context.transaction, 1, false)?.pop();
         return Ok(RespValue::bulk_or_null(entry.map(|entry| entry.member)));
     }
     let count = RandomCount::parse(&arguments[2..], Some("WITHSCORES"))?;
     let Some(set) = load(context, &arguments[1])? else { return Ok(RespValue::Array(Vec::new())) };
-    let sample = count.sample(context.transaction, set.members())?;
-    let sample = sample.into_iter().map(ScoredMember::from_map_entry).collect::<Result<_, _>>()?;
+    let sample = set.sample(context.transaction, count.count, count.allows_repeats)?;
     Ok(members_reply(sample, count.has_values))
 }
 
@@ -291,7 +292,7 @@ fn zscan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     let cursor = parse_cursor(&arguments[2])?;
     let Some(set) = load(context, &arguments[1])? else { return Ok(scan_reply(0, Vec::new())) };
     let options = ScanOptions::parse(&arguments[3..], ScanTarget::Members)?;
-    let page = set.members().scan(context.transaction, cursor, options.count)?;
+    let page = set.scan(context.transaction, cursor, options.count)?;
     let entries =
         options.filter(context.transaction, page.entries, |entry| &entry.member)?.into_iter();
     let mut entries = entries.map(ScoredMember::from_map_entry).collect::<Result<Vec<_>, _>>()?;
@@ -935,7 +936,7 @@ mod tests {
         for line in ["BZPOPMAX z 1.5", "BZMPOP 1.5 1 z MIN"] {
             let blocked = database.execute(vec![Unit::Command(parse_command(line))]).blocked;
             let blocked = blocked.expect("the set is empty");
-            assert_eq!(blocked.keys, [Key::from("z")]);
+            assert_eq!(blocked.keys, [Key::from("z").into()]);
             assert_eq!(blocked.timeout_ms, Some(1500));
         }
     }

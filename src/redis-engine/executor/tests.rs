@@ -1,6 +1,7 @@
 //! Tests of batches and transactions.
 
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::Procedure;
 use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
@@ -211,13 +212,19 @@ fn transaction_does_not_delete_what_it_could_not_return() {
 }
 
 #[test]
-fn transaction_cannot_retain_unlimited_versions_of_a_value() {
+fn transaction_does_not_keep_every_version_of_a_string() {
     let mut database = TestDatabase::default();
-    database.shard.memory = WorkingMemory::with_limit(64 << 20);
-    let rewrites = transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200]);
-    let replies = rendered(&database.execute(vec![rewrites]));
-    assert!(replies[0].starts_with("!ERR the request needs more than"), "{replies:?}");
-    database.check("EXISTS k", "0");
+    database.shard.memory = WorkingMemory::with_limit(8 << 20);
+    database.execute(vec![transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200])]);
+    database.check("STRLEN k", "1048576");
+}
+
+#[test]
+fn only_reads_count_as_hits_and_misses() {
+    let mut database = TestDatabase::default();
+    let lines = ["INCR k", "MGET k a b", "HGET a f", "EVAL_RO redis.call('get','k') 0", "DEL k a"];
+    let reply = database.execute(vec![transaction(Vec::new(), &lines)]);
+    assert_eq!([reply.lookups.hits, reply.lookups.misses], [2, 3]);
 }
 
 #[test]
@@ -337,6 +344,66 @@ fn rewrites_stop_before_deletes_and_reads_never_stop() {
         database.shard.disk_space = space;
         database.check(line, expected);
     }
+}
+
+#[test]
+fn only_consumers_may_add_data_at_the_quota() {
+    let take_job = "EVAL redis.call('lpop',KEYS[1])return(redis.call('rpush','log','a','b','c')) 1";
+    for (space, line, expected) in [
+        (QuotaSpace::ConsumersOnly, "RPUSH queue d", "!OOM"),
+        (QuotaSpace::ConsumersOnly, &format!("{take_job} queue"), "3"),
+        (QuotaSpace::ConsumersOnly, &format!("{take_job} empty"), "!OOM"),
+        (QuotaSpace::Exhausted, &format!("{take_job} queue"), "!OOM"),
+        (QuotaSpace::Exhausted, "LPOP queue", "a"),
+        (QuotaSpace::EvictionBehind, "EXPIRE k 10", "1"),
+    ] {
+        let mut database = database_with_full_disk();
+        database.shard.disk_space = DiskSpace::Available;
+        database.shard.quota_space = space;
+        database.check(line, expected);
+    }
+}
+
+#[test]
+fn workers_register_and_record_jobs_at_the_quota() {
+    let mut database = database_with_full_disk();
+    database.shard.disk_space = DiskSpace::Available;
+    database.shard.quota_space = QuotaSpace::ConsumersOnly;
+    let large_value = format!("SET new {} NX EX 60", "v".repeat(256));
+    let requests: [(&[&str], bool); 22] = [
+        (&["HSET worker birth 1", "EXPIRE worker 60"], true),
+        (&["HSET worker state idle"], true),
+        (&["SET lock token NX EX 60"], true),
+        (&["EVAL return(redis.call('sadd',KEYS[1],'a')) 1 bindings"], true),
+        (&["BRPOP queue 1"], true),
+        (&["ZADD unacked_index 1 c", "HSET unacked c job"], true),
+        (&["HSET hash a heartbeat"], true),
+        (&["HSET job status queued", "RPUSH queue job"], false),
+        (&["HINCRBY new count 1"; 17], false),
+        (&["XGROUP CREATE stream group 0 MKSTREAM"], true),
+        (&["SETEX result 60 v", "PUBLISH result v"], true),
+        (&["SET other_lock token NX EX 60", "GET other_lock"], true),
+        (&["EVAL return(redis.call('set',KEYS[1],'v','PX','60000')) 1 job_lock"], true),
+        (&["EVAL return(redis.call('set',KEYS[1],'v')) 1 new"], false),
+        (&["SET new v", "GET new"], false),
+        (&["SET new v EX 60", "SET newer v EX 60"], false),
+        (&["MSET new v newer v", "EXPIRE new 60"], false),
+        (&[large_value.as_str(), "GET new"], false),
+        (&["HSET hash new v"], false),
+        (&["SET new v EX 60"], false),
+        (&["SET new v NX"], false),
+        (&[large_value.as_str()], false),
+    ];
+    for (lines, is_accepted) in requests {
+        let units =
+            if lines.len() == 1 { commands(lines) } else { vec![transaction(Vec::new(), lines)] };
+        let reply = rendered(&database.execute(units)).remove(0);
+        let is_expected =
+            if is_accepted { !reply.contains('!') } else { reply.starts_with("!OOM") };
+        assert!(is_expected, "{lines:?}: {reply}");
+    }
+    let replies = rendered(&database.execute(commands(&["LPOP queue", "RPUSH queue d"])));
+    assert!(replies[1].starts_with("!OOM"), "{replies:?}");
 }
 
 #[test]

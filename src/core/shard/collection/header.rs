@@ -4,7 +4,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::codec::codec_newtypes;
 use crate::listing::KeyRange;
-use crate::shard::procedure::rows::{COLLECTION_ID_BYTES, Value, collection_id_bytes};
+use crate::shard::procedure::rows::{
+    COLLECTION_ID_BYTES, GARBAGE_PREFIX, Value, collection_id_bytes,
+};
 use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
 use crate::shard::stored::ValueKind;
 use crate::types::{Expiry, Key, Revision};
@@ -20,9 +22,12 @@ pub enum CollectionType {
     Set = 2,
     /// A set of members that are ordered by a score.
     SortedSet = 3,
+    /// A log of entries with increasing IDs.
+    Stream = 4,
 }
 
-names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "zset");
+names!(CollectionType:
+    Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
 
 /// Identifies a collection independently of its key. IDs are never reused.
 ///
@@ -32,8 +37,8 @@ names!(CollectionType: Hash = "hash", List = "list", Set = "set", SortedSet = "z
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CollectionId(pub [u8; CollectionId::BYTES]);
 
-/// The first byte of a garbage marker's key. No ID starts with it, because IDs start with a time.
-const GARBAGE_PREFIX: u8 = 0xff;
+/// The last byte of a discard marker's key, which otherwise equals that of the garbage marker.
+const DISCARD_SUFFIX: u8 = b'd';
 
 /// The first byte of a staging marker's key.
 const STAGING_PREFIX: u8 = 0xfe;
@@ -77,6 +82,11 @@ impl CollectionId {
         Key::new(&key)
     }
 
+    /// Returns the part of an element row's key that follows the ID.
+    pub(super) fn strip(key: &Key) -> &[u8] {
+        key.as_bytes().get(CollectionId::BYTES..).unwrap_or_default()
+    }
+
     /// Writes element rows of another collection under this ID.
     ///
     /// # Errors
@@ -87,8 +97,7 @@ impl CollectionId {
         rows: Vec<(Key, Bytes)>,
     ) -> Result<(), TransactionError> {
         rows.into_iter().try_for_each(|(key, value)| {
-            let suffix = key.as_bytes().get(CollectionId::BYTES..).unwrap_or_default();
-            transaction.put_element(self.element_key(&[suffix]), value)
+            transaction.put_element(self.element_key(&[Self::strip(&key)]), value)
         })
     }
 
@@ -125,7 +134,23 @@ impl CollectionId {
         id.try_into().ok().map(CollectionId)
     }
 
-    /// Returns the range of all garbage markers.
+    /// Returns the key of the row that marks this collection as having discarded some of its rows.
+    pub(super) fn discard_marker_key(self) -> Key {
+        Key::new(&[&[GARBAGE_PREFIX][..], &self.0, &[DISCARD_SUFFIX]].concat())
+    }
+
+    /// Returns the collection that a discard marker refers to.
+    pub(super) fn of_discard_marker_key(key: &Key) -> Option<CollectionId> {
+        let id = key.as_bytes().strip_prefix(&[GARBAGE_PREFIX])?.strip_suffix(&[DISCARD_SUFFIX])?;
+        id.try_into().ok().map(CollectionId)
+    }
+
+    /// Returns whether `key` is that of a garbage marker or a discard marker.
+    pub(crate) fn marks_garbage(key: &Key) -> bool {
+        key.as_bytes().starts_with(&[GARBAGE_PREFIX])
+    }
+
+    /// Returns the range of all garbage markers and discard markers.
     pub fn garbage_range() -> KeyRange {
         KeyRange::with_prefix(&[GARBAGE_PREFIX])
     }
@@ -152,6 +177,25 @@ pub enum CollectionError {
         /// The limit.
         max_bytes: usize,
     },
+    /// The ID of a new entry does not exceed the last ID of its stream.
+    #[error("the entry ID must be greater than the last ID of the stream")]
+    EntryIdTooSmall,
+    /// A stream entry has no fields, or too many.
+    #[error("the entry has {count} fields, but must have between 1 and {max}")]
+    FieldCount {
+        /// The number of fields.
+        count: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// The name of a consumer group or of a consumer is too long.
+    #[error("the group or consumer name has {bytes} bytes, but the limit is {max_bytes}")]
+    NameTooLong {
+        /// The length of the name.
+        bytes: usize,
+        /// The limit.
+        max_bytes: usize,
+    },
     /// A read or write failed.
     #[error(transparent)]
     Transaction(#[from] TransactionError),
@@ -164,7 +208,7 @@ pub struct CollectionHeader {
     pub collection_type: CollectionType,
     /// The prefix of the element rows.
     pub id: CollectionId,
-    /// The number of elements. A stored collection is never empty.
+    /// The number of elements. Only a stream can be stored without any.
     pub len: u64,
     /// State that is specific to the type, such as the position of a list's first element.
     pub state: Bytes,
@@ -209,8 +253,8 @@ impl CollectionHeader {
         Ok(header)
     }
 
-    /// Writes the header to `key`, or deletes the key if the collection is empty. This must follow
-    /// every change to the elements, so that watches and permissions apply to the change.
+    /// Writes the header to `key`, or deletes the key if the collection is empty and not a stream.
+    /// This must follow every change to the elements, so that watches and permissions apply to it.
     ///
     /// # Errors
     /// Fails if the key cannot be written.
@@ -219,7 +263,7 @@ impl CollectionHeader {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
     ) -> Result<(), TransactionError> {
-        if self.len == 0 {
+        if self.len == 0 && self.collection_type != CollectionType::Stream {
             return transaction.delete(key).map(drop);
         }
         transaction.put(key, self.to_value())

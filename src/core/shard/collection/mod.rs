@@ -11,10 +11,13 @@
 
 pub mod backup_format_3;
 mod counted_tree;
+mod discarded;
 pub mod elements;
+pub mod entries;
 pub mod garbage;
 pub mod header;
 pub mod list;
+mod list_index;
 pub mod map;
 pub mod reader;
 pub mod requests;
@@ -22,4 +25,5 @@ mod score_index;
 pub mod set;
 pub mod sorted_set;
 pub mod staging;
+pub mod stream;
 pub mod summary;

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange};
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::shard::procedure::rows::{
-    MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+    KeyCounts, MAX_SCAN_BYTES, Modified, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
 };
 use crate::shard::procedure::transaction::{
     AbortReason, CallEnvironment, CallLimits, ShardTransaction,
@@ -39,6 +41,10 @@ pub struct MemoryShard {
     pub is_only_shard: bool,
     /// The simulated level of free disk space.
     pub disk_space: DiskSpace,
+    /// The writes that the simulated quota allows.
+    pub quota_space: QuotaSpace,
+    /// The table in which reads are recorded, if the shard is a cache.
+    pub recent_reads: Option<RecentReads>,
     /// The number of rows that reads have visited, including tombstones.
     pub rows_read: Cell<u64>,
     /// The ratio of a call's wall-clock time to its CPU time. A high value simulates a busy
@@ -70,6 +76,8 @@ impl Default for MemoryShard {
             awaited: BTreeSet::new(),
             is_only_shard: true,
             disk_space: DiskSpace::Available,
+            quota_space: QuotaSpace::Available,
+            recent_reads: None,
             rows_read: Cell::new(0),
             slowdown: 1,
             kill_at_cpu_ms: u64::MAX,
@@ -156,8 +164,9 @@ impl ShardRows for MemoryShard {
         Ok(found)
     }
 
-    fn key_count(&self) -> u64 {
-        self.row_count(Table::Keys) as u64
+    fn key_counts(&self) -> KeyCounts {
+        let expiries = self.keys.values().filter_map(|row| row.value.as_ref()?.expires_at);
+        KeyCounts { total: self.row_count(Table::Keys) as u64, expiring: expiries.count() as u64 }
     }
 }
 
@@ -200,6 +209,14 @@ impl CallEnvironment for MemoryShard {
 
     fn disk_space(&self) -> DiskSpace {
         self.disk_space
+    }
+
+    fn quota_space(&self) -> QuotaSpace {
+        self.quota_space
+    }
+
+    fn recent_reads(&self) -> Option<&RecentReads> {
+        self.recent_reads.as_ref()
     }
 
     fn elapsed_ms(&self) -> u64 {

@@ -22,6 +22,7 @@ mod growth;
 pub mod memory;
 pub mod rows;
 pub mod scheduler;
+mod session_tags;
 #[cfg(test)]
 mod tests;
 pub mod tombstone_runs;
@@ -38,7 +39,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::shard::procedure::transaction::ShardTransaction;
-use crate::types::Key;
+use crate::shard::procedure::waits::WaitKey;
 
 /// Code that reads and writes the rows of one shard atomically.
 pub trait Procedure: Send + Sync {
@@ -79,10 +80,10 @@ pub trait Procedure: Send + Sync {
 pub struct ProcedureOutput {
     /// The reply, which the caller receives once the writes are committed.
     pub reply: Bytes,
-    /// If not empty, the call could not make progress and wrote nothing. The leader may hold it, and
-    /// execute it again when one of these keys is given a value. If it stops waiting, it returns
-    /// `reply`. The leader assumes that the other calls that wait for these keys are blocked too.
-    pub wait_for: Vec<Key>,
+    /// If not empty, the call could not make progress. Unless it wrote something, the leader may
+    /// hold it, and execute it again when one of these keys is written. If the leader stops waiting,
+    /// it returns `reply`.
+    pub wait_for: Vec<WaitKey>,
 }
 
 /// Identifies a procedure in a call. The numbers are part of the peer protocol.
@@ -101,6 +102,8 @@ impl ProcedureId {
     pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
     /// The built-in procedure that [cancels a call](call::CancelCall).
     pub const CANCEL: ProcedureId = ProcedureId(4);
+    /// The built-in procedure that [evicts keys](crate::shard::eviction) from a cache.
+    pub const EVICT_KEYS: ProcedureId = ProcedureId(5);
 }
 
 /// The procedures that a node can execute. Cloning is cheap.

@@ -23,7 +23,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,9 +35,10 @@ use crate::shard::ForwardRejection;
 use crate::shard::procedure::ProcedureRegistry;
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::Table;
+use crate::shard::procedure::session_tags::SessionTags;
 use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
 use crate::shard::procedure::unapplied::{TurnEffects, UnappliedTurns};
-use crate::shard::procedure::waits::{AwaitedKeys, WaitList, Waiter};
+use crate::shard::procedure::waits::{AwaitedKeys, WaitKey, WaitList, Waiter};
 use crate::types::{ClientId, Key, LogIndex, Moment, ROW_OVERHEAD_BYTES};
 
 /// The maximum number of calls in one turn.
@@ -130,7 +131,7 @@ impl<R> ScheduledCall<R> {
     fn can_overlap_with(&self, unapplied: &UnappliedTurns) -> bool {
         // The session table does not reflect unapplied turns, so it could miss a duplicate.
         let is_session_stale =
-            self.client().is_some_and(|client| unapplied.changes_session(client));
+            self.pending.call.session.is_some_and(|tag| unapplied.changes_session(tag));
         unapplied.is_empty() || !(self.needs_applied_log || is_session_stale)
     }
 }
@@ -140,7 +141,7 @@ impl<R> ScheduledCall<R> {
 struct RunningCall<R> {
     scheduled: ScheduledCall<R>,
     /// The keys that the call was parked on. Empty if it came from the queue.
-    wait_keys: Vec<Key>,
+    wait_keys: Vec<WaitKey>,
     /// Whether the caller has gone, so that the call must not be parked or executed again.
     is_cancelled: bool,
 }
@@ -293,16 +294,20 @@ impl<R, P> CallScheduler<R, P> {
         now: Moment,
     ) {
         let Some(writes) = self.unapplied.push(effects, base, last, now) else { return };
-        for (key, _) in writes.table(Table::Keys).iter().filter(|(_, value)| value.is_some()) {
-            self.parked.on_key_written(key);
+        for (key, value) in writes.table(Table::Keys) {
+            self.parked.on_key_written(key, value.is_some());
         }
     }
 
-    /// Records that the next entry was applied, and has written values to `keys`. This wakes their
-    /// waiters, unless [`Self::on_turn_appended`] has done so.
-    pub fn on_entry_applied<'a>(&mut self, index: LogIndex, keys: impl Iterator<Item = &'a Key>) {
+    /// Records that the next entry was applied, and wakes the waiters of the keys that it changed,
+    /// unless [`Self::on_turn_appended`] has done so. Each key is paired with whether it has a value.
+    pub fn on_entry_applied<'a>(
+        &mut self,
+        index: LogIndex,
+        keys: impl Iterator<Item = (&'a Key, bool)>,
+    ) {
         if !self.unapplied.on_entry_applied(index) {
-            keys.for_each(|key| self.parked.on_key_written(key));
+            keys.for_each(|(key, has_value)| self.parked.on_key_written(key, has_value));
         }
     }
 
@@ -370,7 +375,7 @@ impl<R, P> CallScheduler<R, P> {
         let capacity = (woken.len() + self.queue.len()).min(MAX_TURN_CALLS);
         let mut running = Vec::with_capacity(capacity);
         let mut calls = Vec::with_capacity(capacity);
-        let mut clients = BTreeSet::new();
+        let mut sessions = SessionTags::default();
         let mut postponed = Vec::new();
         while calls.len() < MAX_TURN_CALLS {
             // Woken calls go first, so that a new call cannot take what they have waited for.
@@ -393,11 +398,12 @@ impl<R, P> CallScheduler<R, P> {
             let expired = (pending.expires_at <= now).then_some(Err(ForwardRejection::Expired));
             if let Some(result) = expired.or_else(|| preempt(pending)) {
                 self.results.push((scheduled.pending.requester, result));
-            } else if scheduled.client().is_some_and(|client| !clients.insert(client)) {
+            } else if pending.call.session.is_some_and(|tag| sessions.conflicts_with(tag)) {
                 // The session table does not reflect this turn, so it cannot show yet whether the
                 // session's other call makes this one a duplicate.
                 postponed.push(scheduled);
             } else {
+                sessions.insert(pending.call.session);
                 let call = Arc::clone(&pending.call);
                 let may_wait = now < pending.wait_until;
                 calls.push(TurnCall { call, may_wait, woken_by: woken_by.unwrap_or_default() });
@@ -565,7 +571,7 @@ impl<R, P> CallScheduler<R, P> {
         }
     }
 
-    fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<Key>) {
+    fn park(&mut self, scheduled: ScheduledCall<R>, keys: Vec<WaitKey>) {
         let waiter = Waiter { deadline: scheduled.pending.wait_until, item: scheduled, keys };
         let user = waiter.item.user();
         let bytes = parked_bytes(&waiter);
@@ -609,6 +615,6 @@ impl<R, P> CallScheduler<R, P> {
 }
 
 fn parked_bytes<R>(waiter: &Waiter<ScheduledCall<R>>) -> usize {
-    let keys = waiter.keys.iter().map(|key| key.as_bytes().len() + ROW_OVERHEAD_BYTES);
+    let keys = waiter.keys.iter().map(|awaited| awaited.key.as_bytes().len() + ROW_OVERHEAD_BYTES);
     waiter.item.input_bytes() + keys.sum::<usize>()
 }

@@ -8,12 +8,14 @@ use bytes::Bytes;
 use crate::cluster::access::Permission;
 use crate::listing::{Direction, KeyRange, Page};
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::rng::SplitMix64;
 use crate::shard::procedure::accesses::{AccessRecorder, KeyAccesses, MAX_RECORDED_BYTES};
 use crate::shard::procedure::growth::{RowChange, required_disk_space};
 use crate::shard::procedure::rows::{
-    MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
-    is_full_page,
+    KeyCounts, MAX_SCAN_BYTES, Modified, PendingRows, ReadFailed, RowState, ShardRows, Table,
+    Value, WriteSet, is_full_page,
 };
 use crate::shard::procedure::working_memory::{MemoryError, MemoryReservation, WorkingMemory};
 use crate::types::{Expiry, Key, Sha256};
@@ -90,6 +92,12 @@ pub trait CallEnvironment {
     /// Returns the level of free disk space, which determines the writes that are accepted.
     fn disk_space(&self) -> DiskSpace;
 
+    /// Returns the writes that the keyspace's quota allows.
+    fn quota_space(&self) -> QuotaSpace;
+
+    /// Returns the table in which reads are recorded, if the keyspace is a cache.
+    fn recent_reads(&self) -> Option<&RecentReads>;
+
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
 
@@ -155,6 +163,12 @@ pub enum TransactionError {
          keyspace or add disk space (see --disk-reserve)"
     )]
     DiskFull,
+    /// The writes add data, and the keyspace has reached its quota.
+    #[error(
+        "the keyspace has reached its storage quota, and the request had no effect; delete data, or \
+         raise the quota with `coterie keyspace alter NAME --quota SIZE`"
+    )]
+    QuotaExceeded,
     /// The writes of the call no longer fit into one log entry.
     #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
     WritesTooLarge {
@@ -201,6 +215,10 @@ pub enum AbortReason {
     Locked(Key),
     /// The call adds data, and the disk is full.
     DiskFull,
+    /// The call adds data, and the keyspace has reached its quota.
+    QuotaExceeded,
+    /// The call adds data to a cache that has to evict keys first. The call is retried later.
+    EvictionBehind,
     /// The node's working memory is in use by other calls. The call is retried later.
     MemoryUnavailable,
 }
@@ -220,11 +238,39 @@ pub struct CallEffects {
     pub saw_expired_value: bool,
 }
 
+/// The numbers of reads of keys that found a value, and that found none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyLookups {
+    /// The reads that found a value.
+    pub hits: u64,
+    /// The reads that found no value.
+    pub misses: u64,
+}
+
+crate::codec::codec_structs! { KeyLookups { hits, misses } }
+
+impl KeyLookups {
+    /// Returns the counts for a single read.
+    pub fn single(is_hit: bool) -> KeyLookups {
+        KeyLookups { hits: is_hit.into(), misses: (!is_hit).into() }
+    }
+}
+
+impl std::ops::Add for KeyLookups {
+    type Output = KeyLookups;
+
+    fn add(self, other: KeyLookups) -> KeyLookups {
+        KeyLookups { hits: self.hits + other.hits, misses: self.misses + other.misses }
+    }
+}
+
 /// The write that a row had before a later one replaced it.
 struct UndoRecord {
     table: Table,
     key: Key,
     previous_write: Option<Option<Value>>,
+    /// Whether the later write tracks [consumption](ShardTransaction::mark_as_consumption).
+    is_consumption: bool,
 }
 
 impl UndoRecord {
@@ -263,8 +309,11 @@ pub struct ShardTransaction<'a> {
     write_memory: MemoryReservation,
     /// The savepoint after the last write that [`Self::check_disk_space`] has accepted.
     admitted: Savepoint,
+    /// Whether the writes after `admitted` are those of a job worker.
+    is_consumer: bool,
     abort_reason: std::cell::OnceCell<AbortReason>,
     saw_expired_value: Cell<bool>,
+    lookups: Cell<KeyLookups>,
     recorder: RefCell<AccessRecorder>,
     deadline_ms: u64,
     cpu_deadline_ms: Option<u64>,
@@ -288,8 +337,10 @@ impl<'a> ShardTransaction<'a> {
             compacted_undo_bytes: 0,
             write_memory: environment.memory().new_reservation(),
             admitted: Savepoint(0),
+            is_consumer: false,
             abort_reason: std::cell::OnceCell::new(),
             saw_expired_value: Cell::new(false),
+            lookups: Cell::default(),
             recorder: RefCell::default(),
             deadline_ms: u64::MAX,
             cpu_deadline_ms: None,
@@ -393,7 +444,14 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if the key is not accessible, or if the call is aborted.
     pub fn get(&self, key: &Key) -> Result<Option<Value>, TransactionError> {
-        Ok(self.get_state(key)?.value)
+        let value = self.get_state(key)?.value;
+        self.lookups.set(self.lookups.get() + KeyLookups::single(value.is_some()));
+        Ok(value)
+    }
+
+    /// Returns the hits and misses of [`get`](Self::get) since this method was last called.
+    pub fn take_lookups(&mut self) -> KeyLookups {
+        self.lookups.take()
     }
 
     /// Like [`get`](Self::get), but also returns when the key last changed.
@@ -494,9 +552,52 @@ impl<'a> ShardTransaction<'a> {
         Ok(found)
     }
 
+    /// Returns one page of keys for eviction. It includes locked and expired keys, and ignores
+    /// permissions.
+    pub(crate) fn scan_stored_keys(
+        &self,
+        keys: &KeyRange,
+        limit: usize,
+    ) -> Result<Page<Value>, TransactionError> {
+        let rows = self.view().scan(Table::Keys, keys, Direction::Forward, limit);
+        let rows = self.abort_if_failed(rows)?;
+        let last = rows.last().filter(|_| is_full_page(&rows, limit));
+        let reached = last.map(|(key, _)| key.clone());
+        Ok(Page { rows, reached })
+    }
+
+    /// Returns the Unix time of a key's last write or known read. This does not count as a read.
+    pub(crate) fn last_used_ms(&self, key: &Key) -> Result<u64, TransactionError> {
+        let written_ms = match self.abort_if_failed(self.view().get(Table::Keys, key))?.modified {
+            Modified::Never => 0,
+            Modified::At(revision) => revision.wall_ms(),
+            Modified::Pending => self.environment.time_ms(),
+        };
+        let read_ms = self.environment.recent_reads().and_then(|reads| reads.last_read_ms(key));
+        Ok(written_ms.max(read_ms.unwrap_or(0)))
+    }
+
+    /// Deletes a key that is known to have a value, even if that has expired.
+    pub(crate) fn evict(&mut self, key: Key) -> Result<(), TransactionError> {
+        self.check_access(Permission::Write, &key)?;
+        self.write(Table::Keys, key, None)
+    }
+
+    /// Returns the element rows that the call has deleted, each with the size of its former value.
+    pub(crate) fn deleted_element_sizes(&self) -> Result<Vec<(&Key, usize)>, TransactionError> {
+        let mut sizes = Vec::new();
+        for (key, _) in
+            self.writes.table(Table::Elements).iter().filter(|(_, value)| value.is_none())
+        {
+            let before = self.abort_if_failed(self.rows.get(Table::Elements, key))?;
+            sizes.extend(before.value.map(|value| (key, value.bytes.len())));
+        }
+        Ok(sizes)
+    }
+
     /// Returns the number of keys in the shard, including expired keys that are not removed yet.
-    pub fn key_count(&self) -> u64 {
-        self.view().key_count()
+    pub fn key_counts(&self) -> KeyCounts {
+        self.view().key_counts()
     }
 
     /// Returns the value of an element row.
@@ -633,7 +734,14 @@ impl<'a> ShardTransaction<'a> {
         Ok(())
     }
 
-    /// Checks that there is disk space for the net effect of all writes since the previous check.
+    /// Records that the writes since the last [check](Self::check_disk_space) are those of a job
+    /// worker, so that [`QuotaSpace::ConsumersOnly`] accepts them.
+    pub fn mark_as_consumer(&mut self) {
+        self.is_consumer = true;
+    }
+
+    /// Checks that the disk and the quota have space for the net effect of all writes since the
+    /// previous check.
     ///
     /// [`finish`](Self::finish) performs the same check, and aborts the call if it fails. A
     /// procedure that executes several requests calls this method after each request, so that the
@@ -643,10 +751,23 @@ impl<'a> ShardTransaction<'a> {
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
     pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
         let space = self.environment.disk_space();
-        if space != DiskSpace::Available
-            && !space.allows(self.abort_if_failed(self.space_for_new_writes())?)
-        {
-            return Err(TransactionError::DiskFull);
+        let is_consumer = std::mem::take(&mut self.is_consumer);
+        let quota = match self.environment.quota_space() {
+            QuotaSpace::ConsumersOnly if is_consumer => QuotaSpace::Available,
+            quota => quota,
+        };
+        if space != DiskSpace::Available || quota != QuotaSpace::Available {
+            let required = self.abort_if_failed(self.space_for_new_writes())?;
+            if !space.allows(required) {
+                return Err(TransactionError::DiskFull);
+            }
+            // The disk has space, so if the writes add data, it is the quota that has none.
+            if required == DiskSpace::Available {
+                return Err(match quota {
+                    QuotaSpace::EvictionBehind => self.abort(AbortReason::EvictionBehind),
+                    _ => TransactionError::QuotaExceeded,
+                });
+            }
         }
         self.admitted = self.savepoint();
         Ok(())
@@ -656,7 +777,9 @@ impl<'a> ShardTransaction<'a> {
         // The first undo record of a row holds the row's state before these writes.
         let mut previous_writes = BTreeMap::new();
         for undo in &self.undo_log[self.admitted.0..] {
-            previous_writes.entry((undo.table, &undo.key)).or_insert(&undo.previous_write);
+            let row = previous_writes.entry((undo.table, &undo.key));
+            let (_, is_consumption) = row.or_insert((undo, false));
+            *is_consumption |= undo.is_consumption;
         }
         let written = |table: Table, key: &Key| self.writes.table(table).get(key)?.clone();
         if previous_writes.is_empty() {
@@ -667,14 +790,21 @@ impl<'a> ShardTransaction<'a> {
             return Ok(DiskSpace::DeletesOnly);
         }
         let mut changes = Vec::with_capacity(previous_writes.len());
-        for ((table, key), previous_write) in previous_writes {
-            let before = match previous_write {
+        for ((table, key), (undo, is_consumption)) in previous_writes {
+            let before = match &undo.previous_write {
                 Some(value) => value.clone(),
                 None => self.rows.get(table, key)?.value,
             };
-            changes.push(RowChange { table, key, before, after: written(table, key) });
+            let after = written(table, key);
+            changes.push(RowChange { table, key, before, after, is_consumption });
         }
         required_disk_space(&changes, &self.view())
+    }
+
+    /// Declares that the writes since `savepoint` only track the consumption of stored data. Like a
+    /// move, they may use the disk reserve, so the caller must bound their growth.
+    pub(crate) fn mark_as_consumption(&mut self, savepoint: Savepoint) {
+        self.undo_log.iter_mut().skip(savepoint.0).for_each(|undo| undo.is_consumption = true);
     }
 
     /// Returns the current position in the writes.
@@ -682,7 +812,7 @@ impl<'a> ShardTransaction<'a> {
         Savepoint(self.undo_log.len())
     }
 
-    /// Returns the keys that were written or deleted since `savepoint`, once for each write.
+    /// Returns the keys that were written or deleted since `savepoint`. A key may be repeated.
     pub fn keys_written_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &Key> {
         let records = self.undo_log.iter().skip(savepoint.0);
         records.filter(|record| record.table == Table::Keys).map(|record| &record.key)
@@ -693,7 +823,7 @@ impl<'a> ShardTransaction<'a> {
         let undone = self.undo_log.split_off(savepoint.0.min(self.undo_log.len()));
         self.admitted = Savepoint(self.admitted.0.min(self.undo_log.len()));
         self.undo_bytes -= undone.iter().map(UndoRecord::size_bytes).sum::<usize>();
-        for UndoRecord { table, key, previous_write } in undone.into_iter().rev() {
+        for UndoRecord { table, key, previous_write, .. } in undone.into_iter().rev() {
             match previous_write {
                 Some(value) => self.writes.insert(table, key, value),
                 None => self.writes.remove(table, &key),
@@ -702,12 +832,13 @@ impl<'a> ShardTransaction<'a> {
         self.write_memory.shrink_to(self.write_memory_bytes());
     }
 
-    /// Discards the undo records of element rows that are not needed to roll back to `savepoint`.
+    /// Discards the undo records that are not needed to roll back to `savepoint`.
     /// This invalidates all later savepoints.
     ///
-    /// Every write to a sorted set rewrites the upper nodes of its index, so call this method
-    /// between the commands of a long transaction or script. The cost is amortized, because the
-    /// undo log is compacted only after it has doubled in size.
+    /// Every write to a sorted set rewrites the upper nodes of its index, and every change to a
+    /// bitmap rewrites its string, so call this method between the commands of a long transaction or
+    /// script. The cost is amortized, because the undo log is compacted only after it has doubled in
+    /// size.
     pub fn compact_undo_log(&mut self, savepoint: Savepoint) {
         if self.undo_bytes <= MIN_COMPACTED_UNDO_BYTES.max(2 * self.compacted_undo_bytes) {
             return;
@@ -718,7 +849,11 @@ impl<'a> ShardTransaction<'a> {
         let mut index = 0;
         self.undo_log.retain(|record| {
             index += 1;
-            index <= start || record.table == Table::Keys || seen.insert(record.key.clone())
+            // `discard_unreachable_elements` needs the headers that were replaced.
+            let previous_value = record.previous_write.as_ref().and_then(Option::as_ref);
+            index <= start
+                || seen.insert((record.table, record.key.clone()))
+                || previous_value.and_then(Value::element_prefix).is_some()
         });
         self.undo_bytes = self.undo_log.iter().map(UndoRecord::size_bytes).sum();
         self.compacted_undo_bytes = self.undo_bytes;
@@ -751,10 +886,12 @@ impl<'a> ShardTransaction<'a> {
     /// Ends the transaction and returns its effects.
     ///
     /// # Errors
-    /// Fails if the call was aborted, or if there is no disk space for its writes.
+    /// Fails if the call was aborted, or if there is no space for its writes.
     pub fn finish(mut self) -> Result<CallEffects, AbortReason> {
-        if self.check_disk_space() == Err(TransactionError::DiskFull) {
-            self.abort(AbortReason::DiskFull);
+        match self.check_disk_space() {
+            Err(TransactionError::DiskFull) => _ = self.abort(AbortReason::DiskFull),
+            Err(TransactionError::QuotaExceeded) => _ = self.abort(AbortReason::QuotaExceeded),
+            _ => {}
         }
         self.discard_unreachable_elements();
         match self.abort_reason().cloned() {
@@ -796,6 +933,9 @@ impl<'a> ShardTransaction<'a> {
         }
         let row = self.abort_if_failed(self.view().get(Table::Keys, key))?;
         self.charge_work(row.value.as_ref().map_or(0, |value| value.bytes.len()))?;
+        if let Some(reads) = self.environment.recent_reads().filter(|_| row.value.is_some()) {
+            reads.record(key, self.environment.time_ms());
+        }
         Ok(RowState { value: row.value.filter(|value| self.is_live(value)), ..row })
     }
 
@@ -815,7 +955,7 @@ impl<'a> ShardTransaction<'a> {
     ) -> Result<(), TransactionError> {
         let before = self.savepoint();
         let previous_write = self.writes.insert(table, key.clone(), value);
-        let record = UndoRecord { table, key, previous_write };
+        let record = UndoRecord { table, key, previous_write, is_consumption: false };
         self.undo_bytes += record.size_bytes();
         self.undo_log.push(record);
         let max_bytes = self.environment.limits().max_write_bytes;

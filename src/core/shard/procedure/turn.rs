@@ -13,6 +13,8 @@ use bytes::Bytes;
 
 use crate::cluster::access::Permission;
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
+use crate::load::recent_reads::RecentReads;
 use crate::load::shares::UserId;
 use crate::plant;
 use crate::ring::Partitioning;
@@ -20,14 +22,15 @@ use crate::shard::ForwardRejection;
 use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
 use crate::shard::procedure::call::{Call, CallResponse};
 use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
+use crate::shard::procedure::session_tags::SessionTags;
 use crate::shard::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
 use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, UnappliedRows};
-use crate::shard::procedure::waits::AwaitedKeys;
+use crate::shard::procedure::waits::{AwaitedKeys, WaitKey};
 use crate::shard::procedure::working_memory::WorkingMemory;
-use crate::shard::procedure::{ProcedureOutput, ProcedureRegistry};
-use crate::types::{ClientId, Key, PartitionId, Timestamp};
+use crate::shard::procedure::{ProcedureId, ProcedureOutput, ProcedureRegistry};
+use crate::types::{Key, PartitionId, Timestamp};
 
 /// The maximum cost of one call's writes.
 pub const MAX_CALL_WRITE_BYTES: usize = 12 << 20;
@@ -61,7 +64,7 @@ pub struct TurnCall {
     /// Whether the call is parked if it cannot make progress.
     pub may_wait: bool,
     /// The keys whose writes have woken the call. Empty unless the call was parked.
-    pub woken_by: Vec<Key>,
+    pub woken_by: Vec<WaitKey>,
 }
 
 /// The time of a turn, in Unix milliseconds.
@@ -96,6 +99,10 @@ pub struct TurnContext {
     pub limits: CallLimits,
     /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
+    /// The writes that the keyspace's quota allows.
+    pub quota_space: QuotaSpace,
+    /// The table in which reads are recorded, if the keyspace is a cache.
+    pub recent_reads: Option<Arc<RecentReads>>,
     /// The users whose calls may not write far more than their input, because storage is far behind
     /// and they have exceeded their rate of such writes.
     pub throttled_users: BTreeSet<UserId>,
@@ -140,7 +147,7 @@ pub enum CallOutcome {
     /// The call had no effect, and the caller can be notified immediately.
     Rejected(Result<CallResponse, ForwardRejection>),
     /// The call cannot make progress until one of these keys is written.
-    Blocked(Vec<Key>),
+    Blocked(Vec<WaitKey>),
     /// The call was woken but not executed, because an earlier call is blocked on the same keys.
     StillBlocked,
     /// The call counted the keys on top of unapplied turns, so its result may be wrong. It had no
@@ -156,7 +163,7 @@ pub struct TurnOutput {
     /// [`CallOutcome::NeedsAppliedLog`]. The list is empty only if the turn ran out of memory.
     pub outcomes: Vec<CallOutcome>,
     /// The keys on which a call was blocked, and that no later call has written.
-    pub exhausted_keys: BTreeSet<Key>,
+    pub exhausted_keys: BTreeSet<WaitKey>,
     /// Set if the turn reached its time or size limit.
     pub slow_call: Option<SlowCall>,
     /// The user of each call that wrote more than a [throttled user](TurnContext::throttled_users)
@@ -195,7 +202,7 @@ impl TurnContext {
             call_seed: self.seed,
             writes: WriteSet::default(),
             exhausted_keys: BTreeSet::new(),
-            sessions: BTreeSet::new(),
+            sessions: SessionTags::default(),
             unpaced_writes: Vec::new(),
             entry_count: 0,
             entry_bytes: 0,
@@ -267,9 +274,9 @@ struct Turn<'a> {
     call_seed: u128,
     /// The writes of the calls so far.
     writes: WriteSet,
-    exhausted_keys: BTreeSet<Key>,
+    exhausted_keys: BTreeSet<WaitKey>,
     /// The sessions in which the entries so far cache a reply.
-    sessions: BTreeSet<ClientId>,
+    sessions: SessionTags,
     unpaced_writes: Vec<(UserId, usize)>,
     entry_count: u64,
     entry_bytes: usize,
@@ -350,6 +357,8 @@ impl Turn<'_> {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
             AbortReason::Locked(key) => Ok(CallResponse::Locked(key)),
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
+            AbortReason::QuotaExceeded => Err(ForwardRejection::QuotaExceeded),
+            AbortReason::EvictionBehind => Err(ForwardRejection::EvictionBehind),
             AbortReason::MemoryUnavailable => Err(ForwardRejection::Overloaded),
         })?;
         if context.throttled_users.contains(&call.user) && is_unpaced_write(call, &effects.writes) {
@@ -369,7 +378,11 @@ impl Turn<'_> {
     fn add_writes(&mut self, writes: &WriteSet) {
         self.writes.extend(writes);
         for key in writes.table(Table::Keys).keys() {
-            self.exhausted_keys.remove(key);
+            while let Some(found) =
+                self.exhausted_keys.range(WaitKey::range_of(key)).next().cloned()
+            {
+                self.exhausted_keys.remove(&found);
+            }
         }
     }
 
@@ -380,7 +393,7 @@ impl Turn<'_> {
             && reply.len() + writes.cost_bytes() <= MAX_ENTRY_BYTES;
         let operation = Operation::Effects { writes, reply: is_cached.then(|| reply.clone()) };
         let session = call.session;
-        self.sessions.extend(session.map(|tag| tag.client));
+        self.sessions.insert(session);
         self.encode_entry(Command { session, max_value_bytes, ..Command::new(operation) })
     }
 
@@ -465,6 +478,18 @@ impl CallEnvironment for Environment<'_> {
 
     fn disk_space(&self) -> DiskSpace {
         self.context.disk_space
+    }
+
+    fn quota_space(&self) -> QuotaSpace {
+        match self.call.procedure {
+            // These calls are what frees space, even if one of them only records its progress.
+            ProcedureId::RECLAIM_GARBAGE | ProcedureId::EVICT_KEYS => QuotaSpace::Available,
+            _ => self.context.quota_space,
+        }
+    }
+
+    fn recent_reads(&self) -> Option<&RecentReads> {
+        self.context.recent_reads.as_deref()
     }
 
     fn elapsed_ms(&self) -> u64 {

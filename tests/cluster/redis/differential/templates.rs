@@ -11,6 +11,8 @@
 //! * Lexicographic ranges are only applied to `k:lex`, whose scores are all 0.
 //! * `SPOP` removes all members or none, except from `k:one`, which has at most one member.
 //! * Floating-point increments only meet numbers that both servers represent exactly.
+//! * Only HyperLogLog commands read the keys `k:hll*`, because Redis caches counts in their values.
+//! * Stream IDs do not depend on the clock, and idle times are either 0 or last for days.
 //! * No key is empty and no value is large, because the servers have different limits.
 
 /// The commands that are not compared, and why.
@@ -23,6 +25,8 @@ pub(super) const EXCLUDED: &[(&str, &str)] = &[
     ("config", "the servers have different settings"),
     ("info", "the reply describes the server"),
     ("quit", "it closes the connection"),
+    ("role", "the reply describes the server"),
+    ("sentinel", "the Redis server is not a Sentinel"),
     ("wait", "the reply is the number of replicas, and the Redis server has none"),
     ("auth", "both servers run without users; other tests cover authentication"),
 ];
@@ -36,6 +40,25 @@ pub(super) const SETUP: &str = "SET k:text v; RPUSH k:numbers 7 -12 1.5 007 1 7;
 pub(super) const FILLING: &str = "SET string value, HSET hash field_value+, RPUSH list member+, \
     SADD set member+, ZADD zset score_member+, ZADD zset score_member+, ZADD k:lex zero_member+";
 
+/// Commands that create groups, entries and pending entries.
+pub(super) const STREAM_FILLING: &str = "XGROUP CREATE stream_key group 0 MKSTREAM, \
+    XADD stream_key 5-* entry_field+, XADD stream_key 5-* entry_field, \
+    XREADGROUP GROUP group consumer COUNT 2 STREAMS stream_key >";
+
+/// The stream commands. Approximate trimming is only compared where it removes nothing or all.
+pub(super) const STREAMS: &str = "XADD log NOMKSTREAM? trimming? new_id entry_field+, XLEN log, \
+    XRANGE log start_id end_id pop_count?, XREVRANGE log end_id start_id pop_count?, \
+    XDEL log id+, XTRIM log trimming, XSETID log last_id setid_option? setid_option?, \
+    XREAD pop_count? block? STREAMS log read_id, XREAD pop_count? STREAMS log log read_id read_id, \
+    XREADGROUP GROUP group consumer pop_count? block? NOACK? STREAMS log group_id, \
+    XREADGROUP pop_count? GROUP group consumer STREAMS k:x1 k:x\\xfe group_id group_id, \
+    XGROUP CREATE log group read_id MKSTREAM? entries_read?, \
+    XGROUP SETID log group read_id entries_read?, XGROUP group_change, XACK log group id+, \
+    XPENDING log group, XPENDING log group idle_filter? start_id end_id count consumer?, \
+    XCLAIM log group consumer min_idle id+ claim_option? claim_option?, \
+    XAUTOCLAIM log group consumer min_idle start_id pop_count? JUSTID?, XINFO STREAM log, \
+    XINFO STREAM log FULL pop_count?, XINFO GROUPS log, XINFO CONSUMERS log group";
+
 /// Commands that may also appear in transactions and scripts.
 pub(super) const DATA: &[&str] = &[
     // Strings
@@ -46,10 +69,18 @@ pub(super) const DATA: &[&str] = &[
     MSETNX string_value+, APPEND string value, STRLEN string, GETRANGE string index index, \
     SUBSTR string index index, SETRANGE string offset value, INCR string, DECR string, \
     INCRBY string integer, DECRBY string integer, INCRBYFLOAT float_key increment",
+    // Bitmaps
+    "SETBIT string bit_offset bit, GETBIT string bit_offset, BITCOUNT string, \
+    BITCOUNT string bit_index bit_index bit_unit?, BITPOS string bit bit_index?, \
+    BITPOS string bit bit_index bit_index bit_unit?, BITOP bit_operator key string+, \
+    BITFIELD string field_operation+ field_operation+, \
+    BITFIELD_RO string field_read? field_operation?",
+    // HyperLogLog
+    "PFADD sketch member+, PFADD sketch member?, PFCOUNT sketch+, PFMERGE sketch+",
     // Keys
     "DEL key+, UNLINK key+, EXISTS key+, TOUCH key+, TYPE key, RENAME key key, RENAMENX key key, \
     COPY key key REPLACE?, COPY k:lex zset REPLACE, KEYS key_pattern, RANDOMKEY, DBSIZE, \
-    SCAN cursor key_filter? key_filter? COUNT page_size",
+    SCAN cursor key_filter? key_filter? COUNT page_size, MEMORY USAGE key samples?",
     // Expiry. Two relative TTLs are only compared if they are years apart.
     "EXPIRE key seconds presence?, PEXPIRE key ms presence?, EXPIRE key 50000000 GT, \
     PEXPIRE key -1 rule, EXPIREAT key time rule? rule?, PEXPIREAT key time_ms rule?, TTL key, \
@@ -109,6 +140,7 @@ pub(super) const DATA: &[&str] = &[
     SORT sortable BY k:weight:* ALPHA DESC? GET k:weight:*, \
     SORT sortable BY nosort sort_option? sort_option? STORE list, \
     SORT ordered_key BY nosort sort_option? sort_option?",
+    STREAMS,
     // Server
     "PING value?, ECHO value, TIME, PUBLISH unheard value, NOPE key",
 ];
@@ -142,7 +174,7 @@ pub(super) const SUBSCRIBING: &str = "SUBSCRIBE channel, UNSUBSCRIBE channel, \
 /// The placeholders and their alternatives. An alternative that is listed twice is chosen twice as
 /// often. All keys start with `k:`.
 pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
-    ("key", "string_key, hash_key, list_key, set_key, zset_key"),
+    ("key", "string_key, hash_key, list_key, set_key, zset_key, stream_key"),
     ("string_key", "k:s1, k:s\\xff\\x00"),
     ("hash_key", "k:h1, k:h\\x0d\\x0a"),
     ("list_key", "k:l1, k:l\\x20\\xfe"),
@@ -180,6 +212,22 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("index", "0, 0, 1, 2, 4, -1, -1, -2, -3, -100, 100, odd_index"),
     ("odd_index", "1.5, 01, 9223372036854775807, -9223372036854775807"),
     ("offset", "0, 1, 5, 300, -1"),
+    ("bit", "0, 0, 0, 1, 1, 1, 2"),
+    ("bit_offset", "0, 1, 7, 8, 13, 63, 100, 2001, -1, 4294967296"),
+    ("bit_index", "index, index, 7, 8, 21, -9"),
+    ("bit_unit", "BIT, BIT, byte"),
+    ("bit_operator", "AND, OR, xor, NOT"),
+    ("field_operation", "field_read, field_write, field_write, OVERFLOW overflow field_write"),
+    ("field_read", "GET field_type field_offset"),
+    ("field_write", "SET field_type field_offset amount, INCRBY field_type field_offset amount"),
+    ("field_type", "u1, i1, u4, i5, u8, i8, u16, i32, u63, i63, i64, i64, odd_field_type"),
+    ("odd_field_type", "u64, i0, U8, i08, u2, i2"),
+    ("field_offset", "0, 0, 3, #0, #1, #25, bit_offset"),
+    // With a lower amount, the overflow check of Redis overflows, and saturates at the wrong end.
+    ("amount", "0, 1, -1, 100, -200, 70000, 9223372036854775807, -4611686018427387904"),
+    ("overflow", "WRAP, SAT, sat, FAIL"),
+    ("sketch", "k:hll1, k:hll1, k:hll1, k:hll2, k:hll2, k:hll3, k:text, k:numbers"),
+    ("samples", "SAMPLES count"),
     ("count", "0, 1, 1, 2, 3, 100, -1, 9223372036854775807"),
     ("all_or_none", "100, 0, 0, -1, x"),
     ("sample_size", "0, 1, 2, 100, 100, -1, -7, -9223372036854775808"),
@@ -214,6 +262,29 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("key_filter", "MATCH key_pattern, TYPE type_name"),
     ("type_name", "stream, STRING, HASH, LIST, SET, ZSET"),
     ("member_filter", "MATCH *, MATCH [a-m], MATCH *7, MATCH ?*a, MATCH \"\""),
+    ("stream_key", "k:x1, k:x1, k:x\\xfe"),
+    ("log", "stream_key, stream_key, stream_key, stream_key, stream_key, stream_key, key"),
+    ("entry_field", "f v, f 7, \\xff\\x00 \"\""),
+    ("group", "g, g, g, \\xffg"),
+    ("consumer", "c, c, b\\xff, \"\""),
+    ("id", "5-0, 5-1, 5-2, 5-3, 5-4, 5-5, 5-7, 5-9, 5-12, 5, 0, odd_id"),
+    ("odd_id", "6, 05-01, 5-, -, 5-1-1, 5-*, 18446744073709551616"),
+    ("new_id", "5-*, 5-*, 5-*, 0-*, 4-1, 5-3, 5-9, 0-0, 5-"),
+    ("last_id", "5-1000, 5-1000, 5-"),
+    ("start_id", "-, -, -, id, id, (5-1, (5, (-, +"),
+    ("end_id", "+, +, +, id, id, (5-4, (5, (0-0, -"),
+    ("read_id", "0, 0, id, id, $, >"),
+    ("group_id", ">, >, >, 0, 0, id, $"),
+    ("block", "BLOCK 1, BLOCK 1, BLOCK 1, BLOCK -1"),
+    ("trimming", "MAXLEN =? count, MAXLEN 8, MINID =? id, MINID id limit, approximate limit?"),
+    ("approximate", "MAXLEN \\x7e 0, MAXLEN \\x7e 1000"),
+    ("setid_option", "ENTRIESADDED small, MAXDELETEDID id"),
+    ("entries_read", "ENTRIESREAD small"),
+    ("group_change", "DESTROY log group, consumer_change log group consumer"),
+    ("consumer_change", "CREATECONSUMER, DELCONSUMER, DELCONSUMER"),
+    ("min_idle", "0, 0, -1, 100000000"),
+    ("idle_filter", "IDLE min_idle"),
+    ("claim_option", "FORCE, JUSTID, IDLE 200000000, TIME 1, RETRYCOUNT small, LASTID id"),
     ("flush_mode", "SYNC, ASYNC"),
     ("bad_database", "16, -1"),
     ("client_name", "worker, a\\x20b, \"\""),

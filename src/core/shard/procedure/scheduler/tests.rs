@@ -1,11 +1,13 @@
 //! Tests of the scheduler together with turns. Requesters and held proposals are numbers.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
 use crate::cluster::access::KeyPermissions;
 use crate::load::disk_space::DiskSpace;
+use crate::load::quota::QuotaSpace;
 use crate::ring::Partitioning;
 use crate::shard::command::{Command, Operation, SessionTag};
 use crate::shard::procedure::memory::MemoryShard;
@@ -29,12 +31,19 @@ impl Procedure for Permits {
             b"take" if before > 0 => Some(Value::string(vec![0; before - 1])),
             b"large" | b"wide and large" => Some(Value::string(vec![0; 1 << 20])),
             b"medium" => Some(Value::string(vec![0; 16 << 10])),
-            b"count" => Some(Value::string(vec![0; transaction.key_count() as usize])),
+            b"count" => Some(Value::string(vec![0; transaction.key_counts().total as usize])),
             b"panic" => panic!("the procedure has a bug"),
             _ => None,
         };
         match (&input[..], &mut value) {
-            (b"take", None) => wait_for.push(key.clone()),
+            (b"take", None) => wait_for.push(key.clone().into()),
+            (b"until empty", _) if before > 0 => {
+                wait_for.push(WaitKey::with_condition(key.clone(), &[input]))
+            }
+            (b"until two", _) if before < 2 => {
+                wait_for.push(WaitKey::with_condition(key.clone(), &[input]))
+            }
+            (b"delete", _) => assert_eq!(transaction.delete(&key), Ok(true)),
             (b"add with ttl", Some(value)) => {
                 value.expires_at = Some(Expiry(transaction.environment().ttl_start_ms() + 10));
             }
@@ -130,6 +139,8 @@ impl Leader {
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
             disk_space: DiskSpace::Available,
+            quota_space: QuotaSpace::Available,
+            recent_reads: None,
             seed: 1,
         };
         let last = LogPosition::default();
@@ -173,7 +184,8 @@ impl Leader {
         self.last.index = self.last.index.next();
         if let Operation::Effects { writes, .. } = Command::decode(entry).unwrap().operation {
             self.shard.apply(&writes);
-            self.scheduler.on_entry_applied(self.last.index, writes.table(Table::Keys).keys());
+            let keys = writes.table(Table::Keys).iter().map(|(key, value)| (key, value.is_some()));
+            self.scheduler.on_entry_applied(self.last.index, keys);
         }
     }
 
@@ -283,7 +295,7 @@ fn waiter_precedes_new_calls_on_top_of_an_unapplied_write() {
     leader.submit(3, "take");
     assert_eq!(leader.append_turn(), [(1, 1)]);
     leader.append_turn();
-    leader.scheduler.on_entry_applied(LogIndex(1), [Key::from("k")].iter());
+    leader.scheduler.on_entry_applied(LogIndex(1), [(&Key::from("k"), true)].into_iter());
     assert!(!leader.scheduler.is_turn_due(), "the same write woke the waiters again");
 }
 
@@ -341,6 +353,17 @@ fn second_attempt_of_a_call_waits_for_the_session_table() {
     assert!(calls.is_empty());
     assert_eq!(leader.scheduler.take_results(), [(2, cached)]);
     assert!(!leader.scheduler.is_holding_proposals());
+}
+
+#[test]
+fn calls_of_a_session_share_a_turn_unless_one_repeats_or_acknowledges_another() {
+    let mut leader = Leader::new();
+    for (id, sequence, acknowledged) in [(1, 3, 1), (2, 2, 0), (3, 3, 0), (4, 1, 0), (5, 4, 2)] {
+        let call = call(9, "add");
+        let session = call.session.map(|tag| SessionTag { sequence, acknowledged, ..tag });
+        leader.submit_call(id, Call { session, ..call });
+    }
+    assert_eq!(leader.run_turn(), [(1, 0), (2, 1)]);
 }
 
 #[test]
@@ -416,6 +439,19 @@ fn longest_waiters_are_served_first_and_the_others_are_not_executed() {
     let served = leader.run_until_idle().into_iter().map(|(id, _)| id).filter(|id| *id < 200);
     assert_eq!(served.collect::<Vec<_>>(), Vec::from_iter(2..=51));
     assert_eq!(leader.scheduler.parked_count(), 50);
+}
+
+#[test]
+fn each_condition_has_its_own_line_and_notices_deletion() {
+    let mut leader = Leader::new();
+    leader.submit(100, "add");
+    (1..=20).for_each(|id| leader.submit(id, "until empty"));
+    (21..=60).for_each(|id| leader.submit(id, "until two"));
+    assert_eq!(leader.run_until_idle(), [(100, 0)]);
+    leader.submit(101, "add");
+    assert_eq!(leader.run_until_idle()[1..], Vec::from_iter((21..=60).map(|id| (id, 2))));
+    leader.submit(102, "delete");
+    assert_eq!(leader.run_until_idle()[1..], Vec::from_iter((1..=20).map(|id| (id, 0))));
 }
 
 #[test]
@@ -557,7 +593,7 @@ fn parked_calls_of_one_user_leave_space_for_others() {
     let mut park = |user, id| {
         let pending = pending_call(user, id, input.clone());
         let scheduled = ScheduledCall { ticket: id, pending, needs_applied_log: false };
-        scheduler.park(scheduled, vec![Key::from("k")]);
+        scheduler.park(scheduled, vec![Key::from("k").into()]);
         scheduler.take_results().is_empty()
     };
     assert_eq!((0..10).filter(|id| park(1, *id)).count(), 5);
