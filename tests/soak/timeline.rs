@@ -1,0 +1,158 @@
+//! The record of a run, which the workloads, the operator and the monitor all append to.
+//!
+//! Every time is a [`Duration`] since the start of the run.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write;
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+/// The end of a period that is still in progress.
+pub(crate) const OPEN_END: Duration = Duration::MAX;
+
+/// One call of a client, including the client's own retries.
+#[derive(Clone, Debug)]
+pub(crate) struct Operation {
+    pub(crate) workload: &'static str,
+    pub(crate) period: Range<Duration>,
+    /// Why the call failed. An expected result, such as a conflict or a held lock, is not an error.
+    pub(crate) error: Option<String>,
+}
+
+/// Distinguishes what an operator does on purpose from what goes wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ActionKind {
+    Procedure,
+    Fault,
+}
+
+/// One execution of an operator procedure or a fault.
+#[derive(Clone, Debug)]
+pub(crate) struct ActionRecord {
+    pub(crate) name: &'static str,
+    pub(crate) kind: ActionKind,
+    pub(crate) period: Range<Duration>,
+}
+
+/// The cluster's health at one time.
+#[derive(Clone, Debug)]
+pub(crate) struct HealthSample {
+    pub(crate) at: Duration,
+    /// Why the status is not OK, or `None` if it is.
+    pub(crate) problem: Option<String>,
+}
+
+/// The resource usage of one node at one time.
+#[derive(Clone, Debug)]
+pub(crate) struct ResourceSample {
+    pub(crate) at: Duration,
+    pub(crate) node: String,
+    pub(crate) resident_bytes: u64,
+    pub(crate) disk_bytes: u64,
+    pub(crate) descriptors: u64,
+}
+
+/// A procedure that is documented to discard acknowledged writes, in any keyspace.
+///
+/// Writes that were acknowledged before `kept_before` or started after `period` must survive. Any
+/// other write may be lost, a transaction may be applied in part, and watches may report `lost`.
+/// Reads during `period` may return either history.
+#[derive(Clone, Debug)]
+pub(crate) struct Rollback {
+    pub(crate) kept_before: Duration,
+    pub(crate) period: Range<Duration>,
+}
+
+/// A broken guarantee. The first one ends the run.
+#[derive(Clone, Debug)]
+pub(crate) struct Violation {
+    pub(crate) at: Duration,
+    /// The workload or the check that found it.
+    pub(crate) check: &'static str,
+    pub(crate) message: String,
+}
+
+/// Everything that has been recorded so far, in the order of recording.
+#[derive(Debug, Default)]
+pub(crate) struct Records {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) actions: Vec<ActionRecord>,
+    pub(crate) health: Vec<HealthSample>,
+    pub(crate) resources: Vec<ResourceSample>,
+    pub(crate) rollbacks: Vec<Rollback>,
+    pub(crate) violations: Vec<Violation>,
+}
+
+/// The clock, the records and the log file of a run.
+pub(crate) struct Timeline {
+    started: Instant,
+    records: Mutex<Records>,
+    log: File,
+}
+
+impl Timeline {
+    /// Starts the clock, and creates the log file at `log`.
+    pub(crate) fn new(log: &Path) -> Self {
+        let log = File::options().create(true).append(true).open(log).expect("create the log");
+        Timeline { started: Instant::now(), records: Mutex::default(), log }
+    }
+
+    /// Returns the time since the start of the run.
+    pub(crate) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Locks the records. Do not call other methods while holding the lock.
+    pub(crate) fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock()
+    }
+
+    /// Appends to the log file, with the UTC time of day for comparison with the server logs.
+    pub(crate) fn log(&self, message: impl Display) {
+        let time = coterie_test_support::certificates::unix_time();
+        let line = format!(
+            "{:02}:{:02}:{:02}.{:03} {:8.1}s {message}\n",
+            time.as_secs() / 3600 % 24,
+            time.as_secs() / 60 % 60,
+            time.as_secs() % 60,
+            time.subsec_millis(),
+            self.now().as_secs_f64(),
+        );
+        (&self.log).write_all(line.as_bytes()).expect("append to the log");
+    }
+
+    /// Records a call that began at `started` and has just returned.
+    pub(crate) fn record_operation(
+        &self,
+        workload: &'static str,
+        started: Duration,
+        error: Option<String>,
+    ) {
+        let period = started..self.now();
+        if let Some(error) = &error {
+            self.log(format_args!("{workload} failed after {:.1?}: {error}", period.end - started));
+        }
+        self.records().operations.push(Operation { workload, period, error });
+    }
+
+    /// Records a broken guarantee, which fails the run.
+    pub(crate) fn report_violation(&self, check: &'static str, message: impl Display) {
+        self.log(format_args!("VIOLATION of {check}: {message}"));
+        let violation = Violation { at: self.now(), check, message: message.to_string() };
+        self.records().violations.push(violation);
+    }
+
+    /// Returns true once a violation has been reported.
+    pub(crate) fn has_failed(&self) -> bool {
+        !self.records().violations.is_empty()
+    }
+
+    /// Returns the rollbacks so far. Each is recorded, with [`OPEN_END`], before it has any effect.
+    pub(crate) fn rollbacks(&self) -> Vec<Rollback> {
+        self.records().rollbacks.clone()
+    }
+}
