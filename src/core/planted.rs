@@ -435,6 +435,11 @@ thread_local! {
     static PLANTED: std::cell::Cell<Option<PlantedBug>> = const { std::cell::Cell::new(None) };
 }
 
+/// The name of a bug that is enabled on all threads. The soak test sets it for real nodes.
+#[allow(clippy::disallowed_methods, reason = "a test has no other way to reach another process")]
+static PLANTED_IN_PROCESS: std::sync::LazyLock<Option<String>> =
+    std::sync::LazyLock::new(|| std::env::var("TEST_PLANTED_BUG").ok());
+
 impl PlantedBug {
     /// Enables a bug, or disables all bugs, on the calling thread. Has no effect in release builds.
     pub fn set(bug: Option<PlantedBug>) {
@@ -442,12 +447,13 @@ impl PlantedBug {
     }
 }
 
-/// Returns whether the bug is enabled on this thread.
+/// Returns whether the bug is enabled on this thread, or named by `TEST_PLANTED_BUG`.
 ///
 /// Always false in release builds. Cargo enables the `testing` feature for benchmarks too, and they
 /// must not pay for the check.
 pub fn planted(bug: PlantedBug) -> bool {
-    cfg!(debug_assertions) && PLANTED.get() == Some(bug)
+    let is_named = || PLANTED_IN_PROCESS.as_ref().is_some_and(|name| *name == format!("{bug:?}"));
+    cfg!(debug_assertions) && (PLANTED.get() == Some(bug) || is_named())
 }
 
 /// Injects a [`PlantedBug`] if the current thread has enabled it.
