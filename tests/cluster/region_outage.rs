@@ -6,8 +6,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "the clients are paced in real time")]
 
-mod network;
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,9 +15,8 @@ use std::time::Duration;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use coterie_test_support::network::{RegionNetwork, client_ip, peer_ip};
 use serde_json::Value;
-
-use self::network::{RegionNetwork, client_ip, peer_ip};
 
 const REGION_NAMES: [&str; 3] = ["eu", "us", "ap"];
 const EU: u8 = 0;

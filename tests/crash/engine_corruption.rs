@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use coterie_proto::v1::Level;
+use coterie_test_support::disk::list_files;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::load::{
@@ -16,7 +17,6 @@ use coterie_test_support::load::{
 };
 use coterie_test_support::rng::SimRng;
 
-use crate::disk::list_files;
 use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully, stop_or_kill};
 
 /// Server flags for these tests. The engine cache is small, so that a running node has to read its

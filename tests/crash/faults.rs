@@ -7,6 +7,7 @@
 //! pages that are not cached may fail, because sled syncs its own log before it reads such a page.
 
 use coterie_proto::v1::Level;
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::load::{
@@ -15,7 +16,6 @@ use coterie_test_support::load::{
 };
 use tonic::{Code, Status};
 
-use crate::disk::FaultyDisk;
 use crate::plan::{TestPlan, sleep_for_random_time};
 use crate::power_loss::SMALL_STORAGE_ARGS;
 

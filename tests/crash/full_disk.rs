@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use coterie_proto::v1::Level;
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{
     Cluster, HttpReply, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
@@ -20,7 +21,6 @@ use coterie_test_support::load::{
 };
 use tonic::Code;
 
-use crate::disk::FaultyDisk;
 use crate::plan::TestPlan;
 use crate::power_loss::SMALL_STORAGE_ARGS;
 

@@ -10,7 +10,7 @@
 //! of rounds (`medium`, `full` or a number); the default is a short run. `COTERIE_TEST_ENGINE`
 //! selects the storage engine, and every test must pass with both.
 //!
-//! The fault injection library ([`disk`]) requires Linux and a C compiler named `cc`.
+//! The fault injection library (`power_loss.c`) requires Linux and a C compiler named `cc`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]

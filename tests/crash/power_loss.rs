@@ -5,6 +5,7 @@
 //! data, or a random subset of the unsynced pages.
 
 use coterie_proto::v1::Level;
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{NodeProcess, NodeSpec};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::load::{
@@ -12,7 +13,6 @@ use coterie_test_support::load::{
 };
 use coterie_test_support::rng::SimRng;
 
-use crate::disk::FaultyDisk;
 use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully};
 
 /// Server flags that make memtables and WAL segments so small that every test round includes

@@ -3,14 +3,13 @@
 //!
 //! The simulation checks how long this takes.
 
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-
-use crate::disk::FaultyDisk;
 
 /// Enough keys to cover all shards.
 const KEYS: usize = 32;

@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use coterie_proto::v1::Level;
+use coterie_test_support::disk::replace_directory_with_copy;
 use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_for};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::load::{Workload, WorkloadMix, Writer, new_writers, verify_all_keys};
 use coterie_test_support::rng::SimRng;
 
-use crate::disk::replace_directory_with_copy;
 use crate::plan::{TestPlan, sleep_for_random_time};
 
 /// Server flags for this test. Small WAL segments and a large memtable mean that much of the data

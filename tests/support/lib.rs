@@ -2,6 +2,7 @@
 //!
 //! * Real processes: [`harness`] runs nodes from the [`binary`] under test, on addresses from
 //!   [`ports`]. [`load`] and [`redis`] generate workloads, and [`certificates`] signs certificates.
+//! * Faults for real processes: [`disk`] and [`network`].
 //! * Checkers: [`ledger`], [`linearizability`] and [`raft_invariants`].
 //! * Deterministic simulation: [`rng`], [`trace`] and [`parallel`].
 //! * Measurements: [`usage`].
@@ -13,10 +14,12 @@
 
 pub mod binary;
 pub mod certificates;
+pub mod disk;
 pub mod harness;
 pub mod ledger;
 pub mod linearizability;
 pub mod load;
+pub mod network;
 pub mod parallel;
 pub mod ports;
 pub mod raft_invariants;

@@ -8,13 +8,13 @@ use std::net::Ipv4Addr;
 use std::process::{self, Command};
 
 /// The namespaces of all regions. They are deleted on drop, together with their links.
-pub(super) struct RegionNetwork {
+pub struct RegionNetwork {
     regions: u8,
 }
 
 impl RegionNetwork {
     /// Creates `regions` connected regions, which are numbered from 0. Requires root.
-    pub(super) fn create(regions: u8) -> RegionNetwork {
+    pub fn create(regions: u8) -> RegionNetwork {
         let network = RegionNetwork { regions };
         let backbone = backbone_namespace();
         run_ip(&format!("netns add {backbone}"));
@@ -42,19 +42,30 @@ impl RegionNetwork {
     }
 
     /// Returns the command prefix that runs a program in `region`.
-    pub(super) fn wrapper(&self, region: u8) -> &'static [&'static str] {
+    pub fn wrapper(&self, region: u8) -> &'static [&'static str] {
         vec!["ip", "netns", "exec", region_namespace(region).leak()].leak()
     }
 
     /// Drops all packets between `region` and the other regions. The links stay up, so the nodes
     /// notice only that nothing arrives.
-    pub(super) fn cut_off(&self, region: u8) {
+    pub fn cut_off(&self, region: u8) {
         run_ip(&format!("-n {} link set port{region} nomaster", backbone_namespace()));
     }
 
     /// Reverts [`RegionNetwork::cut_off`].
-    pub(super) fn reconnect(&self, region: u8) {
+    pub fn reconnect(&self, region: u8) {
         run_ip(&format!("-n {} link set port{region} master switch", backbone_namespace()));
+    }
+
+    /// Cuts or repairs the link between two regions. Both still reach all other regions.
+    pub fn set_link_cut(&self, regions: [u8; 2], is_cut: bool) {
+        let backbone = backbone_namespace();
+        let state = if is_cut { "on" } else { "off" };
+        for region in regions {
+            // A bridge forwards no packets from one isolated port to another.
+            let port = format!("port{region} type bridge_slave");
+            run_ip(&format!("-n {backbone} link set {port} isolated {state}"));
+        }
     }
 }
 
@@ -68,12 +79,12 @@ impl Drop for RegionNetwork {
 }
 
 /// Returns the address at which other regions reach the nodes of `region`.
-pub(super) fn peer_ip(region: u8) -> Ipv4Addr {
+pub fn peer_ip(region: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, region + 1)
 }
 
 /// Returns the address at which the test reaches the nodes of `region`.
-pub(super) fn client_ip(region: u8) -> Ipv4Addr {
+pub fn client_ip(region: u8) -> Ipv4Addr {
     client_subnet_ip(region, 2)
 }
 
