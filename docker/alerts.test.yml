@@ -95,6 +95,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="disk_full"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="quota"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="compaction_blocked"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="engine_rewrite_failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_stalled"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_slow"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="data_lost"}', values: 1x70 }
@@ -134,6 +135,7 @@ tests:
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }
           - { labels: '{alertname="CoterieKeyspaceQuota"}', value: 1 }
           - { labels: '{alertname="CoterieCompactionBlocked"}', value: 1 }
+          - { labels: '{alertname="CoterieEngineRewriteFailed"}', value: 1 }
           - { labels: '{alertname="CoterieDiskStalled"}', value: 1 }
           - { labels: '{alertname="CoterieDiskSlow"}', value: 1 }
           - { labels: '{alertname="CoterieDataLost"}', value: 1 }

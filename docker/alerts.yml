@@ -249,6 +249,12 @@ groups:
         annotations:
           summary: "A compaction on {{ $labels.instance }} waits for free disk space."
           runbook_url: docs/how-to/runbooks.md#a-disk-is-full
+      - alert: CoterieEngineRewriteFailed
+        expr: coterie_condition{condition="engine_rewrite_failed"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not convert or compact its storage engine."
+          runbook_url: docs/how-to/runbooks.md#the-storage-engine-was-not-converted-or-compacted
       - alert: CoterieDiskStalled
         expr: coterie_condition{condition="disk_stalled"} == 1
         for: 1m

@@ -15,7 +15,6 @@ mod data;
 mod delete_range;
 mod dev;
 mod elements;
-mod engine;
 mod events;
 mod export;
 mod failure;
@@ -243,9 +242,6 @@ enum Command {
     /// Manage authentication tokens.
     #[command(subcommand)]
     Token(access::TokenCommand),
-    /// Migrate or compact the storage engine of a stopped node.
-    #[command(subcommand)]
-    Engine(engine::EngineCommand),
     /// Benchmark a cluster's throughput and latency.
     Bench(bench::args::BenchArgs),
     /// Generate a shell completion script.
@@ -433,7 +429,7 @@ fn find_empty_argument(matches: &ArgMatches) -> Option<String> {
 fn find_unused_option(cli: &clap::Command, matches: &ArgMatches) -> Option<String> {
     let command = matches.subcommand_name()?;
     let is_unused = |arg: &&Arg| match command {
-        "dev" | "engine" => arg.is_global_set() && arg.get_long() != Some("output"),
+        "dev" => arg.is_global_set() && arg.get_long() != Some("output"),
         "serve" | "completions" | "man" => arg.is_global_set(),
         _ => false,
     };
@@ -469,14 +465,12 @@ fn run(cli: Cli) -> Result<()> {
         | Command::Dev(_)
         | Command::Completions { .. }
         | Command::Man { .. }
-        | Command::Login(_)
-        | Command::Engine(_) => false,
+        | Command::Login(_) => false,
         _ => load_credentials(&mut client, &command)?,
     };
     let result = match command {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => dev::run(args, client.output),
-        Command::Engine(command) => engine::run(command, client.output),
         Command::Bench(args) => run_bench(&client, args),
         Command::Completions { shell } => print_completions(shell),
         Command::Man { directory } => man::write_pages(cli_definition(), &directory),
@@ -598,7 +592,6 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             // `run` handles these commands itself and never passes them to this function.
             Command::Serve(_)
             | Command::Dev(_)
-            | Command::Engine(_)
             | Command::Bench(_)
             | Command::Completions { .. }
             | Command::Man { .. } => Ok(()),

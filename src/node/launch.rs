@@ -9,7 +9,6 @@ pub mod assembly;
 mod enrollment;
 mod gossip_keys;
 pub mod key_sealing;
-pub mod migration;
 mod open_files;
 mod removal_check;
 mod startup_wait;
@@ -36,6 +35,7 @@ use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
 use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::encryption::RandomSource;
+use coterie_storage::engine::EngineError;
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
@@ -168,10 +168,23 @@ fn open_node(
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
     let files: Arc<dyn Files> = Arc::new(files);
+    let engine_error =
+        |error: EngineError| StartError::new("cannot open the storage engine", &error);
+    // This removes the copy of an interrupted rewrite, which could make the disk look full.
+    let engine_dir = EngineDir::new(&config.data_dir, config.storage).map_err(engine_error)?;
     trim_log_archive_if_disk_is_full(&config, &files, &*env)?;
-    let (engine, quarantine) = EngineDir::new(&config.data_dir, config.storage)
-        .and_then(|dir| dir.open())
-        .map_err(|error| StartError::new("cannot open the storage engine", &error))?;
+    let (engine, quarantine) = engine_dir.open().map_err(engine_error)?;
+    let (engine, rewrite_error) = engine_dir.rewrite_if_needed(engine).map_err(engine_error)?;
+    let rewrite_warning = rewrite_error.map(|error| {
+        let setting = match config.storage.engine {
+            Some(kind) if engine.stats().kind != Some(kind) => format!("--engine {kind}"),
+            _ => "--compact-engine".to_owned(),
+        };
+        format!(
+            "{setting} was not applied, and the storage engine is unchanged: {error}, then restart \
+             the node"
+        )
+    });
     let engine_lost = quarantine.map(|quarantine| {
         let path = quarantine.path.display().to_string();
         let reason = quarantine.reason;
@@ -179,6 +192,9 @@ fn open_node(
     });
     let parts = NodeResources { env, files, engine, engine_lost };
     let node = Node::assemble(config, parts)?;
+    if let Some(warning) = rewrite_warning {
+        node.local.health.add_operator_notice(Condition::EngineRewriteFailed, warning);
+    }
     enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)
 }

@@ -1,30 +1,91 @@
-//! The `engine` subdirectory of a data directory: engine detection and migration between engines.
+//! The `engine` subdirectory of a data directory: detects the engine, opens it, and rewrites it.
 //!
-//! A migration copies all rows to `engine.partial`, verifies the copy, and renames it to
-//! `engine.migrated`. That rename is the commit point. If the process crashes before the rename,
-//! the node keeps its old engine. If it crashes after the rename, the next open replaces the old
+//! A rewrite copies all rows into new files at startup, either to convert them to another engine or
+//! to compact sled's files. It writes the copy to `engine.partial`, verifies it, and renames it to
+//! `engine.complete`. That rename is the commit point. If the process crashes before the rename,
+//! the node keeps its old engine. If it crashes after the rename, the next start replaces the old
 //! engine with the new one.
+//!
+//! A rewrite is optional work, so a failure before the commit point does not stop the node. See
+//! decision 0135 in `docs/decisions`.
 
+mod copy;
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
-use bytes::Bytes;
-use coterie_core::types::{Key, KeyspacePartition, Lsn, PartitionId};
-
-use crate::EngineKind;
-use crate::StorageOptions;
+use self::copy::EngineCopy;
 use crate::disk::sync_parent_dir;
 use crate::engine::guard::{ErrorContext, open_or_quarantine};
-use crate::engine::{Engine, EngineError, QuarantinedEngineDir, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, QuarantinedEngineDir};
 use crate::lsm::LsmEngine;
 use crate::sled::SledEngine;
+use crate::{EngineKind, StorageOptions};
 
 /// The name of the subdirectory of the data directory that holds the storage engine's files.
 pub const DIR_NAME: &str = "engine";
 
-/// The number of rows that a migration reads per page.
-const PAGE_ROWS: usize = 32;
+/// A copy that is being written.
+const PARTIAL_DIR: &str = "engine.partial";
+
+/// A verified copy, which supersedes the engine.
+const COMPLETE_DIR: &str = "engine.complete";
+
+/// A file whose length is the number of consecutive rewrites that started and never ended.
+const ATTEMPTS_FILE: &str = "engine.attempts";
+
+/// After this many interrupted rewrites, the node starts once without a rewrite. Otherwise, a
+/// supervisor with a short start timeout would keep it down forever.
+const MAX_ATTEMPTS: u64 = 3;
+
+/// A file in sled's directory with the reusable bytes that it reported right after a rewrite.
+/// Another rewrite would not reclaim them.
+const OVERHEAD_FILE: &str = "rewrite-overhead";
+
+/// Compaction must be expected to reclaim more than 1/`MIN_GAIN_DIVISOR` of the files.
+const MIN_GAIN_DIVISOR: u64 = 3;
+
+/// The reason why a rewrite was abandoned. The old engine remains in use.
+#[derive(Debug, thiserror::Error)]
+pub enum RewriteError {
+    /// The disk cannot hold both engines.
+    #[error(
+        "the copy needs at least {} MiB of free disk space, but {} MiB are free; add or free disk \
+         space",
+        .needed_bytes.div_ceil(1 << 20),
+        .free_bytes >> 20
+    )]
+    NoSpace {
+        /// A lower bound on the free space that the rewrite needs.
+        needed_bytes: u64,
+        /// The free space before the rewrite.
+        free_bytes: u64,
+    },
+    /// The process ended during each of the previous attempts.
+    #[error(
+        "the node was stopped during the last {MAX_ATTEMPTS} attempts; raise the start timeout or \
+         the memory limit of its service or container"
+    )]
+    Interrupted,
+    /// A rename cannot replace the engine's directory.
+    #[error(
+        "the `engine` subdirectory is a symlink or a mount point; replace it with a regular \
+         directory"
+    )]
+    NotReplaceable,
+    /// The copy failed verification.
+    #[error("the copy differs from the original; check the disk")]
+    Mismatch,
+    /// One of the two engines failed.
+    #[error("{0}; check the disk")]
+    Engine(#[from] EngineError),
+    /// A file operation failed.
+    #[error("{0}; check the disk")]
+    Io(#[from] io::Error),
+}
 
 /// The `engine` subdirectory of a data directory. This process must have locked the data directory.
 #[derive(Debug)]
@@ -33,23 +94,14 @@ pub struct EngineDir {
     options: StorageOptions,
 }
 
-/// The number and total size of a set of rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RowTotals {
-    /// The number of rows, including tombstones and internal rows.
-    pub rows: u64,
-    /// The total size of the rows' keys and stored values, in bytes.
-    pub bytes: u64,
-}
-
 impl EngineDir {
-    /// Locates the engine directory and completes or rolls back an interrupted migration.
+    /// Locates the engine directory and completes or rolls back an interrupted rewrite.
     ///
     /// # Errors
     /// Returns `EngineError::Failed` if a directory cannot be renamed or removed.
     pub fn new(data_dir: &Path, options: StorageOptions) -> Result<Self, EngineError> {
         let engine_dir = EngineDir { path: data_dir.join(DIR_NAME), options };
-        engine_dir.finish_migration().with_operation_context("finishing a migration")?;
+        engine_dir.finish_rewrite().with_operation_context("finishing a rewrite")?;
         Ok(engine_dir)
     }
 
@@ -60,139 +112,144 @@ impl EngineDir {
         lsm.or(is_sled.then_some(EngineKind::Sled))
     }
 
-    /// Opens the existing engine, or creates the configured one.
+    /// Opens the existing engine, whatever its kind, or creates the configured one.
     ///
     /// A corrupt engine is not an error. It is quarantined and reported, and an empty engine is
     /// returned.
     ///
     /// # Errors
-    /// Returns `EngineError::Failed` if the configured engine differs from the existing one, or the
-    /// directory cannot be used.
+    /// Returns `EngineError::Failed` if the directory cannot be used.
     pub fn open(&self) -> Result<(Arc<dyn Engine>, Option<QuarantinedEngineDir>), EngineError> {
-        let kind = self.detect_engine_kind().or(self.options.engine).unwrap_or(EngineKind::Sled);
-        if let Some(configured) = self.options.engine.filter(|configured| *configured != kind) {
-            let detail = format!(
-                "--engine is {configured}, but the data directory uses {kind}; omit the setting, or \
-                 run `coterie engine migrate --to {configured} --data-dir DIR` first"
-            );
-            return Err(EngineError::Failed { during: "opening", detail });
-        }
-        open_or_quarantine(&self.path, || self.open_engine_at(&self.path, kind))
-    }
-
-    fn open_engine_at(
-        &self,
-        path: &Path,
-        kind: EngineKind,
-    ) -> Result<Arc<dyn Engine>, EngineError> {
-        Ok(match kind {
-            EngineKind::Sled => Arc::new(SledEngine::open(path, self.options.engine_cache_bytes)?),
-            EngineKind::Lsm => Arc::new(LsmEngine::open(path, &self.options)?),
+        let if_empty =
+            self.options.engine.or(self.detect_engine_kind()).unwrap_or(EngineKind::Sled);
+        open_or_quarantine(&self.path, || {
+            open_engine(&self.path, self.detect_engine_kind().unwrap_or(if_empty), &self.options)
         })
     }
 
-    /// Migrates all rows from the existing engine to another kind of engine.
+    /// Converts or compacts `engine` if the options call for it. `engine` must be the only handle
+    /// to the result of [`Self::open`].
     ///
-    /// Rows are copied as stored, so encrypted rows need no key. `progress` is called with the
-    /// running totals.
+    /// Returns the engine to use. If the rewrite was abandoned, that is the old engine, together
+    /// with the reason.
     ///
     /// # Errors
-    /// Returns an error if either engine fails or is corrupt. The old engine is then left
-    /// untouched.
-    pub fn migrate(
+    /// Returns an error if a complete copy cannot be put in place. The old engine may already be
+    /// superseded then, so the node must not write to it.
+    pub fn rewrite_if_needed(
         &self,
-        from: EngineKind,
-        to: EngineKind,
-        progress: impl FnMut(RowTotals),
-    ) -> Result<RowTotals, EngineError> {
-        let partial = self.path.with_extension("partial");
-        let copied = self.copy_and_verify(from, to, &partial, progress).and_then(|copied| {
-            // The copy is complete and verified. This rename commits the migration.
-            let renamed = fs::rename(&partial, self.path.with_extension("migrated"));
-            renamed
-                .and_then(|()| sync_parent_dir(&partial))
-                .with_operation_context("finishing a migration")?;
-            Ok(copied)
-        });
-        // Call `finish_migration` even if the copy failed. After a successful copy it replaces the
-        // old engine with the new one. After a failure it removes the partial copy.
-        let finished = self.finish_migration().with_operation_context("finishing a migration");
-        copied.and_then(|copied| finished.map(|()| copied))
-    }
-
-    /// Copies all rows into a new engine at `partial` and verifies the copy.
-    fn copy_and_verify(
-        &self,
-        from: EngineKind,
-        to: EngineKind,
-        partial: &Path,
-        mut progress: impl FnMut(RowTotals),
-    ) -> Result<RowTotals, EngineError> {
-        let old = self.open_engine_at(&self.path, from)?;
-        let new = self.open_engine_at(partial, to)?;
-        old.keyspaces().into_iter().try_for_each(|keyspace| new.create_keyspace(keyspace))?;
-        let source_summary = for_each_page(&*old, |(keyspace, partition), rows, totals| {
-            let change = |(key, value)| RowChange { keyspace, partition, key, value: Some(value) };
-            new.apply(&rows.into_iter().map(change).collect::<Vec<RowChange>>(), Lsn(0))?;
-            progress(totals);
-            Ok(())
-        })?;
-        // Carry over the applied LSN, so that WAL replay resumes at the same record.
-        new.apply(&[], old.applied_lsn())?;
-        new.checkpoint()?;
-        // Reopen the copy to verify what is on disk, as the node will see it.
-        drop(new);
-        let new = self.open_engine_at(partial, to)?;
-        if (for_each_page(&*new, |_, _, _| Ok(()))?, new.applied_lsn())
-            != (source_summary, old.applied_lsn())
-        {
-            let detail =
-                "verification failed: the rows in the new engine differ from those in the old \
-                 engine; the old engine was kept"
-                    .to_owned();
-            return Err(EngineError::Failed { during: "migrating", detail });
+        engine: Arc<dyn Engine>,
+    ) -> Result<(Arc<dyn Engine>, Option<RewriteError>), EngineError> {
+        let before = engine.stats();
+        let Some(kind) = self.rewrite_target(&before) else {
+            self.reset_attempts();
+            return Ok((engine, None));
+        };
+        if let Err(reason) = self.write_copy(&*engine, kind) {
+            if let Err(error) = self.discard_copy() {
+                tracing::warn!(%error, "cannot remove {PARTIAL_DIR} from the data directory");
+            }
+            self.reset_attempts();
+            return Ok((engine, Some(reason)));
         }
-        Ok(source_summary.0)
+        drop(engine);
+        fs::rename(self.path.with_file_name(PARTIAL_DIR), self.path.with_file_name(COMPLETE_DIR))
+            .and_then(|()| self.finish_rewrite())
+            .with_operation_context("finishing a rewrite")?;
+        self.reset_attempts();
+        let engine = open_engine(&self.path, kind, &self.options)?;
+        let new_bytes = engine.stats().disk_bytes;
+        tracing::info!(%kind, old_bytes = before.disk_bytes, new_bytes, "rewrote the storage engine");
+        Ok((engine, None))
     }
 
-    /// Completes or rolls back an engine migration. If a verified copy (`engine.migrated`) exists,
-    /// it replaces the old engine. Any unfinished copy (`engine.partial`) is removed.
-    fn finish_migration(&self) -> io::Result<()> {
-        let remove = |path: &Path| if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
-        let migrated = self.path.with_extension("migrated");
-        if migrated.exists() {
-            remove(&self.path)?;
-            fs::rename(migrated, &self.path)?;
+    /// Returns the kind of engine to copy the rows into, or `None` if no rewrite is needed.
+    fn rewrite_target(&self, stats: &EngineStats) -> Option<EngineKind> {
+        if self.options.engine.is_some() && self.options.engine != stats.kind {
+            return self.options.engine;
+        }
+        if !self.options.compact_engine {
+            return None;
+        }
+        // The LSM engine compacts itself while it runs, and reports no reusable space.
+        let overhead = fs::read_to_string(self.path.join(OVERHEAD_FILE)).unwrap_or_default();
+        let gain_bytes = stats.reusable_bytes.saturating_sub(overhead.parse().unwrap_or(0));
+        if gain_bytes <= stats.disk_bytes / MIN_GAIN_DIVISOR {
+            tracing::info!(gain_bytes, "skipping --compact-engine: too little space to reclaim");
+            return None;
+        }
+        stats.kind
+    }
+
+    /// Writes a durable and verified copy of `source` to [`PARTIAL_DIR`].
+    fn write_copy(&self, source: &dyn Engine, kind: EngineKind) -> Result<(), RewriteError> {
+        let partial = self.path.with_file_name(PARTIAL_DIR);
+        fs::create_dir(&partial)?;
+        let current = self.path.symlink_metadata()?;
+        if current.is_symlink() || current.dev() != partial.metadata()?.dev() {
+            return Err(RewriteError::NotReplaceable);
+        }
+        let copy = EngineCopy::plan(source, &partial, kind, self.options)?;
+        self.count_attempt()?;
+        tracing::info!(%kind, "rewriting the storage engine; the node starts when this is done");
+        let overhead = copy.run()?.reusable_bytes;
+        if overhead > 0 {
+            fs::write(partial.join(OVERHEAD_FILE), overhead.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Records the start of an attempt. The count only has to survive the end of the process, so it
+    /// is not synced.
+    fn count_attempt(&self) -> Result<(), RewriteError> {
+        let path = self.path.with_file_name(ATTEMPTS_FILE);
+        let file = File::options().write(true).create(true).truncate(false).open(path)?;
+        let attempts = file.metadata()?.len();
+        if attempts >= MAX_ATTEMPTS {
+            return Err(RewriteError::Interrupted);
+        }
+        Ok(file.set_len(attempts + 1)?)
+    }
+
+    fn reset_attempts(&self) {
+        // The file rarely exists, and a stale count can only make the node skip a rewrite.
+        let _best_effort = fs::remove_file(self.path.with_file_name(ATTEMPTS_FILE));
+    }
+
+    /// Replaces the engine with the verified copy if there is one, and removes any unfinished copy.
+    fn finish_rewrite(&self) -> io::Result<()> {
+        let complete = self.path.with_file_name(COMPLETE_DIR);
+        if complete.try_exists()? {
+            // The commit must be durable before the first file of the old engine is removed.
+            sync_parent_dir(&complete)?;
+            remove_dir_if_present(&self.path)?;
+            fs::rename(complete, &self.path)?;
             sync_parent_dir(&self.path)?;
         }
-        remove(&self.path.with_extension("partial"))
+        self.discard_copy()
+    }
+
+    fn discard_copy(&self) -> io::Result<()> {
+        let partial = self.path.with_file_name(PARTIAL_DIR);
+        // A failed sled engine never closes its file, so removal alone would not free the space.
+        let _best_effort = File::options().write(true).truncate(true).open(partial.join("db"));
+        remove_dir_if_present(&partial)
     }
 }
 
-/// Passes all rows of an engine to `visit`, one page at a time. Returns the number and total size
-/// of the rows, and a checksum of their keys and values.
-fn for_each_page(
-    engine: &dyn Engine,
-    mut visit: impl FnMut(KeyspacePartition, Vec<(Key, Bytes)>, RowTotals) -> Result<(), EngineError>,
-) -> Result<(RowTotals, u32), EngineError> {
-    let mut totals = RowTotals::default();
-    let mut checksum = 0;
-    for keyspace in engine.keyspaces() {
-        for location in (0..=u16::MAX).map(|partition| (keyspace, PartitionId(partition))) {
-            let mut page = engine.scan(location, None, PAGE_ROWS)?;
-            while !page.rows.is_empty() {
-                for part in page.rows.iter().flat_map(|(key, value)| [key.as_bytes(), value]) {
-                    checksum = crc32c::crc32c_append(checksum, part);
-                    totals.bytes += part.len() as u64;
-                }
-                totals.rows += page.rows.len() as u64;
-                visit(location, page.rows, totals)?;
-                let Some(after) = page.reached else { break };
-                page = engine.scan(location, Some(&after), PAGE_ROWS)?;
-            }
-        }
-    }
-    Ok((totals, checksum))
+fn open_engine(
+    path: &Path,
+    kind: EngineKind,
+    options: &StorageOptions,
+) -> Result<Arc<dyn Engine>, EngineError> {
+    Ok(match kind {
+        EngineKind::Sled => Arc::new(SledEngine::open(path, options.engine_cache_bytes)?),
+        EngineKind::Lsm => Arc::new(LsmEngine::open(path, options)?),
+    })
+}
+
+fn remove_dir_if_present(path: &Path) -> io::Result<()> {
+    if path.try_exists()? { fs::remove_dir_all(path) } else { Ok(()) }
 }
 
 #[cfg(test)]

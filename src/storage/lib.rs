@@ -16,7 +16,7 @@
 //!
 //! * Rows: [`store`], [`memtable`] and [`record_codec`].
 //! * Engines: [`sled`](mod@crate::sled) is the default, and [`lsm`] is for data that is much larger
-//!   than memory. [`engine_dir`] detects the engine of a data directory and migrates between them.
+//!   than memory. [`engine_dir`] detects the engine of a data directory and converts between them.
 //! * Logs: [`wal`] also holds the Raft logs, which [`group_log`] mirrors in memory.
 //!   [`log_archive`] keeps their compacted entries, and [`hint_log`] stores the writes for
 //!   unavailable replicas.

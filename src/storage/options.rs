@@ -17,8 +17,10 @@ pub struct StorageOptions {
     /// The age at which the memtable is flushed to the engine.
     pub max_memtable_age: Duration,
     /// The storage engine. If `None`, the node uses the engine of its existing data directory,
-    /// or sled if the data directory is new.
+    /// or sled if the data directory is new. A directory with another engine is converted.
     pub engine: Option<EngineKind>,
+    /// Whether to rewrite the engine's files at startup if much of their space is unused.
+    pub compact_engine: bool,
     /// The size of the engine's cache.
     pub engine_cache_bytes: u64,
     /// Writes are rejected when free disk space falls below this size.
@@ -33,6 +35,7 @@ impl Default for StorageOptions {
             max_memtable_bytes: 32 << 20,
             max_memtable_age: Duration::from_secs(30),
             engine: None,
+            compact_engine: false,
             engine_cache_bytes: 64 << 20,
             disk_reserve_bytes: 256 << 20,
         }

@@ -11,8 +11,6 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use crate::engines::migrate_to_lsm;
-
 /// The number of writers per keyspace.
 const WRITERS_PER_KEYSPACE: usize = 3;
 /// The number of successful writes to wait for in each phase: before a node is stopped or drained,
@@ -99,7 +97,7 @@ fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     drained.put("/kv/k", "w").expect_status(200);
 }
 
-/// Each node also migrates from sled to the LSM engine while it is stopped, as in the guide to
+/// Each node also converts from sled to the LSM engine when it restarts, as in the guide to
 /// changing the storage engine.
 #[test]
 fn no_request_fails_during_rolling_restart_with_engine_migration() {
@@ -119,8 +117,7 @@ fn no_request_fails_during_rolling_restart_with_engine_migration() {
         assert!(cluster.nodes[node].terminate().success());
         let log = cluster.nodes[node].read_log();
         assert!(log.contains("drained leaders_left=0 requests_left=0"), "{log}");
-        let (code, out, error) = migrate_to_lsm(&cluster.nodes[node]);
-        assert!(code == 0 && out.contains(" to lsm: "), "{code}: {out}{error}");
+        cluster.nodes[node].spec.arguments.push("--engine=lsm".to_owned());
         wait_for_more_writes(&workload);
         cluster.nodes[node].start();
         cluster.wait_until_formed();

@@ -1,15 +1,14 @@
-//! Clusters with mixed storage engines, engine migration and offline compaction.
+//! Clusters with mixed storage engines, and the conversion and compaction of an engine at startup.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{Cluster, NodeProcess};
 
-const KEYS: usize = 50;
+const KEYS: usize = 100;
 
 #[test]
-fn offline_engine_migration_preserves_rows() {
+fn conversion_preserves_encrypted_rows_and_the_incarnation() {
     let mut cluster = Cluster::prepare(2, &["--partitions=16", "--replication-factor=2"]);
     let key_file = cluster.nodes[1].spec.data_dir.with_extension("key");
     fs::write(&key_file, "5a".repeat(32)).expect("a key");
@@ -22,16 +21,24 @@ fn offline_engine_migration_preserves_rows() {
     for key in 0..KEYS {
         cluster.nodes[0].put(&format!("/kv/{key}?level=all"), &key.to_string()).expect_status(200);
     }
-    let (code, _, stderr) = migrate_to_lsm(&cluster.nodes[1]);
-    assert!(code == 1 && stderr.contains("another process"), "{code}: {stderr}");
-    cluster.nodes.iter_mut().for_each(|node| assert!(node.terminate().success()));
+    let incarnation = cluster.nodes[1].status().expect("a status")["incarnation"].take();
+    assert!(!incarnation.is_null());
 
-    let node = &mut cluster.nodes[1];
-    assert!(migrate_to_lsm(node).1.contains(" to lsm: "));
-    assert!(migrate_to_lsm(node).1.contains("already uses lsm"));
-    node.spec.arguments.pop();
-    node.start();
-    node.wait_ready();
+    // Only the first restart converts: the second repeats the setting, and the third omits it.
+    for setting in ["--engine=lsm", "--engine=lsm", "--compact-engine"] {
+        let node = &mut cluster.nodes[1];
+        assert!(node.terminate().success());
+        node.spec.arguments.pop();
+        node.spec.arguments.push(setting.to_owned());
+        node.start();
+        cluster.wait_until_formed();
+        let status = cluster.nodes[1].status().expect("a status");
+        assert_eq!(status["engine"]["name"], "lsm");
+        assert_eq!(status["incarnation"], incarnation);
+        assert_eq!(count_rewrites(&cluster.nodes[1]), 1);
+    }
+    assert!(cluster.nodes[0].terminate().success());
+    let node = &cluster.nodes[1];
     for key in 0..KEYS {
         assert_eq!(
             node.get(&format!("/kv/{key}?level=one")).expect_status(200).json()["value"],
@@ -59,24 +66,18 @@ fn sled_compaction_reclaims_space_of_deleted_rows() {
     let file = node.spec.data_dir.join("engine/db");
     let file_bytes = || file.metadata().expect("sled's file").len();
     let before = file_bytes();
-    let (code, out, stderr) = run_engine_command(node, &["compact"]);
-    assert!(code == 0 && out.contains("compacted "), "{code}: {out} {stderr}");
-    assert!(file_bytes() < before / 2, "{} of {before} bytes remain", file_bytes());
+    node.spec.arguments.push("--compact-engine".to_owned());
     node.start();
     node.wait_ready();
+    assert!(file_bytes() < before / 2, "{} of {before} bytes remain", file_bytes());
+    assert!(node.terminate().success());
+    node.start();
+    node.wait_ready();
+    assert_eq!(count_rewrites(node), 1, "compact files must not be rewritten");
     assert_eq!(node.get("/kv/0").expect_status(200).json()["value"], "v".repeat(500_000));
     node.get("/kv/1").expect_status(404);
 }
 
-pub(crate) fn migrate_to_lsm(node: &NodeProcess) -> (i32, String, String) {
-    run_engine_command(node, &["migrate", "--to", "lsm"])
-}
-
-/// Runs a `coterie` storage engine command for `node`. Returns its exit code, stdout and stderr.
-fn run_engine_command(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
-    let mut command = coterie_command();
-    command.arg("engine").args(arguments).arg("--data-dir").arg(&node.spec.data_dir);
-    let output = command.output().expect("the coterie binary runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code().expect("an exit code"), text(&output.stdout), text(&output.stderr))
+fn count_rewrites(node: &NodeProcess) -> usize {
+    node.read_log().matches("rewrote the storage engine").count()
 }

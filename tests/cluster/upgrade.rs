@@ -4,7 +4,6 @@
 use std::fs;
 
 use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
-use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -184,11 +183,6 @@ fn prerelease_data_directory_is_rejected_and_left_unchanged() {
     });
     node.kill();
     assert!(is_explained(&node.read_log()), "{}", node.read_log());
-    let mut compact = coterie_command();
-    compact.args(["engine", "compact", "--data-dir"]).arg(&directory);
-    let output = compact.output().expect("the binary runs");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && is_explained(&stderr), "{stderr}");
 
     for (name, contents) in PRERELEASE_FILES {
         assert_eq!(fs::read(directory.join(name)).expect(name), contents, "{name}");

@@ -17,6 +17,7 @@
 
 mod disk;
 mod engine_corruption;
+mod engine_rewrite;
 mod engine_selection;
 mod faults;
 mod full_disk;

@@ -19,7 +19,7 @@
  * empty file, as on a journaling file system without data ordering. With an image, no real sync is
  * performed.
  *
- * Not intercepted, because Coterie does not use them: mmap, writev, unlinkat, link, truncate.
+ * Not intercepted, because Coterie does not use them: mmap, writev, link, truncate.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -419,4 +419,20 @@ int unlink(const char *path) {
     }
     pthread_mutex_unlock(&lock);
     return result;
+}
+
+/* Recursive removal of a directory uses this call, with names relative to an open directory. */
+int unlinkat(int fd, const char *entry, int flags) {
+    char link[64], parent[PATH_MAX] = "", path[2 * PATH_MAX];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    int has_parent = entry[0] != '/' && readlink(link, parent, sizeof parent - 1) > 0;
+    snprintf(path, sizeof path, "%s%s%s", parent, has_parent ? "/" : "", entry);
+    const char *name = relative_name(path);
+    if (name && !(flags & AT_REMOVEDIR)) return unlink(path);
+    if (name && image) {
+        char copy[PATH_MAX];
+        image_path(copy, name);
+        rmdir(copy);
+    }
+    REAL(unlinkat, fd, entry, flags);
 }

@@ -335,8 +335,10 @@ settings! {
         "max-memtable-age" "DURATION" config.storage.max_memtable_age as DURATION,
             "Flush the memtable when it reaches this age";
         "engine" "sled|lsm" config.storage.engine as ENGINE,
-            "Use this storage engine for a new node. Defaults to sled; choose lsm for data \
-             larger than memory";
+            "Use this storage engine, and convert existing data to it at startup. If unset, a node \
+             keeps its engine, and a new node uses sled. Choose lsm for data larger than memory";
+        "compact-engine" "true|false" config.storage.compact_engine as BOOL,
+            "Shrink sled's files at startup if more than a third of their space can be reclaimed";
         "engine-cache-size" "SIZE" config.storage.engine_cache_bytes as SIZE,
             "Use this much memory for the storage engine's cache";
         "disk-reserve" "SIZE" config.storage.disk_reserve_bytes as SIZE,

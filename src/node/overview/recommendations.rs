@@ -18,18 +18,22 @@ const MAX_DATA_TO_CACHE_RATIO: u64 = 8;
 /// sled's files are mostly garbage above this multiple of its rows. Up to three times is normal.
 const MAX_FILES_TO_DATA_RATIO: u64 = 4;
 
-/// Rows or garbage below this size do not justify a migration, whatever the ratio.
+/// Rows or garbage below this size do not justify a conversion, whatever the ratio.
 const MIN_SIGNIFICANT_BYTES: u64 = 128 << 20;
 
-const MIGRATION_REMEDY: &str = "Stop the node and run `coterie engine migrate --to lsm`, one node \
-                                at a time.";
+const CONVERSION_REMEDY: &str = "Restart with `--engine lsm`, one node at a time.";
+
+const COMPACTION_REMEDY: &str = "Restart with `--engine lsm`, or with `--compact-engine` to keep \
+                                 sled, one node at a time.";
 
 /// Returns the recommendations for the cluster and its keyspaces, and at most one for each member.
 pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
     let for_node = |node: &Member| {
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let (kind, text) = find_reason_to_leave_sled(&node.name, engine)?;
-        Some(kind.finding(vec![node.name.clone()], text, MIGRATION_REMEDY))
+        let remedy =
+            if kind == Condition::SledGarbage { COMPACTION_REMEDY } else { CONVERSION_REMEDY };
+        Some(kind.finding(vec![node.name.clone()], text, remedy))
     };
     let for_nodes = overview.nodes.iter().filter_map(for_node);
     let for_tags = overview.keyspaces.iter().filter_map(recommend_smaller_tags);
@@ -69,7 +73,7 @@ fn recommend_third_region(nodes: &[Member]) -> Option<Finding> {
     (regions.len() == 2).then(|| Condition::TwoRegions.finding(Vec::new(), text.to_owned(), remedy))
 }
 
-/// Returns the kind and the text of a recommendation to migrate the node named `node`.
+/// Returns the kind and the text of a recommendation to convert the node named `node`.
 fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condition, String)> {
     let stored_bytes = engine.stored_bytes.filter(|_| engine.name == EngineKind::Sled.name())?;
     let stored = human_size(stored_bytes);
@@ -115,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn migration_is_recommended_for_large_or_wasteful_sled_nodes() {
+    fn conversion_is_recommended_for_large_or_wasteful_sled_nodes() {
         // The engine, the MiB of rows, files and cache, and the expected recommendations.
         let cases: [(&str, [u64; 3], &[&str]); 7] = [
             ("sled", [500, 1500, 64], &[]),

@@ -71,6 +71,8 @@ conditions! {
     Quota = "quota",
     /// A compaction waits for free disk space.
     CompactionBlocked = "compaction_blocked",
+    /// A node could not convert or compact its storage engine at startup.
+    EngineRewriteFailed = "engine_rewrite_failed",
     /// WAL commits hang or are persistently slow.
     DiskStalled = "disk_stalled",
     /// WAL syncs are slow.

@@ -1,10 +1,11 @@
-//! Tests of engine selection and of failed or interrupted migrations.
+//! Tests of engine selection and of failed or interrupted rewrites.
 
-use coterie_core::types::KeyspaceId;
+use coterie_core::types::{Key, KeyspaceId, Lsn, PartitionId};
 use tempfile::TempDir;
 
 use super::*;
 use crate::EngineKind::{Lsm, Sled};
+use crate::engine::RowChange;
 use crate::engine::conformance::{copy_dir, random_value};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX);
@@ -17,11 +18,11 @@ fn engine_dir(dir: &TempDir, engine: Option<EngineKind>) -> EngineDir {
 fn sample_rows() -> Vec<RowChange> {
     let change = |n: u64| RowChange {
         keyspace: KEYSPACE,
-        partition: PartitionId(if n < 70 { 0 } else { u16::MAX }),
+        partition: PartitionId(if n < 270 { 0 } else { u16::MAX }),
         key: Key::from(n.to_string()),
         value: Some(random_value(n, if n.is_multiple_of(40) { 200_000 } else { 100 })),
     };
-    (0..100).map(change).collect()
+    (0..300).map(change).collect()
 }
 
 fn dir_with_sample_rows(kind: EngineKind) -> TempDir {
@@ -46,33 +47,70 @@ fn assert_contains_sample_rows(dir: &TempDir, kind: EngineKind) {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a leftover directory remains");
 }
 
-#[test]
-fn opening_with_different_engine_is_rejected() {
-    for (kind, other) in [(Sled, Lsm), (Lsm, Sled)] {
-        let dir = dir_with_sample_rows(kind);
-        let error = engine_dir(&dir, Some(other)).open().err().unwrap().to_string();
-        assert!(error.contains(&format!("engine migrate --to {other}")), "{error}");
-        assert_contains_sample_rows(&dir, kind);
-    }
+/// Opens the engine as a starting node does, and returns why a rewrite was abandoned.
+fn rewrite(engine_dir: &EngineDir) -> Option<RewriteError> {
+    engine_dir.rewrite_if_needed(engine_dir.open().unwrap().0).unwrap().1
 }
 
 #[test]
-fn round_trip_migration_keeps_every_row() {
+fn round_trip_conversion_keeps_every_row() {
     let dir = dir_with_sample_rows(Sled);
-    for (from, to) in [(Sled, Lsm), (Lsm, Sled)] {
-        assert_eq!(engine_dir(&dir, None).migrate(from, to, |_| {}).unwrap().rows, 100);
-        assert_contains_sample_rows(&dir, to);
+    for (setting, expected) in [(Some(Lsm), Lsm), (None, Lsm), (Some(Sled), Sled)] {
+        let error = rewrite(&engine_dir(&dir, setting));
+        assert!(error.is_none(), "{error:?}");
+        assert_contains_sample_rows(&dir, expected);
     }
 }
 
 #[test]
-fn crash_during_migration_leaves_old_or_new_engine() {
+fn rewrite_is_skipped_once_after_repeated_interruptions() {
+    let dir = dir_with_sample_rows(Sled);
+    for _ in 0..MAX_ATTEMPTS {
+        let interrupted = engine_dir(&dir, Some(Lsm));
+        interrupted.write_copy(&*interrupted.open().unwrap().0, Lsm).unwrap();
+    }
+    assert!(matches!(rewrite(&engine_dir(&dir, Some(Lsm))), Some(RewriteError::Interrupted)));
+    assert_contains_sample_rows(&dir, Sled);
+    assert!(rewrite(&engine_dir(&dir, Some(Lsm))).is_none());
+    assert_contains_sample_rows(&dir, Lsm);
+}
+
+#[test]
+fn compaction_needs_the_setting_and_space_to_reclaim() {
+    let dir = dir_with_sample_rows(Sled);
+    let mut engine_dir = engine_dir(&dir, None);
+    let stats = |reusable_bytes| EngineStats {
+        kind: Some(Sled),
+        disk_bytes: 900,
+        reusable_bytes,
+        ..EngineStats::default()
+    };
+    assert_eq!(engine_dir.rewrite_target(&stats(800)), None);
+    engine_dir.options.compact_engine = true;
+    assert_eq!(engine_dir.rewrite_target(&stats(300)), None);
+    assert_eq!(engine_dir.rewrite_target(&stats(400)), Some(Sled));
+    fs::write(engine_dir.path.join(OVERHEAD_FILE), "400").unwrap();
+    assert_eq!(engine_dir.rewrite_target(&stats(400)), None);
+    assert_eq!(engine_dir.rewrite_target(&stats(800)), Some(Sled));
+}
+
+#[test]
+fn symlinked_engine_directory_is_kept() {
+    let elsewhere = dir_with_sample_rows(Sled);
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(elsewhere.path().join(DIR_NAME), dir.path().join(DIR_NAME)).unwrap();
+    assert!(matches!(rewrite(&engine_dir(&dir, Some(Lsm))), Some(RewriteError::NotReplaceable)));
+    assert_contains_sample_rows(&dir, Sled);
+}
+
+#[test]
+fn crash_during_rewrite_leaves_old_or_new_engine() {
     let copy = dir_with_sample_rows(Lsm);
     for (name, is_old_engine_removed, kind) in
-        [("partial", false, Sled), ("migrated", false, Lsm), ("migrated", true, Lsm)]
+        [(PARTIAL_DIR, false, Sled), (COMPLETE_DIR, false, Lsm), (COMPLETE_DIR, true, Lsm)]
     {
         let dir = dir_with_sample_rows(Sled);
-        copy_dir(&copy.path().join(DIR_NAME), &dir.path().join(DIR_NAME).with_extension(name));
+        copy_dir(&copy.path().join(DIR_NAME), &dir.path().join(name));
         if is_old_engine_removed {
             fs::remove_dir_all(dir.path().join(DIR_NAME)).unwrap();
         }
@@ -81,14 +119,14 @@ fn crash_during_migration_leaves_old_or_new_engine() {
 }
 
 #[test]
-fn corrupt_engine_is_not_migrated() {
+fn corrupt_engine_is_not_converted() {
     let dir = dir_with_sample_rows(Lsm);
     let table = fs::read_dir(dir.path().join("engine/tables")).unwrap().next().unwrap().unwrap();
     let mut bytes = fs::read(table.path()).unwrap();
     bytes[300_000] ^= 1;
     fs::write(table.path(), bytes).unwrap();
-    let error = engine_dir(&dir, None).migrate(Lsm, Sled, |_| {}).unwrap_err();
-    assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
+    let error = rewrite(&engine_dir(&dir, Some(Sled))).unwrap();
+    assert!(matches!(error, RewriteError::Engine(EngineError::Corrupt { .. })), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the partial copy was not removed");
     assert_eq!(engine_dir(&dir, None).detect_engine_kind(), Some(Lsm));
 }

@@ -157,7 +157,7 @@ pub(super) const SEGMENT_BYTES: usize = 8 << 20;
 /// How long to wait for the lock on sled's data file when opening the engine. The lock may still
 /// belong to a recently dropped engine, or to a previous process that is shutting down. In both
 /// cases it is released after a few milliseconds, when sled's last thread exits.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[allow(
