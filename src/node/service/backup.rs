@@ -95,6 +95,16 @@ impl BackupService {
         })
     }
 
+    /// Creates or resumes a backup for the scheduler, which decides whether a failure is an event.
+    async fn create_scheduled_backup(&self, request: &BackupRequest) -> Result<(), RequestError> {
+        let progress = Arc::<Mutex<BackupProgress>>::default();
+        let coordinator = self.backup_coordinator(&request.destination, &progress)?;
+        self.track_backup("backup", &progress);
+        Box::pin(self.create_backup(&coordinator, request)).await?;
+        self.record_backup_event("create", &request.name, true);
+        Ok(())
+    }
+
     /// Adds the outcome of a backup operation to the event log. The event omits the destination and
     /// the error, because users without the admin permission can read it.
     fn record_backup_event(&self, action: &str, name: &str, succeeded: bool) {
