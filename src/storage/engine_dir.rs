@@ -159,7 +159,8 @@ impl EngineDir {
         self.reset_attempts();
         let engine = open_engine(&self.path, kind, &self.options)?;
         let new_bytes = engine.stats().disk_bytes;
-        tracing::info!(%kind, old_bytes = before.disk_bytes, new_bytes, "rewrote the storage engine");
+        let old_bytes = before.disk_bytes;
+        tracing::info!(%kind, old_bytes, new_bytes, "rewrote the storage engine");
         Ok((engine, None))
     }
 

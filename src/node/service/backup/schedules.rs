@@ -37,7 +37,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Delay before a postponed backup is retried.
 const POSTPONED_BACKOFF: Duration = Duration::from_secs(10);
 
-/// A rolling restart is considered finished when no peer has connected or disconnected for this long.
+/// A rolling restart is over when no peer has connected or disconnected for this long.
 const RESTART_QUIET_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The longest time that a backup is postponed, so that a flapping member cannot hide a failure.
