@@ -64,7 +64,7 @@ on 1 coterie --version | grep -E 'commit [0-9a-f]{12}'
 [ "$(on 1 stat -c '%U %a' /var/lib/coterie)" = "coterie 700" ]
 
 on 1 systemctl enable --now coterie
-eventually cli 1 cluster token >"$dir/token"
+eventually cli 1 token create --join >"$dir/token"
 for node in 2 3; do
     echo "COTERIE_JOIN_TOKEN=$(cat "$dir/token")" |
         docker exec -i "$project-$node" install -m 600 /dev/stdin /etc/coterie/coterie.env

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::failure::{Failure, Result};
-use crate::cli::keyspace::{NameArg, confirm_irreversible_action, find_unique};
-use crate::cli::login::format_login_command;
+use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
+use crate::cli::login::{create_join_token, format_login_command};
 use crate::cli::operator::select_node;
 use crate::cli::output::{OutputFormat, columns};
 use crate::cli::positive_duration;
@@ -28,16 +28,23 @@ pub(crate) enum UserCommand {
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
     },
-    /// List all users and their roles.
-    List,
-    /// Show a user and their roles.
-    Show(NameArg),
+    /// List users and their roles.
+    List {
+        /// Show only this user.
+        name: Option<String>,
+    },
     /// Delete a user and all of their tokens.
     Drop(NameArg),
     /// Grant roles to a user.
     Grant(UserRolesArgs),
     /// Revoke roles from a user.
     Revoke(UserRolesArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NameArg {
+    /// The name.
+    name: String,
 }
 
 #[derive(Debug, clap::Args)]
@@ -53,10 +60,11 @@ pub(crate) struct UserRolesArgs {
 pub(crate) enum RoleCommand {
     /// Create a role with no permissions.
     Create(NameArg),
-    /// List all roles and their permissions.
-    List,
-    /// Show a role and its permissions.
-    Show(NameArg),
+    /// List roles and their permissions.
+    List {
+        /// Show only this role.
+        name: Option<String>,
+    },
     /// Delete a role and revoke it from all users.
     Drop(NameArg),
     /// Grant permissions to a role.
@@ -83,16 +91,25 @@ pub(crate) struct GrantArgs {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a token for a user and print its secret. The secret is shown only once.
+    /// Create a token for a user or for new nodes, and print its secret. The secret is shown only
+    /// once.
     Create {
         /// The user name.
-        user: String,
+        #[arg(required_unless_present = "join")]
+        user: Option<String>,
         /// Expire the token after this time, such as 90d [default: never, or 30m with --login].
         #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
         expires: Option<Duration>,
         /// Create a single-use login code instead, and print the login command.
         #[arg(long)]
         login: bool,
+        /// Create a join token, which adds nodes to a secure cluster and expires after 30 minutes.
+        #[arg(long, conflicts_with_all = ["user", "expires", "login"])]
+        join: bool,
+        /// With --join, allow this many nodes to join with the token.
+        #[arg(long, value_name = "COUNT", default_value_t = 2, conflicts_with = "user")]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
+        nodes: u32,
     },
     /// List user tokens and join tokens.
     List {
@@ -141,13 +158,13 @@ pub(crate) async fn run_user_command(
         UserCommand::Revoke(UserRolesArgs { name, roles }) => {
             change(name, false, vec![], roles).await
         }
-        UserCommand::List => {
+        UserCommand::List { name: None } => {
             let all = cluster.call(v1::ListUsersRequest {}).await?;
             let table =
                 || columns!(&all.users, user => "NAME" name, "ROLES" (user.roles.join(", ")));
             out.print_result(|| json!(all), table)
         }
-        UserCommand::Show(NameArg { name }) => {
+        UserCommand::List { name: Some(name) } => {
             let users = cluster.call(v1::ListUsersRequest {}).await?.users;
             let user = find_unique("user", &name, users, |user| user.name == name)?;
             out.print_result(|| json!(user), || format_user(&user))
@@ -179,7 +196,7 @@ pub(crate) async fn run_role_command(
         RoleCommand::Revoke(args) => {
             change(args.name.clone(), false, vec![], args.into_grants()).await
         }
-        RoleCommand::List => {
+        RoleCommand::List { name: None } => {
             let all = cluster.call(v1::ListRolesRequest {}).await?;
             let table = || {
                 columns!(&all.roles, role => "NAME" name, "PERMISSIONS" (format_grants(role)),
@@ -187,7 +204,7 @@ pub(crate) async fn run_role_command(
             };
             out.print_result(|| json!(all), table)
         }
-        RoleCommand::Show(NameArg { name }) => {
+        RoleCommand::List { name: Some(name) } => {
             let roles = cluster.call(v1::ListRolesRequest {}).await?.roles;
             let role = find_unique("role", &name, roles, |role| role.name == name)?;
             out.print_result(|| json!(role), || format_role(&role))
@@ -216,7 +233,11 @@ pub(crate) async fn run_token_command(
         out.print_result(|| json!(created), text)
     };
     match command {
-        TokenCommand::Create { user, expires, login } => {
+        TokenCommand::Create { join: true, nodes, .. }
+        | TokenCommand::Create { user: None, nodes, .. } => {
+            create_join_token(cluster, nodes, out).await
+        }
+        TokenCommand::Create { user: Some(user), expires, login, .. } => {
             let ttl_ms = expires.and_then(|expires| u64::try_from(expires.as_millis()).ok());
             create(user, ttl_ms, login).await
         }

@@ -10,7 +10,7 @@ use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue, load
 use coterie_node::config::settings::{self, Setting};
 
 /// The suffix of errors about unknown or invalid settings.
-const HELP_HINT: &str = " (see `coterie serve --help`)";
+const HELP_HINT: &str = " (see `man coterie-serve` or docs/reference/settings.md)";
 
 /// Loads the configuration file `file`, if there is one, overrides its settings with `values` from
 /// flags and environment variables, and validates the result.

@@ -1,10 +1,11 @@
-//! Single-key commands: `put`, `get`, `delete`, `cas` and related operations.
+//! Single-key commands: `put`, `get`, `delete` and related operations.
 
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::ArgGroup;
 use coterie_client::{
     ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Ttl, Value as Found,
 };
@@ -14,7 +15,7 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::field_args::{FieldArgs, split_argument};
+use crate::cli::field_args::{FieldArgs, SetChange, split_argument};
 use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
     self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
@@ -29,43 +30,24 @@ const NODE_NAMES_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DataCommand {
-    /// Write a value. Returns once the write is durable on a write quorum.
+    /// Write a value. Returns once the write is durable on a write quorum. In a strong keyspace,
+    /// an --expect flag makes the write a compare-and-set.
     Put(PutArgs),
-    /// Print the value of a key.
+    /// Print the value of a key, or check whether it exists.
     Get(GetArgs),
-    /// Check whether a key exists.
-    Exists {
-        #[command(flatten)]
-        target: KeyArgs,
-        #[command(flatten)]
-        read: ReadArgs,
-    },
-    /// Delete a key. Succeeds even if the key does not exist.
-    #[command(visible_alias = "del")]
-    Delete {
-        #[command(flatten)]
-        target: KeyArgs,
-        #[command(flatten)]
-        write: WriteArgs,
-    },
+    /// Delete a key. Succeeds even if the key does not exist. In a strong keyspace, an --expect
+    /// flag makes the delete conditional.
+    Delete(DeleteArgs),
     /// Change or remove the TTL of a key. Fails if the key does not exist.
     Expire(ExpireArgs),
-    /// Change the fields of a record. The flags can be repeated, and are applied atomically and in
-    /// order. Requires a record keyspace.
+    /// Change the fields of a record, or the elements of a set. The flags can be repeated, and are
+    /// applied atomically and in order. Fields require a record keyspace, and sets a record or
+    /// strong keyspace.
     Update(UpdateArgs),
     /// Increment a counter. Requires a record or strong keyspace.
-    #[command(visible_alias = "incr")]
     Increment(IncrementArgs),
-    /// Add elements to a set or remove them. Requires a record or strong keyspace.
-    UpdateSet(UpdateSetArgs),
-    /// Append to a value, creating the key if needed. Requires a strong keyspace.
-    Append(KeyValueArgs),
     /// Append an entry to a stream and print its ID. Requires a strong keyspace.
     AppendEntry(AppendEntryArgs),
-    /// Write a value and print the previous one. Requires a strong keyspace.
-    GetAndSet(KeyValueArgs),
-    /// Write or delete a key if a condition holds (compare-and-set). Requires a strong keyspace.
-    Cas(CasArgs),
 }
 
 pub(crate) async fn run(
@@ -74,24 +56,25 @@ pub(crate) async fn run(
     out: OutputFormat,
 ) -> Result<()> {
     match command {
-        DataCommand::Put(args) => put(cluster, args, out).await,
-        DataCommand::Get(args) => get(cluster, args, out).await,
-        DataCommand::Exists { target, read } => {
-            run_exists_command(cluster, target, read, out).await
+        DataCommand::Put(args) if args.append => append(cluster, args.entry, out).await,
+        DataCommand::Put(args) if args.print_previous => {
+            get_and_set(cluster, args.entry, out).await
         }
-        DataCommand::Delete { target, write } => delete(cluster, target, write, out).await,
+        DataCommand::Put(args) => put(cluster, args, out).await,
+        DataCommand::Get(args) if args.exists => {
+            check_exists(cluster, args.target, args.read, out).await
+        }
+        DataCommand::Get(args) => get(cluster, args, out).await,
+        DataCommand::Delete(args) => delete(cluster, args, out).await,
         DataCommand::Expire(args) => expire(cluster, args, out).await,
         DataCommand::Update(args) => update(cluster, args, out).await,
         DataCommand::Increment(args) => increment(cluster, args, out).await,
-        DataCommand::UpdateSet(args) => update_set(cluster, args, out).await,
-        DataCommand::Append(args) => append(cluster, args, out).await,
         DataCommand::AppendEntry(args) => append_entry(cluster, args, out).await,
-        DataCommand::GetAndSet(args) => get_and_set(cluster, args, out).await,
-        DataCommand::Cas(args) => run_compare_and_set(cluster, args, out).await,
     }
 }
 
 #[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("expiry").arg("ttl").conflicts_with("condition")))]
 pub(crate) struct PutArgs {
     #[command(flatten)]
     entry: KeyValueArgs,
@@ -99,6 +82,24 @@ pub(crate) struct PutArgs {
     write: WriteArgs,
     #[command(flatten)]
     expiry: TtlArg,
+    /// Append to the current value, creating the key if needed. Requires a strong keyspace.
+    #[arg(long, conflicts_with_all = ["quorum", "ttl", "condition", "print_previous"])]
+    append: bool,
+    /// Print the value that the write replaces (get-and-set). Requires a strong keyspace.
+    #[arg(long, conflicts_with_all = ["quorum", "ttl", "condition"])]
+    print_previous: bool,
+    #[command(flatten)]
+    condition: ConditionArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeleteArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    condition: ConditionArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -160,6 +161,7 @@ pub(crate) struct KeyspaceArg {
 }
 
 #[derive(Debug, clap::Args)]
+#[group(id = "quorum")]
 pub(crate) struct WriteArgs {
     /// Wait until the write is durable on these replicas: one, quorum, all, local_one,
     /// local_quorum or each_quorum [default: the keyspace's setting].
@@ -185,6 +187,9 @@ pub(crate) struct GetArgs {
     target: KeyArgs,
     #[command(flatten)]
     read: ReadArgs,
+    /// Only check whether the key exists, without transferring its value.
+    #[arg(long, conflicts_with_all = ["fields", "one", "out", "raw"])]
+    exists: bool,
     /// Print only this field of a record. Can be repeated.
     #[arg(long = "field", value_name = "FIELD")]
     fields: Vec<String>,
@@ -270,24 +275,7 @@ pub(crate) struct AppendEntryArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CasArgs {
-    #[command(flatten)]
-    key: KeyArg,
-    #[command(flatten)]
-    condition: ConditionArgs,
-    /// The new value, or `-` to read it from stdin. Put `--` before a value that starts with `-`
-    /// and is not a number.
-    #[arg(allow_negative_numbers = true, required_unless_present = "delete")]
-    new: Option<String>,
-    /// Delete the key instead of writing a value.
-    #[arg(long, conflicts_with = "new")]
-    delete: bool,
-    #[command(flatten)]
-    keyspace: KeyspaceArg,
-}
-
-#[derive(Debug, clap::Args)]
-#[group(required = true, multiple = false)]
+#[group(id = "condition", multiple = false, conflicts_with = "quorum")]
 struct ConditionArgs {
     /// Require that the key does not exist.
     #[arg(long)]
@@ -313,10 +301,10 @@ struct ConditionArgs {
 }
 
 impl ConditionArgs {
-    /// Converts the `--expect-*` flags to a compare-and-set condition. Clap requires exactly one of
-    /// them, so if none has an argument, the flag must be `--expect-absent`.
-    fn into_condition(self) -> Condition {
+    /// Converts the `--expect-*` flags to a compare-and-set condition. Clap allows at most one.
+    fn into_condition(self) -> Option<Condition> {
         let conditions = [
+            self.expect_absent.then_some(Condition::Absent),
             self.expect_value.map(|value| Condition::Value(Bytes::from(value))),
             self.expect_version.map(Condition::Version),
             self.expect_less_than.map(Condition::LessThan),
@@ -324,7 +312,7 @@ impl ConditionArgs {
             self.expect_greater_than.map(Condition::GreaterThan),
             self.expect_at_least.map(Condition::AtLeast),
         ];
-        conditions.into_iter().flatten().next().unwrap_or(Condition::Absent)
+        conditions.into_iter().flatten().next()
     }
 }
 
@@ -347,49 +335,33 @@ pub(crate) struct IncrementArgs {
     expiry: TtlArg,
 }
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct UpdateSetArgs {
-    /// Add this element. Can be repeated. Write --add=-ELEMENT if it starts with `-`.
-    #[arg(short, long, value_name = "ELEMENT", required_unless_present = "remove")]
-    #[arg(allow_negative_numbers = true)]
-    add: Vec<String>,
-    /// Remove this element. Can be repeated. In a quorum keyspace, a concurrent add wins.
-    #[arg(short, long, value_name = "ELEMENT", allow_negative_numbers = true)]
-    remove: Vec<String>,
-    #[command(flatten)]
-    target: KeyArgs,
-    #[command(flatten)]
-    write: WriteArgs,
-    #[command(flatten)]
-    expiry: TtlArg,
-}
-
 async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
     let KeyValueArgs { target, value } = args.entry;
     let key = target.key.decode()?;
     let WriteArgs { level, w, sloppy, context } = args.write;
     let value = read_value_from_arg_or_stdin(value.as_deref())?;
-    let put = cluster.client()?.keyspace(target.keyspace.name).put(&key, value);
-    let put = put.ttl(args.expiry.ttl.unwrap_or_default());
-    let receipt = put.level(level).w(w).sloppy(sloppy).context(context).await;
-    let receipt =
-        replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
-    print_receipt(out, "written", &key, &receipt)
+    let keyspace = cluster.client()?.keyspace(target.keyspace.name);
+    let result = match args.condition.into_condition() {
+        Some(condition) => keyspace.compare_and_set(&key, condition).put(value).await,
+        None => {
+            let put = keyspace.put(&key, value).ttl(args.expiry.ttl.unwrap_or_default());
+            put.level(level).w(w).sloppy(sloppy).context(context).await
+        }
+    };
+    let receipt = result.map_err(conditional_write_failure)?;
+    print_receipt(out, "written", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
 }
 
-async fn delete(
-    cluster: &ClusterEndpoints,
-    target: KeyArgs,
-    write: WriteArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let WriteArgs { level, w, sloppy, context } = write;
-    let key = target.key.decode()?;
-    let delete = cluster.client()?.keyspace(target.keyspace.name).delete(&key);
-    let receipt = delete.level(level).w(w).sloppy(sloppy).context(context).await;
-    let receipt =
-        replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
-    print_receipt(out, "deleted", &key, &receipt)
+async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs, out: OutputFormat) -> Result<()> {
+    let WriteArgs { level, w, sloppy, context } = args.write;
+    let key = args.target.key.decode()?;
+    let keyspace = cluster.client()?.keyspace(args.target.keyspace.name);
+    let result = match args.condition.into_condition() {
+        Some(condition) => keyspace.compare_and_set(&key, condition).delete().await,
+        None => keyspace.delete(&key).level(level).w(w).sloppy(sloppy).context(context).await,
+    };
+    let receipt = result.map_err(conditional_write_failure)?;
+    print_receipt(out, "deleted", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
 }
 
 async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs, out: OutputFormat) -> Result<()> {
@@ -405,6 +377,9 @@ async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs, out: OutputFormat)
 }
 
 async fn update(cluster: &ClusterEndpoints, args: UpdateArgs, out: OutputFormat) -> Result<()> {
+    if let Some(change) = args.changes.to_set_change() {
+        return update_set(cluster, args, change, out).await;
+    }
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let request = cluster.client()?.keyspace(args.target.keyspace.name).update(&key);
@@ -455,7 +430,7 @@ pub(super) fn key_not_found_failure(key: &Key) -> Failure {
     Failure::new(CliExitCode::NotFound, format!("key {} not found", key.quoted()))
 }
 
-async fn run_exists_command(
+async fn check_exists(
     cluster: &ClusterEndpoints,
     target: KeyArgs,
     read: ReadArgs,
@@ -527,22 +502,6 @@ async fn get_and_set(
     Ok(())
 }
 
-async fn run_compare_and_set(
-    cluster: &ClusterEndpoints,
-    args: CasArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let key = args.key.decode()?;
-    let keyspace = cluster.client()?.keyspace(args.keyspace.name);
-    let request = keyspace.compare_and_set(&key, args.condition.into_condition());
-    let (change, summary) = match (args.delete, &args.new) {
-        (false, Some(new)) => (request.put(read_value_from_arg_or_stdin(Some(new))?), "written"),
-        _ => (request.delete(), "deleted"),
-    };
-    let receipt = change.await.map_err(conditional_write_failure)?;
-    print_receipt(out, summary, &key, &replace_node_ids_with_names(cluster, out, receipt).await)
-}
-
 /// Converts the error of a write that has a condition or bounds.
 pub(crate) fn conditional_write_failure(error: ClientError) -> Failure {
     write_error_to_failure(add_current_value_to_error(error))
@@ -592,14 +551,15 @@ async fn increment(
 
 async fn update_set(
     cluster: &ClusterEndpoints,
-    args: UpdateSetArgs,
+    args: UpdateArgs,
+    change: SetChange,
     out: OutputFormat,
 ) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&key);
     let update =
-        update.insert(args.add).remove(args.remove).ttl(args.expiry.ttl.unwrap_or_default());
+        update.insert(change.add).remove(change.remove).ttl(args.expiry.ttl.unwrap_or_default());
     let mut result = update
         .level(level)
         .w(w)
@@ -737,36 +697,25 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct CasArgsParser {
+    struct PutArgsParser {
         #[command(flatten)]
-        args: CasArgs,
+        args: PutArgs,
     }
 
-    fn parse_cas_args(line: &str) -> Result<CasArgs, clap::Error> {
-        Ok(CasArgsParser::try_parse_from(std::iter::once("cas").chain(line.split(' ')))?.args)
+    fn parse_put_args(line: &str) -> Result<PutArgs, clap::Error> {
+        Ok(PutArgsParser::try_parse_from(std::iter::once("put").chain(line.split(' ')))?.args)
     }
 
     #[test]
     fn each_condition_flag_is_parsed() {
         let condition =
-            |line: &str| parse_cas_args(line).expect("parses").condition.into_condition();
-        assert_eq!(condition("k --expect-absent new"), Condition::Absent);
+            |line: &str| parse_put_args(line).expect("parses").condition.into_condition();
+        assert_eq!(condition("k new --ttl 1h -w 2 --sloppy"), None);
+        assert_eq!(condition("k --expect-absent new"), Some(Condition::Absent));
         let value = Condition::Value(Bytes::from_static(b"old"));
-        assert_eq!(condition("k --expect-value old new"), value);
+        assert_eq!(condition("k --expect-value old new"), Some(value));
         let version = Condition::Version("01-02".to_owned());
-        assert_eq!(condition("k --expect-version 01-02 --delete"), version);
-    }
-
-    #[test]
-    fn missing_or_conflicting_flags_are_rejected() {
-        for line in [
-            "k new",
-            "k --expect-absent",
-            "k --expect-absent --expect-value v new",
-            "k --expect-value v --delete new",
-        ] {
-            assert!(parse_cas_args(line).is_err(), "{line} was accepted");
-        }
+        assert_eq!(condition("k --expect-version 01-02 new"), Some(version));
     }
 
     #[test]

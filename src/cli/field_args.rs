@@ -1,10 +1,14 @@
-//! The flags of `coterie update`, which change the fields of a record in command-line order.
+//! The flags of `coterie update`, which change a record or a set in command-line order.
+
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
+use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use coterie_client::Update;
 
-/// One operation on the field with the given name.
+/// One operation on the field with the given name. For an element, an empty name means that the
+/// key itself holds the set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum FieldChange {
     Set(String, String),
@@ -12,6 +16,20 @@ enum FieldChange {
     AddElement(String, String),
     RemoveElement(String, String),
     Remove(String),
+}
+
+impl FieldChange {
+    /// Returns whether the operation applies to a set that the key itself holds.
+    fn is_bare(&self) -> bool {
+        matches!(self, Self::AddElement(field, _) | Self::RemoveElement(field, _) if field.is_empty())
+    }
+}
+
+/// The net change to a set that the key itself holds.
+#[derive(Debug, Default)]
+pub(super) struct SetChange {
+    pub(super) add: BTreeSet<String>,
+    pub(super) remove: BTreeSet<String>,
 }
 
 #[derive(Debug, Args)]
@@ -23,11 +41,14 @@ struct FieldFlags {
     /// Add a number to a counter. The number can be negative.
     #[arg(long, value_name = "FIELD=NUMBER", value_parser = parse_increment)]
     incr: Vec<FieldChange>,
-    /// Add an element to a set.
-    #[arg(long, value_name = "FIELD=ELEMENT", value_parser = parse_add_element)]
+    /// Add an element to the set in FIELD, or to the set that the key itself holds. In the latter
+    /// case, put `=` before an element that contains `=` or starts with `-`, as in `--add =a=b`.
+    #[arg(long, value_name = "[FIELD=]ELEMENT", value_parser = parse_add_element)]
+    #[arg(allow_negative_numbers = true)]
     add: Vec<FieldChange>,
-    /// Remove an element from a set. A concurrent add wins.
-    #[arg(long, value_name = "FIELD=ELEMENT", value_parser = parse_remove_element)]
+    /// Remove an element from a set. In a record keyspace, a concurrent add wins.
+    #[arg(long, value_name = "[FIELD=]ELEMENT", value_parser = parse_remove_element)]
+    #[arg(allow_negative_numbers = true)]
     remove_element: Vec<FieldChange>,
     /// Remove a field of any type.
     #[arg(long, value_name = "FIELD", value_parser = parse_remove)]
@@ -52,11 +73,13 @@ fn parse_increment(argument: &str) -> Result<FieldChange> {
 }
 
 fn parse_add_element(argument: &str) -> Result<FieldChange> {
-    split_argument(argument).map(|(field, element)| FieldChange::AddElement(field, element))
+    let (field, element) = argument.split_once('=').unwrap_or(("", argument));
+    Ok(FieldChange::AddElement(field.to_owned(), element.to_owned()))
 }
 
 fn parse_remove_element(argument: &str) -> Result<FieldChange> {
-    split_argument(argument).map(|(field, element)| FieldChange::RemoveElement(field, element))
+    let (field, element) = argument.split_once('=').unwrap_or(("", argument));
+    Ok(FieldChange::RemoveElement(field.to_owned(), element.to_owned()))
 }
 
 fn parse_remove(field: &str) -> Result<FieldChange> {
@@ -73,6 +96,26 @@ pub(crate) struct FieldArgs {
 }
 
 impl FieldArgs {
+    /// Returns the change to the key's own set, or `None` if the operations name fields. The last
+    /// operation on an element wins.
+    pub(super) fn to_set_change(&self) -> Option<SetChange> {
+        let mut set = SetChange::default();
+        for change in &self.changes {
+            match change {
+                FieldChange::AddElement(_, element) if change.is_bare() => {
+                    set.remove.remove(element);
+                    set.add.insert(element.clone());
+                }
+                FieldChange::RemoveElement(_, element) if change.is_bare() => {
+                    set.add.remove(element);
+                    set.remove.insert(element.clone());
+                }
+                _ => return None,
+            }
+        }
+        Some(set)
+    }
+
     /// Adds the operations to a request.
     pub(crate) fn add_to(self, update: Update) -> Update {
         self.changes.into_iter().fold(update, |update, change| match change {
@@ -99,7 +142,13 @@ impl FromArgMatches for FieldArgs {
             indexed.extend(matches.indices_of(id).into_iter().flatten().zip(changes));
         }
         indexed.sort_by_key(|(index, _)| *index);
-        Ok(FieldArgs { changes: indexed.into_iter().map(|(_, change)| change).collect() })
+        let changes: Vec<FieldChange> = indexed.into_iter().map(|(_, change)| change).collect();
+        if changes.iter().any(FieldChange::is_bare) && !changes.iter().all(FieldChange::is_bare) {
+            let message = "an element without a field cannot be combined with changes to fields; \
+                           write FIELD=ELEMENT, or use --remove-element to remove an element\n";
+            return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+        }
+        Ok(FieldArgs { changes })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -140,6 +189,15 @@ mod tests {
             FieldChange::Set("e".into(), String::new()),
         ];
         assert_eq!(parse(line).expect("parses").changes, expected);
+    }
+
+    #[test]
+    fn last_operation_on_a_bare_element_wins() {
+        let line = "update --add a --remove-element a --remove-element b --add b --add =c=d";
+        let change = parse(line).expect("parses").to_set_change().expect("a set change");
+        assert_eq!(Vec::from_iter(change.add), ["b", "c=d"]);
+        assert_eq!(Vec::from_iter(change.remove), ["a"]);
+        assert!(parse("update --add c=d").expect("parses").to_set_change().is_none());
     }
 
     #[test]

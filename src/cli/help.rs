@@ -5,23 +5,20 @@
 
 use std::fmt::Write;
 
-use clap::Command;
 use clap::builder::StyledStr;
+use clap::{Arg, Command};
 
 /// The headings of `coterie --help`, with their commands in display order.
 const HEADINGS: &[(&str, &[&str])] = &[
     ("Run nodes", &["serve", "dev"]),
     (
         "Read and write keys",
-        &["put", "get", "exists", "delete", "expire", "write-batch", "scan", "delete-range"],
+        &["put", "get", "delete", "expire", "write-batch", "scan", "delete-range"],
     ),
-    ("Records, counters and sets", &["update", "increment", "update-set"]),
-    (
-        "Strong keyspaces",
-        &["cas", "append", "get-and-set", "transact", "lock", "elements", "append-entry"],
-    ),
-    ("Observe", &["watch", "status", "top", "events", "ring", "inspect"]),
-    ("Administer", &["keyspace", "cluster", "node", "config", "repair", "raft", "leader"]),
+    ("Records, counters and sets", &["update", "increment"]),
+    ("Strong keyspaces", &["transact", "lock", "elements", "append-entry"]),
+    ("Observe", &["watch", "status", "top", "events", "inspect"]),
+    ("Administer", &["keyspace", "cluster", "node", "config", "repair", "raft"]),
     ("Back up and restore", &["backup", "restore", "export", "import"]),
     ("Authentication", &["login", "logout", "whoami", "user", "role", "token"]),
     ("Other", &["bench", "completions", "man"]),
@@ -43,8 +40,9 @@ const EXAMPLES: &[&str] = &[
     "get ada -k carts --level local_quorum --client-region eu",
     "get --hex-key ff00",
     "get ada -k users --field city --field logins",
-    "exists color",
+    "get --exists color",
     "delete color",
+    "delete order:42 --expect-value cancelled -k orders",
     "expire session:42 30m",
     "expire session:42 none",
     "write-batch put {ada}/order/7 placed ttl 90d delete {ada}/cart",
@@ -53,17 +51,17 @@ const EXAMPLES: &[&str] = &[
     "update ada -k users --remove-element roles=admin --remove city --ttl 90d",
     "increment home 5 -k views",
     "increment stock:tea -1 --min 0 -k orders",
-    "update-set ada --add tea --remove coffee -k carts",
+    "update ada --add tea --remove-element coffee -k carts",
     "scan -k orders --prefix order: --keys-only",
     "scan -k orders --prefix order:{ada}: --reverse --limit 10",
     "scan --start log:2025-01 --end log:2025-07 --count",
     "delete-range --prefix log: --end log:2025",
     "delete-range -k orders --prefix cart:{42}: --atomic",
-    "cas order:42 --expect-value placed paid -k orders",
-    "cas order:43 --expect-absent placed -k orders",
-    "append history:42 ,shipped -k orders",
+    "put order:42 --expect-value placed paid -k orders",
+    "put order:43 --expect-absent placed -k orders",
+    "put --append history:42 ,shipped -k orders",
     "append-entry lobby user=ada text=Hello --max-length 1000 -k chat",
-    "get-and-set order:42 shipped -k orders",
+    "put --print-previous order:42 shipped -k orders",
     "transact -k orders add {tea}stock -1 min 0 put {tea}order:44 placed",
     "transact -k orders check {tea}stock at-most 5 read {tea}supplier",
     "lock nightly -k orders --ttl 10s -- ./report.sh",
@@ -76,16 +74,15 @@ const EXAMPLES: &[&str] = &[
     "status --verbose --node 127.0.0.1:7410",
     "top --count 5",
     "events --count 20",
-    "ring",
-    "ring order:42 -k orders",
     "inspect color",
+    "inspect --owners order:42 -k orders",
     "keyspace create orders --mode strong --shards 16 -n 3",
     "keyspace create views --merge record --if-not-exists",
     "keyspace create sessions --default-ttl 30m",
     "keyspace create cache -n 2 -r 1 -w 1",
     "keyspace create carts --replicas eu=3,us=3 --read-level local_quorum --write-level local_quorum",
     "keyspace list",
-    "keyspace describe orders",
+    "keyspace list orders",
     "keyspace alter cache -r 2 -w 2",
     "keyspace alter orders --feed-retention 24h --feed-max-size 1GiB",
     "keyspace alter orders --replicas eu=2,us=2,ap=1 --leader-region eu",
@@ -97,7 +94,6 @@ const EXAMPLES: &[&str] = &[
     "cluster replace node-2 node-5 --wait",
     "cluster remove node-3",
     "cluster transfers --watch",
-    "cluster token --nodes 2",
     "cluster ca",
     "cluster rotate-ca",
     "cluster finalize",
@@ -117,7 +113,7 @@ const EXAMPLES: &[&str] = &[
     "raft status orders/3",
     "raft reset-time",
     "raft recover",
-    "leader transfer orders/3 node-2",
+    "raft transfer-leader orders/3 node-2",
     "backup create /backups",
     "backup create s3://bucket/prefix -k orders --incremental",
     "backup list /backups",
@@ -134,18 +130,19 @@ const EXAMPLES: &[&str] = &[
     "whoami",
     "user create alice --role reader",
     "user list",
-    "user show alice",
+    "user list alice",
     "user drop alice",
     "user grant alice writer",
     "user revoke alice writer",
     "role create support",
     "role list",
-    "role show support",
+    "role list support",
     "role drop support",
     "role grant support read -k profiles --prefix user:",
     "role revoke support read -k profiles --prefix user:",
     "token create alice --expires 90d",
     "token create alice --login",
+    "token create --join --nodes 2",
     "token list alice",
     "token drop 12ab34cd",
     "token rotate 12ab34cd",
@@ -153,6 +150,47 @@ const EXAMPLES: &[&str] = &[
     "completions bash > coterie.bash",
     "man /usr/local/share/man/man1",
 ];
+
+/// The flags that `coterie serve --help` shows.
+const COMMON_SERVE_FLAGS: &[&str] = &[
+    "config",
+    "name",
+    "data-dir",
+    "listen",
+    "advertise",
+    "peer-listen",
+    "peer-advertise",
+    "seeds",
+    "expected-nodes",
+    "memory",
+    "insecure",
+    "join-token",
+    "log-level",
+    "region",
+    "zone",
+    "engine",
+    "encryption-key-file",
+];
+
+const OTHER_SETTINGS_NOTE: &str = "\
+These are the common settings. For the others, see `man coterie-serve` or
+docs/reference/settings.md. `coterie config show` lists all settings of a running node.";
+
+/// Limits `coterie serve --help` to [`COMMON_SERVE_FLAGS`]. Manual pages and shell completions do
+/// not use this, so they include every setting.
+pub(super) fn with_short_serve_help(cli: Command) -> Command {
+    // `serve` rejects the client options. It needs its own copies of them to hide them.
+    let client_options: Vec<Arg> =
+        cli.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
+    cli.mut_subcommand("serve", |serve| {
+        let examples = serve.get_after_help().cloned().unwrap_or_default();
+        let footer = format!("{OTHER_SETTINGS_NOTE}\n\n{}", examples.ansi());
+        serve.args(client_options).after_help(footer).mut_args(|arg| {
+            let is_common = COMMON_SERVE_FLAGS.contains(&arg.get_id().as_str());
+            arg.hide(!is_common).help_heading("Settings")
+        })
+    })
+}
 
 /// Adds the headings and examples to the top-level command.
 pub(super) fn with_headings_and_examples(cli: Command) -> Command {

@@ -24,6 +24,9 @@ pub(crate) struct InspectArgs {
     /// Use this keyspace instead of the default keyspace.
     #[arg(short, long, value_name = "NAME")]
     keyspace: Option<String>,
+    /// Show the key's token and preference list instead, without reading the replicas.
+    #[arg(long)]
+    owners: bool,
 }
 
 /// Runs `coterie inspect`, which shows the state of one key on each of its replicas.
@@ -34,6 +37,11 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let key_bytes = args.key.decode()?.to_bytes();
     let keyspace = args.keyspace.unwrap_or_default();
+    if args.owners {
+        let owners =
+            cluster.call(v1::OwnersRequest { key_bytes, keyspace, ..Default::default() }).await?;
+        return out.print_result(|| json!(owners), || format_key_owners(&owners));
+    }
     let response =
         cluster.call(v1::InspectRequest { key_bytes, keyspace, ..Default::default() }).await?;
     out.print_result(|| json!(response), || format_inspect_response(&response))
@@ -65,4 +73,43 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     let unit = if mode == "strong" { "shard" } else { "partition" };
     let location = format!("key {key} in keyspace {keyspace} ({mode}), {unit} {partition}");
     format!("{summary}\n{location}\n\n{table}\n{notes}")
+}
+
+/// Formats the output of `coterie inspect --owners KEY`.
+fn format_key_owners(owners: &v1::OwnersResponse) -> String {
+    let v1::OwnersResponse { key, key_bytes, token, partition, group, owners } = owners;
+    let key = Key::new(select_key(key, key_bytes)).quoted();
+    let location = match group {
+        Some(group) => format!("shard {group}"),
+        None => format!("partition {partition}"),
+    };
+    let mut rank = 0_u32;
+    let owners = columns!(owners, owner => ">#" ({ rank += 1; rank }), "ROLE" role, "NAME" name,
+        "ID" node_id, "STATE" state, "?REGION" (or_dash(&owner.region)),
+        "CLIENT ADDRESS" client_address);
+    format!("key {key}: token {token:016x}, {location}\n\n{owners}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_owners_are_numbered_in_preference_list_order() {
+        let owner = |name: &str, role: &str| v1::Owner {
+            name: name.into(),
+            role: role.into(),
+            state: "up".into(),
+            ..v1::Owner::default()
+        };
+        let text = format_key_owners(&v1::OwnersResponse {
+            key: "k".into(),
+            token: 255,
+            partition: 7,
+            owners: vec![owner("a", "primary"), owner("b", "fallback")],
+            ..Default::default()
+        });
+        assert!(text.starts_with("key \"k\": token 00000000000000ff, partition 7\n"), "{text}");
+        assert!(text.contains("1  primary   a") && text.contains("2  fallback  b"), "{text}");
+    }
 }

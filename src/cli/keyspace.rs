@@ -42,10 +42,11 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List all keyspaces.
-    List,
-    /// Show a keyspace's settings and consistency guarantee.
-    Describe(NameArg),
+    /// List all keyspaces, or show one in detail.
+    List {
+        /// Show the settings and the consistency guarantee of this keyspace.
+        name: Option<String>,
+    },
     /// Change a keyspace's replicas, default quorums, leader region, default TTL, rate limits,
     /// storage quota or change feed.
     Alter {
@@ -62,12 +63,6 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long)]
         yes: bool,
     },
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct NameArg {
-    /// The name.
-    pub(crate) name: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -282,11 +277,11 @@ pub(crate) async fn run(
             }
             ("altered", response)
         }
-        KeyspaceCommand::List => {
+        KeyspaceCommand::List { name: None } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?;
             return out.print_result(|| json!(all), || format_keyspaces_table(&all.keyspaces));
         }
-        KeyspaceCommand::Describe(NameArg { name }) => {
+        KeyspaceCommand::List { name: Some(name) } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
             let keyspace = find_unique("keyspace", &name, all, |keyspace| keyspace.name == name)?;
             return out

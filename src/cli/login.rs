@@ -198,7 +198,7 @@ const TOKEN_FILE_MAX_JOINS: u32 = 32;
 /// that join the cluster.
 const SERVE_COMMAND: &str = "coterie serve --listen HOST:7400 --peer-listen HOST:7401";
 
-/// Runs `coterie cluster token`.
+/// Runs `coterie token create --join`.
 pub(crate) async fn create_join_token(
     cluster: &ClusterEndpoints,
     nodes: u32,
@@ -309,7 +309,9 @@ fn setup_instructions(node: &Node) -> String {
     );
     let join_instructions = match credentials.as_node {
         Some(_) => {
-            format!("To create a join token for more nodes, run:\n  {base_command} cluster token")
+            format!(
+                "To create a join token for more nodes, run:\n  {base_command} token create --join"
+            )
         }
         None => {
             let join_command = format_join_command_with_certificates(node);

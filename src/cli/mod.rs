@@ -45,6 +45,7 @@ mod settings;
 mod signal;
 mod status;
 mod stopping;
+mod suggestions;
 mod transact;
 mod watch;
 mod write_batch;
@@ -182,18 +183,7 @@ enum Command {
     },
     /// Show recent events: node failures, ring changes, keyspace changes and backups.
     Events(events::EventsArgs),
-    /// Show partition ownership, or the replicas of one key.
-    Ring {
-        /// Show the preference list of this key.
-        key: Option<String>,
-        /// Decode the key from hexadecimal, such as ff00.
-        #[arg(long, requires = "key")]
-        hex_key: bool,
-        /// Use this keyspace instead of the default keyspace.
-        #[arg(short, long, value_name = "NAME", requires = "key")]
-        keyspace: Option<String>,
-    },
-    /// Compare the version, size and age of a key across its replicas.
+    /// Compare the version, size and age of a key across its replicas, or show its owners.
     Inspect(inspect::InspectArgs),
     /// Show or change the settings of running nodes.
     Config(settings::ConfigArgs),
@@ -217,12 +207,9 @@ enum Command {
     /// Manage keyspaces.
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
-    /// Inspect or recover Raft groups.
+    /// Inspect Raft groups, transfer their leadership, or recover them.
     #[command(subcommand)]
     Raft(RaftCommand),
-    /// Manage Raft leadership.
-    #[command(subcommand)]
-    Leader(LeaderCommand),
     /// Log in with a login code, and save the token for later commands.
     Login(login::LoginArgs),
     /// Revoke the saved token and remove the login.
@@ -239,7 +226,7 @@ enum Command {
     /// Manage roles and their permissions.
     #[command(subcommand)]
     Role(access::RoleCommand),
-    /// Manage authentication tokens.
+    /// Manage user tokens and join tokens.
     #[command(subcommand)]
     Token(access::TokenCommand),
     /// Benchmark a cluster's throughput and latency.
@@ -297,13 +284,9 @@ enum RaftCommand {
         #[arg(long)]
         yes: bool,
     },
-}
-
-#[derive(Debug, Subcommand)]
-enum LeaderCommand {
     /// Transfer leadership of a Raft group. Automatic leader balancing does not undo the transfer
     /// for at least five minutes.
-    Transfer {
+    TransferLeader {
         /// A group, such as `orders/3` or `system`, or a keyspace to transfer all its groups of
         /// which the node is a voter.
         #[arg(value_parser = parse_group)]
@@ -341,18 +324,11 @@ enum NodeCommand {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// List the members and their roles in the system group, as seen by the contacted node.
+    /// List the members, their shares of the ring and their roles in the system group, as seen by
+    /// the contacted node. JSON output includes the owners of each partition.
     Members,
     #[command(flatten)]
     Membership(membership::MembershipCommand),
-    /// Create a join token for adding nodes to a secure cluster. It expires after 30 minutes;
-    /// revoke it earlier with `coterie token drop`.
-    Token {
-        /// Allow this many nodes to join with the token.
-        #[arg(long, value_name = "COUNT", default_value_t = 2)]
-        #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
-        nodes: u32,
-    },
     /// Print the CA certificates that clients should trust, in PEM format.
     Ca,
     /// Rotate the CA that signs node certificates. Clients have one week to fetch the new CA.
@@ -388,11 +364,13 @@ fn cli_definition() -> clap::Command {
 ///
 /// Global options that the subcommand would ignore are rejected, because they usually indicate a
 /// mistake, such as `coterie dev --node 5` for `coterie dev --nodes 5`.
-fn parse_command_line<W: Into<OsString> + Clone>(
+fn parse_command_line<W: Into<OsString>>(
     args: impl Iterator<Item = W>,
 ) -> Result<Cli, clap::Error> {
-    let mut command = cli_definition();
-    let matches = command.try_get_matches_from_mut(args)?;
+    let args: Vec<OsString> = args.map(Into::into).collect();
+    let mut command = help::with_short_serve_help(cli_definition());
+    let matches = command.try_get_matches_from_mut(&args);
+    let matches = matches.map_err(|error| suggestions::add_suggestion(error, &command, &args))?;
     if let Some(message) = find_unused_option(&command, &matches) {
         return Err(command.error(ErrorKind::ArgumentConflict, message));
     }
@@ -527,10 +505,6 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,
             Command::Watch(args) => watch::run_watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
-            Command::Ring { key, hex_key, keyspace } => {
-                let key = key.map(|key| key_arg::decode_key(&key, hex_key)).transpose()?;
-                operator::show_ring(&cluster, key, keyspace, out).await
-            }
             Command::Events(args) => events::run(&cluster, args, out).await,
             Command::Inspect(args) => inspect::run(&cluster, args, out).await,
             Command::Config(args) => settings::run(&cluster, args, out).await,
@@ -557,9 +531,6 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
                 ClusterCommand::Membership(command) => {
                     membership::run(&cluster, command, out).await
                 }
-                ClusterCommand::Token { nodes } => {
-                    login::create_join_token(&cluster, nodes, out).await
-                }
                 ClusterCommand::Ca => login::print_ca(&cluster, out).await,
                 ClusterCommand::RotateCa => login::rotate_ca(&cluster, out).await,
                 ClusterCommand::Finalize => operator::finalize_upgrade(&cluster, out).await,
@@ -583,10 +554,10 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
                     groups::recovery::run_forced_recovery(&cluster, group.as_deref(), yes, out)
                         .await
                 }
+                RaftCommand::TransferLeader { group, node } => {
+                    groups::transfer_leadership(&cluster, &group, &node, out).await
+                }
             },
-            Command::Leader(LeaderCommand::Transfer { group, node }) => {
-                groups::transfer_leadership(&cluster, &group, &node, out).await
-            }
             Command::Top { count } => status::run_top(&cluster, count, out).await,
             Command::Status { verbose } => status::run_status(&cluster, verbose, out).await,
             // `run` handles these commands itself and never passes them to this function.
@@ -638,10 +609,10 @@ mod tests {
         "get k -r 2 --raw --node a:1,b:2 --node c:3",
         "--node a:1 delete k --timeout 500ms",
         "put k -- -ks",
-        "update-set k --add=-x --remove -1 -k tags",
-        "cas k --expect-value=-x -k orders -- -y",
-        "ring k",
-        "ring k -k orders",
+        "update k --add=-x --remove-element -1 -k tags",
+        "put k --expect-value=-x -k orders -- -y",
+        "inspect --owners k",
+        "inspect --owners k -k orders",
         "status",
         "repair",
         "repair --partition 17 -k orders",
@@ -669,18 +640,18 @@ mod tests {
         "put -k orders k v",
         "get k --keyspace orders --consistency lease",
         "get k -k orders --consistency stale --max-staleness 500ms",
-        "del k -k orders",
+        "delete k -k orders",
         "increment k -k hits",
-        "incr k -5 -k hits --w 2",
-        "update-set k --add a --add b -k tags",
-        "update-set k -a a -r b --context 01 -k tags",
+        "increment k -5 -k hits --w 2",
+        "update k --add a --add b -k tags",
+        "update k --add a --remove-element b --context 01 -k tags",
         "update k --set a=1 --incr n=-1 --remove b --ttl none -k users",
         "expire k 30m --level all",
         "expire k none",
         "get k --field a --field b -k users",
         "increment k --ttl 1h -k hits",
-        "append k v -k orders",
-        "cas k --expect-absent v -k orders",
+        "put --append k v -k orders",
+        "put k --expect-absent v -k orders",
         "watch -k orders",
         "watch -k orders k --output json",
         "watch -k orders --prefix user: --json",
@@ -688,14 +659,14 @@ mod tests {
         "lock deploy -k orders --ttl 10s --wait 0s -- make -j deploy",
         "cluster members",
         "cluster finalize",
-        "cluster token --nodes 5",
+        "token create --join --nodes 5",
         "cluster ca",
         "cluster rotate-ca",
         "--as-node data token create admin --login",
         "keyspace create orders --mode strong -n 3 --if-not-exists",
         "keyspace alter cache -r 1 -w 1",
         "keyspace list --output json",
-        "keyspace describe orders",
+        "keyspace list orders",
         "keyspace drop orders --yes",
         "raft status",
         "raft status system",
@@ -704,7 +675,7 @@ mod tests {
         "raft recover orders",
         "raft recover --yes",
         "raft reset-time",
-        "leader transfer orders/17 node-2",
+        "raft transfer-leader orders/17 node-2",
         "login a:1 --code coterie_1 --ca-fingerprint \
          ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12",
         "logout",
@@ -746,9 +717,9 @@ mod tests {
             "dev x",
             "get k --consistency stale",
             "get k --max-staleness 1s",
-            "cas k v",
+            "token create",
             "increment k x",
-            "update-set k",
+            "update k",
             "update k",
             "expire k",
             "expire k 0s",
@@ -762,9 +733,9 @@ mod tests {
             "lock deploy make",
             "raft status 17",
             "raft status orders/x",
-            "leader transfer orders/1",
+            "raft transfer-leader orders/1",
             "cluster transfers --for n4",
-            "ring -k orders",
+            "inspect --owners -k orders",
             "user grant alice",
             "role grant support reed",
             "role grant support read --prefix user:",
@@ -805,12 +776,12 @@ mod tests {
         for line in [
             "put k --keyspce=s",
             "put k -x",
-            "append k --keyspce=s",
-            "append k -x",
-            "cas k --expect-absent -x",
-            "cas k --expect-value -ks v",
-            "update-set k --add -ks",
-            "update-set k --add x --remove --keyspce=s",
+            "put --append k --keyspce=s",
+            "put --append k -x",
+            "put k --expect-absent -x",
+            "put k --expect-value -ks v",
+            "update k --add -ks",
+            "update k --add x --remove-element --keyspce=s",
             "increment k -x",
         ] {
             assert!(parse_space_separated_args(line).is_err(), "{line} was accepted");

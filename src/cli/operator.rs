@@ -1,16 +1,15 @@
-//! Operator commands that each query or act on one node: `ring`, `cluster members` and
-//! `cluster finalize`.
+//! Operator commands that each query or act on one node: `cluster members` and `cluster finalize`.
 
-use coterie_core::types::Key;
-use coterie_proto::{select_key, v1};
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::SYSTEM_GROUP;
-use crate::cli::output::{OutputFormat, columns, json_array};
+use crate::cli::output::{self, OutputFormat, columns, json_array};
 
-/// Lists the members and their roles in the system group, as seen by the responding node.
+/// Lists the members, their shares of the ring and their roles in the system group, as seen by the
+/// responding node.
 pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
     let status = cluster.fetch_status().await?;
     if status.members.is_empty() {
@@ -20,13 +19,19 @@ pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) 
     }
     let request = v1::GroupsRequest { group: Some(SYSTEM_GROUP.to_owned()) };
     let system = cluster.call(request).await?.groups.pop().unwrap_or_default();
+    if out == OutputFormat::Table {
+        let table = format_member_roles_table(&status.members, &system);
+        let ring = format_ring_summary_line(&status.ring.unwrap_or_default());
+        return output::print_line(&format!("{}\n\nRing: {ring}", table.trim_end()));
+    }
     let member = |member: &v1::Member| {
         let mut value = json!(member);
         value["system_group"] = system_group_role(member, &system).into();
         value
     };
-    let json = || json!({ "members": json_array(&status.members, member) });
-    out.print_result(json, || format_member_roles_table(&status.members, &system))
+    let mut body = json!(cluster.call(v1::RingRequest {}).await?);
+    body["members"] = json!(json_array(&status.members, member));
+    output::print_json(&body)
 }
 
 /// Switches the cluster to the newest protocol version that all members support.
@@ -62,28 +67,6 @@ pub(crate) fn has_name_or_id(member: &v1::Member, node: &str) -> bool {
     member.name == node || member.node_id == node
 }
 
-/// Shows partition ownership, or the preference list of `key`.
-pub(crate) async fn show_ring(
-    cluster: &ClusterEndpoints,
-    key: Option<Key>,
-    keyspace: Option<String>,
-    out: OutputFormat,
-) -> Result<()> {
-    let Some(key) = key else {
-        let ring = cluster.call(v1::RingRequest {}).await?;
-        return out.print_result(|| json!(ring), || format_ring(&ring));
-    };
-    let keyspace = keyspace.unwrap_or_default();
-    let owners = cluster
-        .call(v1::OwnersRequest { key_bytes: key.to_bytes(), keyspace, ..Default::default() })
-        .await?;
-    out.print_result(|| json!(owners), || format_key_owners(&owners))
-}
-
-/// Width, in characters, of the longest bar in the `coterie ring` chart. That bar belongs to the
-/// member with the most partitions.
-const BAR_WIDTH: usize = 24;
-
 /// Formats the epoch, size and digest of the ring.
 pub(crate) fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
     let v1::RingSummary { epoch, partitions, vnodes, digest, moving: moving_count } = ring;
@@ -98,11 +81,16 @@ pub(crate) fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
 
 /// Formats the output of `coterie cluster members`.
 fn format_member_roles_table(members: &[v1::Member], system: &v1::Group) -> String {
+    let total: u32 = members.iter().map(|member| member.partitions).sum();
+    let share = |member: &v1::Member| {
+        let percent = 100.0 * f64::from(member.partitions) / f64::from(total.max(1));
+        format!("{percent:.1} %")
+    };
     columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
         "SYSTEM GROUP" (system_group_role(member, system)), "?REGION" (or_dash(&member.region)),
         "ZONE" (or_dash(&member.zone)),
         "CLIENT ADDRESS" client_address, "PEER ADDRESS" peer_address, ">PARTITIONS" partitions,
-        "NOTES" (notes(member)))
+        ">SHARE" (share(member)), "NOTES" (notes(member)))
 }
 
 /// Returns a member's role in the system group: `leader`, `voter`, `learner` or `none`.
@@ -138,43 +126,6 @@ pub(crate) fn notes(member: &v1::Member) -> String {
     ];
     let applicable = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note));
     applicable.collect::<Vec<&str>>().join(", ")
-}
-
-/// Formats the output of `coterie ring`.
-fn format_ring(ring: &v1::RingResponse) -> String {
-    let summary = v1::RingSummary { moving: 0, ..ring.summary.clone().unwrap_or_default() };
-    let total: u32 = ring.members.iter().map(|member| member.partitions).sum();
-    let max_partitions = ring.members.iter().map(|member| member.partitions).max().unwrap_or(0);
-    let share = |member: &v1::Member| {
-        let percent = 100.0 * f64::from(member.partitions) / f64::from(total.max(1));
-        format!("{percent:.1} %")
-    };
-    let members = columns!(sorted_by_name(&ring.members), member => "NAME" name, "ID" node_id,
-        "STATE" state, "?REGION" (or_dash(&member.region)),
-        "ZONE" (or_dash(&member.zone)), ">VNODES" vnodes, ">PARTITIONS" partitions,
-        ">SHARE" (share(member)), "" (bar(member.partitions, max_partitions)));
-    format!("{}\n\n{members}", format_ring_summary_line(&summary))
-}
-
-/// Formats the output of `coterie ring KEY`.
-fn format_key_owners(owners: &v1::OwnersResponse) -> String {
-    let v1::OwnersResponse { key, key_bytes, token, partition, group, owners } = owners;
-    let key = Key::new(select_key(key, key_bytes)).quoted();
-    let location = match group {
-        Some(group) => format!("shard {group}"),
-        None => format!("partition {partition}"),
-    };
-    let mut rank = 0_u32;
-    let owners = columns!(owners, owner => ">#" ({ rank += 1; rank }), "ROLE" role, "NAME" name,
-        "ID" node_id, "STATE" state, "?REGION" (or_dash(&owner.region)),
-        "CLIENT ADDRESS" client_address);
-    format!("key {key}: token {token:016x}, {location}\n\n{owners}")
-}
-
-/// Draws one bar of the `coterie ring` chart, scaled so that `max_partitions` fills [`BAR_WIDTH`]
-/// characters.
-fn bar(partitions: u32, max_partitions: u32) -> String {
-    "█".repeat((partitions as usize * BAR_WIDTH).div_ceil(max_partitions.max(1) as usize))
 }
 
 /// Returns `text`, or `-` if it is empty.
@@ -237,33 +188,10 @@ mod tests {
     }
 
     #[test]
-    fn ring_output_shows_partition_shares_with_bar_chart() {
-        let members = vec![sample_member("a", "up", 30), sample_member("b", "down", 10)];
-        let text = format_ring(&v1::RingResponse { members, ..Default::default() });
+    fn members_table_shows_partition_shares() {
+        let members = [sample_member("a", "up", 30), sample_member("b", "down", 10)];
+        let text = format_member_roles_table(&members, &v1::Group::default());
         assert!(text.contains("     30  ") && text.contains("     10  "), "{text}");
         assert!(text.contains("75.0 %") && text.contains("25.0 %"), "{text}");
-        assert!(text.contains(&bar(30, 30)), "{text}");
-        assert_eq!(bar(30, 30).chars().count(), BAR_WIDTH);
-        assert_eq!(bar(10, 30).chars().count(), BAR_WIDTH / 3);
-        assert_eq!(bar(1, 1000).chars().count(), 1);
-    }
-
-    #[test]
-    fn key_owners_are_numbered_in_preference_list_order() {
-        let owner = |name: &str, role: &str| v1::Owner {
-            name: name.into(),
-            role: role.into(),
-            state: "up".into(),
-            ..v1::Owner::default()
-        };
-        let text = format_key_owners(&v1::OwnersResponse {
-            key: "k".into(),
-            token: 255,
-            partition: 7,
-            owners: vec![owner("a", "primary"), owner("b", "fallback")],
-            ..Default::default()
-        });
-        assert!(text.starts_with("key \"k\": token 00000000000000ff, partition 7\n"), "{text}");
-        assert!(text.contains("1  primary   a") && text.contains("2  fallback  b"), "{text}");
     }
 }

@@ -357,7 +357,8 @@ fn call_is_not_sent_to_a_third_leader() {
     let mut cluster = Cluster::start_with(4, &arguments);
     call_until_accepted(&mut connect_to_database(&cluster.nodes[0], 0), "SET a x");
     let coordinator = wait_for("the database has three replicas", WAIT_TIMEOUT, || {
-        let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "a", "-k", "redis-0"]);
+        let (_, owners, _) =
+            run_coterie_cli(&cluster.nodes[0], &["inspect", "--owners", "a", "-k", "redis-0"]);
         let is_owner = |index: &usize| {
             owners.split_whitespace().any(|word| word == cluster.nodes[*index].spec.name)
         };

@@ -245,7 +245,7 @@ fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
     // Dropping a user revokes the join tokens that the user created.
     run(&["user", "create", "eve", "--role", "admin"]);
     fs::write(&token_file, run(&["token", "create", "eve"])).expect("written");
-    let as_eve: [&str; 6] = ["--ca", &ca, "--token-file", &token_file, "cluster", "token"];
+    let as_eve: [&str; 7] = ["--ca", &ca, "--token-file", &token_file, "token", "create", "--join"];
     let eve_token = run_coterie_cli(bootstrap_node, &as_eve).1;
     assert!(try_enroll(11, &eve_token).is_ok());
     run(&["user", "drop", "eve"]);
@@ -261,7 +261,8 @@ fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
 
     // Removing a node revokes all join tokens. It also revokes the certificate of any node that has
     // enrolled but not yet joined.
-    let third_token = run_with_node_certificate(third, bootstrap_node, &["cluster", "token"]).1;
+    let third_token =
+        run_with_node_certificate(third, bootstrap_node, &["token", "create", "--join"]).1;
     let bootstrap_token = create_join_token(&cluster, "9");
     let enrolled_identity = try_enroll(14, &bootstrap_token).expect("a certificate");
     cluster.nodes[2].terminate();

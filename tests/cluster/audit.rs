@@ -78,7 +78,7 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
         code => Err(code),
     });
     assert_eq!(run("put plain v"), 0);
-    assert_ne!(run("cas cas --expect-absent w -k s"), 0);
+    assert_ne!(run("put cas --expect-absent w -k s"), 0);
     node.http_request("POST", "/v1/c/counter?op=increment", &[], b"");
     node.delete("/v1/s/deleted");
     let mut redis = TcpStream::connect(node.spec.client_address).expect("a connection");

@@ -62,12 +62,13 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
             let key = format!("k{number}");
             let path = format!("/v1/{keyspace}/k{number}");
             match keyspace {
-                "hits" => {
-                    drop(run_expecting_success(node, &format!("incr {key} {} -k hits", number + 1)))
-                }
+                "hits" => drop(run_expecting_success(
+                    node,
+                    &format!("increment {key} {} -k hits", number + 1),
+                )),
                 "tags" => drop(run_expecting_success(
                     node,
-                    &format!("update-set {key} -a x -a {key} -k tags"),
+                    &format!("update {key} --add x --add {key} -k tags"),
                 )),
                 "profiles" => drop(run_expecting_success(
                     node,
@@ -88,7 +89,7 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
                 .expect_status(200);
         }
         // A deleted key must not be restored.
-        run_expecting_success(node, &format!("del k0 -k {keyspace}"));
+        run_expecting_success(node, &format!("delete k0 -k {keyspace}"));
     }
 }
 

@@ -127,7 +127,7 @@ fn check_command_line(node: &NodeProcess) {
     assert_eq!(written["key_hex"], "81");
     assert!(run("transact -k lists --hex-keys read fe00").starts_with("0xfe00\tsecond\n"));
     assert!(run("inspect --hex-key ff00").contains("key 0xff00 in keyspace default"));
-    assert!(run("ring --hex-key ff00").starts_with("key 0xff00: token"));
+    assert!(run("inspect --owners --hex-key ff00").starts_with("key 0xff00: token"));
     run_expecting_failure(node, "get --hex-key f", "is not hexadecimal");
 
     let mut import = coterie_command();

@@ -19,6 +19,56 @@ fn run(node: &NodeProcess, line: &str) -> (i32, String, String) {
     run_coterie_cli(node, &line.split(' ').collect::<Vec<_>>())
 }
 
+/// Runs a command that ends before it contacts a node.
+fn run_offline(line: &str) -> (i32, String, String) {
+    run_to_completion(coterie_command().args(line.split(' ')), b"")
+}
+
+#[test]
+fn unknown_command_suggests_its_equivalent() {
+    for (line, suggestion) in [
+        ("set k v", "`coterie put`"),
+        ("--timeout 1s DEL status", "`coterie delete`"),
+        ("keyspace describe orders", "`coterie keyspace list NAME`"),
+    ] {
+        let (code, _, err) = run_offline(line);
+        assert!(code == 2 && err.contains(suggestion), "{line}: {code} {err}");
+    }
+    assert!(!run_offline("keyspace set").2.contains("coterie put"));
+}
+
+#[test]
+fn flags_that_a_request_would_ignore_are_rejected() {
+    for line in [
+        "put k v --expect-absent --expect-value old",
+        "put k v --expect-absent --ttl 1h",
+        "put k v --expect-absent --level all",
+        "put k v --append --expect-absent",
+        "put k v --append --print-previous",
+        "put k v --append -w 2",
+        "put k v --print-previous --ttl 1h",
+        "delete k --expect-value old --context 01",
+        "get k --exists --field f",
+        "update k --add a --remove b",
+        "token create alice --join",
+        "token create alice --nodes 3",
+    ] {
+        let (code, _, err) = run_offline(line);
+        assert!(code == 2 && err.contains("cannot be"), "{line}: {code} {err}");
+    }
+}
+
+#[test]
+fn serve_help_shows_common_settings_and_the_manual_shows_all() {
+    let (_, help, _) = run_offline("serve --help");
+    assert_eq!(help.matches("[env: ").count(), 17, "{help}");
+    assert!(help.contains("--seeds") && help.contains("man coterie-serve"), "{help}");
+    let directory = tempfile::tempdir().expect("a directory");
+    run_to_completion(coterie_command().arg("man").arg(directory.path()), b"");
+    let manual = std::fs::read_to_string(directory.path().join("coterie-serve.1")).expect("a page");
+    assert!(manual.contains("COTERIE_HINT_WINDOW") && !help.contains("COTERIE_HINT_WINDOW"));
+}
+
 #[test]
 fn short_output_flag_selects_the_format() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);

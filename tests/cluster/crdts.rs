@@ -254,11 +254,11 @@ fn ttls_work_in_every_kind_of_keyspace() {
     let kinds: [(&str, &str, &[&str]); 4] = [
         ("lww", "--merge lww", &["put $ v"]),
         ("siblings", "--merge siblings", &["put $ v"]),
-        ("strong", "--mode strong --shards 1", &["put $ v", "increment $", "update-set $ -a x"]),
+        ("strong", "--mode strong --shards 1", &["put $ v", "increment $", "update $ --add x"]),
         (
             "record",
             "--merge record",
-            &["put $ v", "increment $", "update-set $ -a x", "update $ --set f=v"],
+            &["put $ v", "increment $", "update $ --add x", "update $ --set f=v"],
         ),
     ];
     for (keyspace, flags, writes) in kinds {
@@ -320,7 +320,7 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     assert_eq!(listed["rows"][0]["value"], r#"["blue","green"]"#, "{listed}");
 
     let node = &cluster.nodes[2];
-    let line = ["update-set", "k", "-k", "tags", "--add", "a b", "--remove", "green"];
+    let line = ["update", "k", "-k", "tags", "--add", "a b", "--remove-element", "green"];
     let (code, text, stderr) = run_coterie_cli(node, &line);
     assert!(code == 0 && text.starts_with("updated, new size 2: version"), "{text} {stderr}");
     let (code, text, _) = run_coterie_cli(node, &["get", "k", "-k", "tags"]);

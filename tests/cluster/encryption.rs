@@ -67,7 +67,8 @@ fn copy_of_encrypted_data_directory_grants_no_access() {
     let mut joiner = NodeSpec::new(cluster.root.path(), "n2", &[]);
     let first = &cluster.nodes[0];
     let token = wait_for("the sealed CA key is usable", WAIT_TIMEOUT, || {
-        match run_with_node_certificate(first, first, &[&as_node_key, "cluster", "token"]) {
+        match run_with_node_certificate(first, first, &[&as_node_key, "token", "create", "--join"])
+        {
             (0, token, _) => Ok(token),
             failed => Err(failed),
         }
@@ -215,7 +216,7 @@ fn commands_for_merge_strategy(merge: MergeStrategy) -> &'static [&'static str] 
         MergeStrategy::Lww | MergeStrategy::Siblings => &["put key $", "expire key 1h"],
         MergeStrategy::Record => &[
             "put key $",
-            "update-set set -a $",
+            "update set --add $",
             "update fields --set value$=$ --incr counter$=1 --add set$=$ --ttl 1h",
             // A removed counter leaves an offset, which contains the name of the field.
             "update fields --incr removed$=1 --remove removed$",

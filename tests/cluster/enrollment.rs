@@ -76,7 +76,7 @@ pub(crate) fn create_join_token(cluster: &Cluster, nodes: &str) -> String {
     let created = run_with_node_certificate(
         bootstrap_node,
         bootstrap_node,
-        &["cluster", "token", "--nodes", nodes],
+        &["token", "create", "--join", "--nodes", nodes],
     );
     assert_eq!(created.0, 0, "{created:?}");
     created.1.trim().to_owned()
@@ -244,7 +244,7 @@ fn rejected_token_is_reported_while_a_member_is_down() {
     node.start();
     wait_until("the node logs both errors", WAIT_TIMEOUT, || {
         let log = node.read_log();
-        let is_reported = log.contains("create a new one with `coterie cluster token`")
+        let is_reported = log.contains("create a new one with `coterie token create --join`")
             && log.contains("cannot reach");
         if is_reported { Ok(()) } else { Err(log) }
     });

@@ -67,14 +67,10 @@ fn check_unsupported_operation_errors(node: &NodeProcess) {
     let keyspace = "\"default\" is last-write-wins";
     let cases = [
         ("increment k", "increment requires a record or strong keyspace", "--merge record"),
-        (
-            "update-set k --add a",
-            "set update requires a record or strong keyspace",
-            "--merge record",
-        ),
+        ("update k --add a", "set update requires a record or strong keyspace", "--merge record"),
         ("lock k -- true", "a lock requires a strong keyspace", "--mode strong"),
-        ("cas k --expect-value a b", "requires a strong keyspace", "--mode strong"),
-        ("append k v", "append requires a strong keyspace", "--mode strong"),
+        ("put k --expect-value a b", "requires a strong keyspace", "--mode strong"),
+        ("put --append k v", "append requires a strong keyspace", "--mode strong"),
     ];
     for (command, cause, flag) in cases {
         let remedy = format!("`coterie keyspace create NAME {flag}`");

@@ -282,14 +282,13 @@ fn cli_manages_keyspaces() {
     assert_eq!(code, 1, "{error}");
     let (code, _, error) = run_coterie_cli(node, &["keyspace", "create", "admin"]);
     assert!(code == 2 && error.contains("reserved"), "{code}: {error}");
-    let (_, out, _) =
-        run_coterie_cli(node, &["keyspace", "describe", "orders", "--output", "json"]);
+    let (_, out, _) = run_coterie_cli(node, &["keyspace", "list", "orders", "--output", "json"]);
     let described: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(
         (&described["mode"], &described["replication_factor"]),
         (&"strong".into(), &3.into())
     );
-    assert_eq!(run_coterie_cli(node, &["keyspace", "describe", "none"]).0, 3);
+    assert_eq!(run_coterie_cli(node, &["keyspace", "list", "none"]).0, 3);
     let (code, _, error) = run_coterie_cli(node, &["keyspace", "drop", "orders"]);
     assert!(code == 2 && error.contains("--yes"), "{code}: {error}");
     let (code, out, _) = run_coterie_cli(node, &["keyspace", "drop", "orders", "--yes"]);
@@ -308,7 +307,7 @@ fn ring_view_shows_replicas_for_any_keyspace() {
     run(&["keyspace", "create", "single", "-n", "1", "-r", "1", "-w", "1"]);
     run(&["keyspace", "create", "orders", "--mode", "strong"]);
     let roles = |keyspace: &str| {
-        let output = run(&["ring", "{a}1", "-k", keyspace]);
+        let output = run(&["inspect", "--owners", "{a}1", "-k", keyspace]);
         ["primary", "fallback", "leader", "voter"].map(|role| output.matches(role).count())
     };
     assert_eq!([roles("default"), roles("single")], [[3, 0, 0, 0], [1, 2, 0, 0]]);
@@ -322,7 +321,7 @@ fn ring_view_shows_replicas_for_any_keyspace() {
         partition("%7Ba%7D2"),
         "the hash tag must determine the shard"
     );
-    let (code, _, stderr) = run_coterie_cli(node, &["ring", "k", "-k", "nowhere"]);
+    let (code, _, stderr) = run_coterie_cli(node, &["inspect", "--owners", "k", "-k", "nowhere"]);
     assert!(code == 2 && stderr.contains("nowhere"), "{code}: {stderr}");
 }
 
@@ -348,22 +347,22 @@ fn cli_append_and_cas_work_in_strong_keyspace() {
     let node = &cluster.nodes[0];
     assert_eq!(run_coterie_cli(node, &["keyspace", "create", "s", "--mode", "strong"]).0, 0);
     let run = |line: &str| run_coterie_cli(node, &line.split(' ').collect::<Vec<&str>>());
-    let (code, out, error) = run("append k ab -k s --timeout 20s");
+    let (code, out, error) = run("put --append k ab -k s --timeout 20s");
     assert!(code == 0 && out.starts_with("appended, new size 2 bytes: version "), "{out}{error}");
     assert!(out.contains(", linearizable, leader "), "{out}");
-    assert_eq!(run("append k cd -k s").0, 0);
+    assert_eq!(run("put --append k cd -k s").0, 0);
     assert_eq!(run("get k -k s").1, "abcd");
     assert_eq!(run("get k -k s --consistency stale --max-staleness 1m").1, "abcd");
-    let (code, _, error) = run("cas k --expect-absent x -k s");
+    let (code, _, error) = run("put k --expect-absent x -k s");
     assert!(code == 6 && error.contains("current value: \"abcd\""), "{code}: {error}");
-    assert_eq!(run("cas k --expect-value abcd x -k s").0, 0);
+    assert_eq!(run("put k --expect-value abcd x -k s").0, 0);
     assert_eq!(run("get k -k s").1, "x");
-    let (_, out, _) = run("cas k --expect-value x y -k s --output json");
+    let (_, out, _) = run("put k --expect-value x y -k s --output json");
     let receipt: Value = serde_json::from_str(&out).expect("JSON");
     let version = receipt["version"].as_str().expect("a version").to_owned();
-    let delete = format!("cas k --expect-version {version} --delete -k s");
+    let delete = format!("delete k --expect-version {version} -k s");
     assert_eq!((run(&delete).0, run(&delete).0), (0, 6));
     assert_eq!(run("get k -k s").0, 3);
-    let (code, _, error) = run("append k ab");
+    let (code, _, error) = run("put --append k ab");
     assert!(code == 2 && error.contains("append requires a strong keyspace"), "{code}: {error}");
 }

@@ -154,7 +154,7 @@ fn manually_chosen_leader_stays_when_preferred_leader_returns() {
     for to in [third, second] {
         let name = &cluster.nodes[to].spec.name;
         let (code, _, error) =
-            run_coterie_cli(&cluster.nodes[to], &["leader", "transfer", &group, name]);
+            run_coterie_cli(&cluster.nodes[to], &["raft", "transfer-leader", &group, name]);
         assert_eq!(code, 0, "{error}");
     }
     cluster.nodes[first].start();
@@ -171,7 +171,7 @@ fn cli_finds_leader_through_any_node() {
     let from = wait_for_agreed_leader(&cluster, "s/5");
     let to = &cluster.nodes[(from + 1) % 3].spec.name;
     let other = &cluster.nodes[(from + 2) % 3];
-    let (code, out, error) = run_coterie_cli(other, &["leader", "transfer", "s/5", to]);
+    let (code, out, error) = run_coterie_cli(other, &["raft", "transfer-leader", "s/5", to]);
     assert_eq!((code, out), (0, format!("{to} is the leader of group s/5\n")), "{error}");
     let (code, out, error) = run_coterie_cli(other, &["raft", "status"]);
     assert!(code == 0 && out.contains("8 shards"), "{out}{error}");

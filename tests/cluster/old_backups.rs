@@ -121,9 +121,9 @@ fn assert_old_backups_restore(destination: &str, is_encrypted: bool, expiries_ms
     let show = |what: &str| -> Value {
         serde_json::from_str(&run(node, &format!("{what} --output json"))).expect("JSON")
     };
-    assert_eq!(show("user show alice")["roles"], json!(["support"]));
+    assert_eq!(show("user list alice")["roles"], json!(["support"]));
     let grants = json!([{ "keyspace": "plain", "prefix": "ke", "permission": "read" }]);
-    assert_eq!(show("role show support")["grants"], grants);
+    assert_eq!(show("role list support")["grants"], grants);
 
     // New backups can share the destination. The old backups belong to another cluster, so they
     // cannot be a base, and the first new backup is a full one.

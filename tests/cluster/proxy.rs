@@ -95,10 +95,11 @@ fn every_command_works_through_one_endpoint() {
     cli.run_until(&[], "raft status", |code, out, _| {
         code == 0 && out.contains("8 shards") && !out.contains("unreachable")
     });
-    let owners: Value = serde_json::from_str(&run("ring k -k orders -o json")).expect("JSON");
+    let owners: Value =
+        serde_json::from_str(&run("inspect --owners k -k orders -o json")).expect("JSON");
     let follower = owners["owners"][2]["name"].as_str().expect("a name");
     let group = owners["group"].as_str().expect("a group name");
-    run(&format!("leader transfer {group} {follower}"));
+    run(&format!("raft transfer-leader {group} {follower}"));
     assert!(run("raft recover --yes").contains("nothing to recover"));
     run("put k v -k orders");
     run("lock job -k orders -- true");

@@ -134,7 +134,9 @@ fn check_cli_requests(eu: &NodeProcess) {
 }
 
 fn check_cli_reports(eu: &NodeProcess) {
-    for line in ["status", "cluster members", "ring", "ring ada -k carts", "inspect ada -k carts"] {
+    for line in
+        ["status", "cluster members", "inspect --owners ada -k carts", "inspect ada -k carts"]
+    {
         let output = run(eu, line);
         assert_contains(&output, "REGION");
         let is_row_of_n3 = |row: &str| {
@@ -144,7 +146,7 @@ fn check_cli_reports(eu: &NodeProcess) {
         assert!(output.lines().any(is_row_of_n3), "{line}:\n{output}");
     }
     assert_contains(&run(eu, "status"), "eu=2,us=1");
-    assert_contains(&run(eu, "keyspace describe carts"), "in the same region");
+    assert_contains(&run(eu, "keyspace list carts"), "in the same region");
 }
 
 fn check_invalid_keyspace_settings(eu: &NodeProcess) {

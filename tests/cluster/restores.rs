@@ -160,7 +160,7 @@ fn grants_survive_drop_and_restore() {
     run_expecting_success(node, &format!("backup create {path} --name with-roles"));
     run_expecting_success(node, "role revoke former read -k orders --prefix k");
     let grants = |role: &str| {
-        let shown = run_expecting_success(node, &format!("role show {role} --output json"));
+        let shown = run_expecting_success(node, &format!("role list {role} --output json"));
         serde_json::from_str::<Value>(&shown).expect("JSON")["grants"].take()
     };
     let granted = json!([{ "keyspace": "orders", "prefix": "k", "permission": "read" }]);

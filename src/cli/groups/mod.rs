@@ -1,4 +1,4 @@
-//! `coterie raft status`, `coterie raft reset-time` and `coterie leader transfer`.
+//! `coterie raft status`, `coterie raft reset-time` and `coterie raft transfer-leader`.
 //!
 //! A node reports only the Raft groups of which it has a replica, so these commands query all
 //! members and combine the responses.
@@ -72,7 +72,7 @@ pub(crate) async fn reset_time(cluster: &ClusterEndpoints, out: OutputFormat) ->
     out.print_result(|| json!({ "groups": groups }), text)
 }
 
-/// Runs `coterie leader transfer`. `selector` names one group, or a keyspace to transfer each of
+/// Runs `coterie raft transfer-leader`. `selector` names one group, or a keyspace to transfer each of
 /// its groups in which node `to` is a voter.
 pub(crate) async fn transfer_leadership(
     cluster: &ClusterEndpoints,

@@ -169,7 +169,7 @@ settings! {
         "insecure" "true|false" config.enrollment.insecure as BOOL,
             "Allow access from other machines without TLS or authentication";
         "join-token" "TOKEN" config.enrollment.join_token as SECRET,
-            "Join a secure cluster with this token, created by `coterie cluster token`";
+            "Join a secure cluster with this token, created by `coterie token create --join`";
         "join-token-file" "FILE" config.enrollment.join_token_file as FILE,
             "Read the join token from this file. A new node waits for the file unless --insecure \
              is set";

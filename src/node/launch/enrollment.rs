@@ -60,7 +60,7 @@ enum EnrollmentError {
     /// The node must use TLS, but has seeds and no join token.
     #[error(
         "joining with --seeds={} would send plaintext over the network; use --join-token \
-         instead (run `coterie cluster token` on a member to create one), pass --tls-cert if \
+         instead (run `coterie token create --join` on a member to create one), pass --tls-cert if \
          the cluster uses your own certificates, or add --insecure",
         .seeds.join(",")
     )]
@@ -241,7 +241,7 @@ fn plaintext_not_allowed_error(config: &Config) -> StartError {
         None => format!(
             "the node has no certificate; restore {}, pass --tls-cert if the cluster uses your \
              own certificates, or start with an empty data directory and --join-token (run \
-             `coterie cluster token` on a member to create one)",
+             `coterie token create --join` on a member to create one)",
             KeyDir::new(&config.data_dir).node_certificate_path().display()
         ),
     };

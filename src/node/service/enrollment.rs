@@ -538,7 +538,7 @@ fn check_join_token(
         denied.iter().any(|entry| entry.denies_join_token(&hash, &token_record.creator))
     };
     if state.access().join_token(&hash).is_none_or(is_denied) {
-        let problem = "invalid or expired; create a new one with `coterie cluster token`";
+        let problem = "invalid or expired; create a new one with `coterie token create --join`";
         return Err(RequestError::invalid_field("join token", problem));
     }
     // Reject the node ID of a current or former member. Otherwise, the holder of a join token could

@@ -29,7 +29,8 @@ fn block(node: &NodeProcess, command: &str) -> RespConnection {
 /// Waits until the first node reports a leader for database 0, and returns the leader's index.
 pub(super) fn leader_of_database(cluster: &Cluster) -> usize {
     wait_for("the database has a leader", WAIT_TIMEOUT, || {
-        let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "jobs", "-k", "redis-0"]);
+        let (_, owners, _) =
+            run_coterie_cli(&cluster.nodes[0], &["inspect", "--owners", "jobs", "-k", "redis-0"]);
         let line = owners.lines().find(|line| line.split_whitespace().any(|word| word == "leader"));
         let is_leader =
             |node: &NodeProcess| line.is_some_and(|line| line.contains(&node.spec.name));

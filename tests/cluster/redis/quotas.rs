@@ -127,7 +127,7 @@ fn usage_follows_live_data_across_a_failover_and_a_restart() {
         let error = node.put(&format!("/v1/{name}/new"), "v").expect_status(507).json();
         assert_eq!([&error["code"], &error["outcome"]], ["quota_exceeded", "failed"]);
     }
-    assert!(run(node, "keyspace describe strong").contains(" used)"));
+    assert!(run(node, "keyspace list strong").contains(" used)"));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(r#"coterie_condition{condition="quota",member=""} 1"#));
     assert!(metrics.contains(r#"coterie_keyspace_quota_used_bytes{keyspace="default"} 20000"#));

@@ -126,14 +126,14 @@ fn check_single_key_commands(node: &NodeProcess) {
     for line in [
         "increment debt -1 --min -2",
         "increment debt 3 --max 0",
-        "cas debt --expect-less-than -2 0",
-        "cas debt --expect-greater-than -2 0",
+        "put debt --expect-less-than -2 0",
+        "put debt --expect-greater-than -2 0",
     ] {
         let (code, _, error) = run(node, line);
         assert!(code == 6 && error.contains("current value: \"-2\""), "{line}: {code} {error}");
     }
-    assert_eq!(run(node, "cas debt --expect-at-most -1 5").0, 0);
-    assert_eq!(run(node, "cas debt --expect-at-least 4 0").0, 0);
+    assert_eq!(run(node, "put debt --expect-at-most -1 5").0, 0);
+    assert_eq!(run(node, "put debt --expect-at-least 4 0").0, 0);
 
     run_expecting_success(node, "keyspace create hits --merge record");
     let reason = "an increment with min or max requires a strong keyspace";

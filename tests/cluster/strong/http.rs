@@ -205,7 +205,7 @@ fn check_get_and_set(cluster: &Cluster) {
     assert_eq!(previous_value(set(second, &session, b"six"))[1].as_str().map(str::len), Some(5000));
     assert_eq!(previous_value(set(third, &session, b"six")), json!([true, null, null]));
     let (code, text, stderr) =
-        run_coterie_cli(first, &["get-and-set", "swap", "seven", "-k", NAME]);
+        run_coterie_cli(first, &["put", "--print-previous", "swap", "seven", "-k", NAME]);
     assert_eq!((code, text.as_str(), stderr.as_str()), (0, "six", ""));
     assert_eq!(read_value(second, "swap"), "seven");
     let quorum_reply =

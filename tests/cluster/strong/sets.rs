@@ -37,11 +37,11 @@ fn all_protocols_share_the_values_of_a_strong_keyspace() {
 }
 
 fn check_alternating_updates(node: &NodeProcess, redis: &mut RespConnection) {
-    run(node, "update-set s --add a --add b");
+    run(node, "update s --add a --add b");
     assert_eq!(redis.call("SADD s b c"), ":1");
     assert_eq!(run(node, "get s"), r#"["a","b","c"]"#);
     assert_eq!(redis.call("EXPIRE s 3600"), ":1");
-    let updated = run(node, "update-set s --add d --remove a --remove c");
+    let updated = run(node, "update s --add d --remove-element a --remove-element c");
     assert!(updated.starts_with("updated, new size 2"), "{updated}");
     assert_eq!(redis.call("SISMEMBER s d"), ":1");
     assert_eq!(redis.call("SCARD s"), ":2");
@@ -55,7 +55,7 @@ fn check_alternating_updates(node: &NodeProcess, redis: &mut RespConnection) {
     assert_eq!(listed["version"], read["version"]);
 
     assert_eq!(redis.call("SREM s b"), ":1");
-    run(node, "update-set s --remove d");
+    run(node, "update s --remove-element d");
     assert_eq!(redis.call("EXISTS s"), ":0");
 }
 
@@ -93,8 +93,8 @@ fn check_limits(node: &NodeProcess, redis: &mut RespConnection) {
     assert_eq!(redis.call(b"SADD binary \xff"), ":1");
     for (key, len) in [("large", 10_002), ("binary", 2)] {
         run_expecting_failure(node, &format!("get {key} -k {NAME}"), "coterie elements");
-        run(node, &format!("exists {key}"));
-        run(node, &format!("update-set {key} --add last"));
+        run(node, &format!("get --exists {key}"));
+        run(node, &format!("update {key} --add last"));
         assert_eq!(run(node, &format!("elements {key}")).lines().count(), len);
     }
 }
@@ -102,17 +102,17 @@ fn check_limits(node: &NodeProcess, redis: &mut RespConnection) {
 fn check_strings_and_wrong_types(node: &NodeProcess, redis: &mut RespConnection) {
     run(node, "increment n 4");
     assert_eq!(redis.call("INCR n"), ":5");
-    run(node, "append n 0");
+    run(node, "put --append n 0");
     assert_eq!(redis.call("APPEND n 0"), ":3");
     run(node, "increment n 1");
     assert_eq!(run(node, "get n"), "501");
 
     assert_eq!(redis.call("HSET hash field value"), ":1");
     for key in ["n", "hash"] {
-        run_expecting_failure(node, &format!("update-set {key} --add a -k {NAME}"), "not a set");
+        run_expecting_failure(node, &format!("update {key} --add a -k {NAME}"), "not a set");
     }
-    run(node, "update-set set --add a");
-    for command in ["append set x", "increment set 1"] {
+    run(node, "update set --add a");
+    for command in ["put --append set x", "increment set 1"] {
         run_expecting_failure(node, &format!("{command} -k {NAME}"), "requires a string");
     }
     let reply = format!("{:?}", redis.call("INCR set"));

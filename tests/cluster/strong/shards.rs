@@ -255,7 +255,7 @@ fn restore_can_change_the_number_of_shards() {
         [("same", "", 4), ("one", " --shards 1", 1), ("wide", " --shards 16", 16)]
     {
         run_expecting_success(node, &format!("{restore} --into {name}{option}"));
-        let described = run_for_json(node, &format!("keyspace describe {name}"));
+        let described = run_for_json(node, &format!("keyspace list {name}"));
         assert_eq!(described["shards"], shards, "{described}");
         assert_eq!(described["replication_factor"], 1, "{described}");
         assert_eq!(export_values(node, name), expected, "{name}");
@@ -273,7 +273,7 @@ fn restore_can_change_the_number_of_shards() {
     let overwrite = format!("{restore} --into one --overwrite");
     run_expecting_failure(node, &format!("{overwrite} --shards 8"), "exists with 1 shards");
     run_expecting_success(node, &overwrite);
-    assert_eq!(run_for_json(node, "keyspace describe one")["shards"], 1);
+    assert_eq!(run_for_json(node, "keyspace list one")["shards"], 1);
     run_expecting_failure(node, &format!("{restore} --into odd --shards 3"), "power of two");
 
     // The base of this backup has more shards, which belong to the dropped keyspace.
@@ -306,9 +306,9 @@ fn shards_are_validated_and_shown() {
     let detail = run_expecting_success(node, "raft status other/1");
     assert!(detail.starts_with("group other/1: leader"), "{detail}");
     run_expecting_failure(node, "raft status other/2", "no reachable node has a replica");
-    let transfer = format!("leader transfer other {}", node.spec.name);
+    let transfer = format!("raft transfer-leader other {}", node.spec.name);
     assert!(run_expecting_success(node, &transfer).contains("2 of 2 groups"));
-    let owners = run_for_json(node, "ring k -k other");
+    let owners = run_for_json(node, "inspect --owners k -k other");
     assert_eq!(owners["group"], format!("other/{}", owners["partition"]), "{owners}");
     let status = run_for_json(node, "status");
     assert_eq!(status["quorums"]["shards"], 10, "{status}");

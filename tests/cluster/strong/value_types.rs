@@ -71,7 +71,8 @@ fn check_set_operations(cluster: &Cluster) {
     let listed = third.get(&format!("/v1/{NAME}?prefix=tags")).expect_status(200).json();
     let row = &listed["rows"][0];
     assert_eq!(row["collection"], json!({ "type": "set", "length": 2 }));
-    let line = ["update-set", "tags", "-k", NAME, "--remove", "green", "--remove", "blue"];
+    let line =
+        ["update", "tags", "-k", NAME, "--remove-element", "green", "--remove-element", "blue"];
     let (code, text, stderr) = run_coterie_cli(first, &line);
     assert!(code == 0 && text.starts_with("updated, new size 0: version"), "{text} {stderr}");
     second.get(&key_path("tags")).expect_status(404);

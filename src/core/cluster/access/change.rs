@@ -280,13 +280,13 @@ impl AccessControl {
     ) -> Result<(), SystemRejection> {
         let record = self.join_tokens.get_mut(hash).filter(|record| now_ms < record.expires_ms);
         let reason = "the token is unknown, expired or revoked; create a new one with \
-                     `coterie cluster token`";
+                     `coterie token create --join`";
         let unknown = ensure(false, "join token", hash.short_id(), reason);
         let Some(record) = record else { return unknown };
         record.used_by.insert(node);
         let reason = format!(
             "the token is limited to {} nodes and has been used up; create a new one with \
-             `coterie cluster token`",
+             `coterie token create --join`",
             record.max_nodes
         );
         ensure(

@@ -52,7 +52,7 @@ impl FromStr for JoinToken {
         const CORRUPT: &str = "the token is truncated or corrupt; copy it again";
         let encoded = text.trim().strip_prefix(PREFIX);
         let encoded = encoded
-            .ok_or("not a join token; create one with `coterie cluster token` on a member")?;
+            .ok_or("not a join token; create one with `coterie token create --join` on a member")?;
         let with_crc = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| CORRUPT)?;
         let (body, crc) = with_crc.split_last_chunk::<4>().ok_or(CORRUPT)?;
         if crc32c::crc32c(body).to_be_bytes() != *crc {

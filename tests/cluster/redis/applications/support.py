@@ -92,7 +92,7 @@ class Node:
         return Redis(host="127.0.0.1", port=self.port, socket_timeout=TIMEOUT_SECONDS)
 
     def become_leader(self):
-        self.run("leader", "transfer", "redis-0", self.name)
+        self.run("raft", "transfer-leader", "redis-0", self.name)
 
 
 @contextmanager
