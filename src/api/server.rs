@@ -475,7 +475,7 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
         LimitExceeded::Budget { max } => memory_budget_exhausted_error(max),
         LimitExceeded::Size { .. } => invalid("body", excess.to_string()),
         LimitExceeded::Time { max } => {
-            let limit = format!("--max-request-timeout ({} ms)", max.as_millis());
+            let limit = format!("the maximum timeout ({} ms)", max.as_millis());
             invalid("body", format!("the request was not fully received within {limit}"))
         }
     };

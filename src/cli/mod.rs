@@ -692,9 +692,9 @@ mod tests {
         "--node a:1 node deny user alice",
         "node allow token 12ab",
         "completions bash",
-        "dev --nodes 5 -- --vnodes 64",
+        "dev --nodes 5 -- --partitions 64",
         "bench --op mixed --read-ratio 0.9 --duration 5s",
-        "serve --seeds a:1,b:2 --vnodes 64 --sloppy",
+        "serve --seeds a:1,b:2 --partitions 64 --sloppy",
     ];
 
     fn parse_space_separated_args(line: &str) -> Result<Cli, clap::Error> {

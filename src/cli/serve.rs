@@ -419,10 +419,10 @@ mod tests {
 
     #[test]
     fn config_error_mentions_the_invalid_flag() {
-        let error = load_config_from_args("--vnodes many").err().map(|error| error.to_string());
+        let error = load_config_from_args("--partitions many").err().map(|error| error.to_string());
         let error = error.expect("an error");
         assert!(
-            error.starts_with("--vnodes is \"many\": expected a non-negative integer"),
+            error.starts_with("--partitions is \"many\": expected a non-negative integer"),
             "{error}"
         );
     }

@@ -42,7 +42,17 @@ pub fn threads_per_node(nodes: usize) -> usize {
 
 /// Settings that must have the same value on all nodes, because each node assumes that its peers
 /// use the same value that it does.
-const CLUSTER_WIDE_SETTINGS: [&str; 2] = ["lease-reads", "max-clock-offset"];
+const CLUSTER_WIDE_SETTINGS: [&str; 1] = ["lease-reads"];
+
+/// The number of virtual nodes that a node with a capacity of 1 claims on the ring.
+pub(crate) const VNODES_PER_CAPACITY: u32 = 128;
+
+/// The maximum tolerated offset between the clocks of two nodes.
+///
+/// A node does not advance its hybrid logical clock to a received timestamp that is more than this
+/// offset in the future. If a node's wall clock differs from its peers' clocks by more than this
+/// offset, the node uses the peers' time instead.
+pub(crate) const MAX_CLOCK_OFFSET: Duration = Duration::from_millis(500);
 
 /// Declares structs with a default value next to each field, and implements `Default` for them.
 macro_rules! with_defaults {
@@ -118,9 +128,6 @@ with_defaults! {
         /// The artificial delay of peer messages from other regions. Zero except in tests and in
         /// `coterie dev --latency`.
         pub simulated_region_latency: Duration = Duration::ZERO,
-        /// The number of virtual nodes that this node claims on the ring when `capacity` is 1. The
-        /// actual number is scaled by `capacity`.
-        pub vnodes: u32 = 128,
         /// This node's share of the data, relative to other nodes.
         pub capacity: f64 = 1.0,
         /// The number of partitions (Q), a power of two up to 32768. Used only by the bootstrap
@@ -175,6 +182,7 @@ with_defaults! {
         /// demand.
         pub interval: Duration = Duration::from_secs(600),
         /// How often all rows of a partition are read and verified. Zero disables scrubbing.
+        /// Only simulations change it.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
@@ -241,8 +249,6 @@ with_defaults! {
         pub max_key_bytes: usize = 2 * 1024,
         /// The maximum value size. Procedures have [their own](Limits::max_call_value_bytes).
         pub max_value_bytes: usize = Limits::DEFAULT_MAX_VALUE_BYTES,
-        /// The value size at which the node logs a warning.
-        pub warn_value_bytes: usize = 128 * 1024,
         /// The maximum number of keys in a batch request.
         pub max_batch_keys: usize = 1000,
         /// The maximum number of client requests that the node coordinates concurrently.
@@ -258,12 +264,6 @@ with_defaults! {
         pub request_timeout: Duration = Duration::from_secs(2),
         /// The maximum timeout that a request can specify.
         pub max_request_timeout: Duration = Duration::from_secs(60),
-        /// The maximum tolerated offset between the clocks of two nodes.
-        ///
-        /// A node does not advance its hybrid logical clock to a received timestamp that is more
-        /// than this offset in the future. If a node's wall clock differs from its peers' clocks by
-        /// more than this offset, the node uses the peers' time instead.
-        pub max_clock_offset: Duration = Duration::from_millis(500),
     }
 
     /// Options for clients that use the Redis protocol.
@@ -276,8 +276,6 @@ with_defaults! {
         pub scripts: bool = true,
         /// The maximum CPU time of a script.
         pub script_timeout: Duration = Duration::from_secs(1),
-        /// The maximum size of a script's Lua heap.
-        pub script_memory_bytes: u64 = 64 << 20,
         /// Which of a connection's pipelined commands take effect in the order in which they were
         /// sent.
         pub pipeline_order: PipelineOrder = PipelineOrder::Partition,

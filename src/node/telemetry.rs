@@ -223,7 +223,7 @@ metrics! {
     replication_lag_seconds: Family<Label<String>, FloatGauge>,
         "Age of the oldest write that this node must still deliver to a replica, by remote region";
     clock_error_seconds: FloatGauge,
-        "Offset of this node's wall clock from its peers; 0 if within max-clock-offset";
+        "Offset of this node's wall clock from its peers; 0 if within 500 ms";
     hints_stored: Counter, "Hints stored for unreachable primaries";
     hints_rejected: Counter, "Hints not stored: past the window or size limit, or unknown target";
     hints_redirected: Counter, "Hints forwarded to the current owners of their keys";

@@ -281,7 +281,7 @@ pub enum CommandError {
     ScriptKilled,
     /// A script needed too much memory.
     #[error(
-        "ERR script exceeded its memory limit of {max_bytes} bytes and had no effect; see --redis-script-memory"
+        "ERR script exceeded its memory limit of {max_bytes} bytes and had no effect; process less data in each call"
     )]
     ScriptOutOfMemory {
         /// The limit.

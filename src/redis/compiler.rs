@@ -24,11 +24,14 @@ use crate::errors::error_reply;
 /// The CPU time limit for the first attempt to compile a script, in milliseconds.
 const SHORT_ATTEMPT_MS: u64 = 20;
 
-/// Returns the configured CPU time and memory limits for scripts.
+/// The maximum size of a script's Lua heap.
+const MAX_SCRIPT_MEMORY_BYTES: u64 = 64 << 20;
+
+/// Returns the CPU time and memory limits for scripts.
 pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
     ScriptLimits {
         max_time_ms: config.redis.script_timeout.as_millis() as u64,
-        max_memory_bytes: config.redis.script_memory_bytes,
+        max_memory_bytes: MAX_SCRIPT_MEMORY_BYTES,
     }
 }
 

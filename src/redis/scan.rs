@@ -93,7 +93,7 @@ pub(crate) async fn scan_entries(
     Ok(scan_reply(0, items))
 }
 
-/// Iterates over the pages of a listing, for at most `--max-request-timeout`.
+/// Iterates over the pages of a listing, for at most one minute.
 struct KeyPages<'a> {
     database: &'a Database<'a>,
     /// The request for the next page, or `None` after the last page.
@@ -129,7 +129,7 @@ impl<'a> KeyPages<'a> {
         let node = self.database.client.node;
         if node.local.env.now() > self.deadline {
             return Err(RespValue::error(
-                "ERR timed out while listing keys (--max-request-timeout); use SCAN on one \
+                "ERR timed out while listing keys; use SCAN on one \
                  connection to iterate over a large keyspace",
             ));
         }

@@ -98,7 +98,7 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
 
 #[test]
 fn redis_commands_are_audited_with_their_own_outcomes() {
-    let limits = ["--max-key-size=256", "--max-value-size=49152", "--warn-value-size=49152"];
+    let limits = ["--max-key-size=256", "--max-value-size=49152"];
     let mut cluster = Cluster::prepare(1, &limits);
     let log = cluster.root.path().join("audit");
     cluster.nodes[0].spec.arguments.extend([

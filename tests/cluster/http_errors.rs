@@ -27,7 +27,7 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("GET", "/kv/k?r=x", "", 400, "invalid_argument", "r: invalid replica count \"x\""),
     ("GET", "/kv/k?level=most", "", 400, "invalid_argument", "level: invalid level \"most\""),
     ("GET", "/kv/k?timeout=soon", "", 400, "invalid_argument", "500ms"),
-    ("GET", "/kv/k?timeout=1000s", "", 400, "invalid_argument", "--max-request-timeout"),
+    ("GET", "/kv/k?timeout=1000s", "", 400, "invalid_argument", "the maximum timeout"),
     ("PUT", "/kv/k?r=1", "{\"value\":\"v\"}", 400, "invalid_argument", "a PUT accepts w"),
     ("PUT", "/kv/k?context=1", "{\"value\":\"v\"}", 400, "invalid_argument", "context: "),
     (

@@ -50,18 +50,18 @@ fn value_larger_than_wal_segment_is_replicated() {
 #[test]
 fn mismatched_settings_cause_a_warning() {
     let mut cluster = Cluster::prepare(2, &[]);
-    cluster.nodes[1].spec.arguments.push("--max-clock-offset=1s".to_owned());
+    cluster.nodes[1].spec.arguments.push("--lease-reads=true".to_owned());
     for node in &mut cluster.nodes {
         node.start();
     }
     cluster.wait_until_formed();
     let mismatches = [
-        ("n2", "1s on that node and 500ms on this one"),
-        ("n1", "500ms on that node and 1s on this one"),
+        ("n2", "true on that node and false on this one"),
+        ("n1", "false on that node and true on this one"),
     ];
     for (node, (other, values)) in cluster.nodes.iter().zip(mismatches) {
         let warnings = node.status().expect("a status")["warnings"].to_string();
-        let expected = format!("has different settings: max-clock-offset is {values}");
+        let expected = format!("has different settings: lease-reads is {values}");
         assert!(warnings.contains(&expected) && warnings.contains(other), "{warnings}");
     }
 }
@@ -98,15 +98,14 @@ fn config_command_shows_source_and_runtime_changes_are_lost_on_restart() {
     node.spec.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
     node.start();
     node.wait_ready();
-    let sources = ["vnodes", "hint-window", "zone", "log-level", "partitions"];
-    let expected = ["128 default", "1h file", "z environment", "error environment", "8 flag"];
+    let sources = ["capacity", "hint-window", "zone", "log-level", "partitions"];
+    let expected = ["1 default", "1h file", "z environment", "error environment", "8 flag"];
     assert_eq!(sources.map(|name| setting_value_and_source(node, name)), expected);
 
-    // With `warn-value-size` set to 1 byte, every write logs a warning if the log level includes
-    // warnings. The test checks for that warning to find out which log level is in effect.
-    assert_eq!(run_config_command(node, "set warn-value-size 1").0, 0);
+    // A large value causes a warning, which shows whether the log level includes warnings.
+    let value = "v".repeat(128 << 10);
     let is_logged = |key: &str| {
-        node.put(&format!("/kv/{key}"), "value").expect_status(200);
+        node.put(&format!("/kv/{key}"), &value).expect_status(200);
         node.read_log().contains(key)
     };
     assert!(!is_logged("key-before"));

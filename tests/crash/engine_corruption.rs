@@ -22,9 +22,8 @@ use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully, stop_or_kill
 /// Server flags for these tests. The engine cache is small, so that a running node has to read its
 /// files and can hit the corruption. The transfer rate limit is high, because a node throttles
 /// itself to a fraction of that limit when other tests load the machine.
-const ARGUMENTS: [&str; 8] = [
+const ARGUMENTS: [&str; 7] = [
     "--partitions=32",
-    "--vnodes=32",
     "--engine-cache-size=1MiB",
     "--request-timeout=20s",
     "--max-memtable-size=1MiB",

@@ -12,9 +12,8 @@ use crate::plan::{TestPlan, sleep_for_random_time};
 
 /// Small memtables and WAL segments make kills coincide with flushes, checkpoints and segment
 /// rotation. The long timeout avoids failures on a busy machine.
-const ARGUMENTS: [&str; 10] = [
+const ARGUMENTS: [&str; 9] = [
     "--partitions=64",
-    "--vnodes=32",
     "--request-timeout=20s",
     "--wal-segment-size=4MiB",
     "--max-value-size=1MiB",

@@ -405,7 +405,7 @@ fn parse_timeout(value: &str, limits: &Limits) -> Result<Duration> {
     }
     let max = limits.max_request_timeout;
     if requested > max {
-        let limit = format!("exceeds --max-request-timeout ({} ms)", max.as_millis());
+        let limit = format!("exceeds the maximum timeout ({} ms)", max.as_millis());
         return Err(invalid("timeout", format!("{value:?} {limit}; use a shorter timeout")));
     }
     Ok(deadline::server_timeout(requested))
@@ -685,7 +685,7 @@ mod tests {
         let error = parse_query_string(READ_QUERY, "?timeout=61s").expect_err("above").to_string();
         assert_eq!(
             error,
-            "timeout: \"61s\" exceeds --max-request-timeout (60000 ms); use a shorter timeout"
+            "timeout: \"61s\" exceeds the maximum timeout (60000 ms); use a shorter timeout"
         );
         assert!(parse_query_string(READ_QUERY, "?timeout=60s").is_ok());
     }

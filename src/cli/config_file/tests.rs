@@ -28,11 +28,11 @@ fn load_error_for_toml(text: &str) -> String {
 
 #[test]
 fn flags_override_config_file() {
-    let text = "vnodes = 1";
-    assert!(load_error_for_toml(text).contains("vnodes belongs in the table [ring]"));
-    let text = "name = 'file'\n[ring]\nvnodes = 1\nzone = 'z'";
-    let loaded = load_toml(text, &[flag_value("vnodes", "2")]).expect("loads");
-    assert_eq!((loaded.config.vnodes, loaded.config.zone.as_str()), (2, "z"));
+    let text = "partitions = 1";
+    assert!(load_error_for_toml(text).contains("partitions belongs in the table [ring]"));
+    let text = "name = 'file'\n[ring]\npartitions = 1\nzone = 'z'";
+    let loaded = load_toml(text, &[flag_value("partitions", "2")]).expect("loads");
+    assert_eq!((loaded.config.partitions, loaded.config.zone.as_str()), (2, "z"));
     assert_eq!(loaded.config.name, "file");
 }
 
@@ -70,13 +70,19 @@ fn config_file_errors_include_key_value_and_expected_format() {
     let cases = [
         ("nmae = 'a'", ": unknown setting \"nmae\"; valid top-level keys are: name, data-dir,"),
         (
-            "[ring]\nvnode = 1",
-            ": unknown setting \"ring.vnode\"; valid keys in this table are: region, zone,",
+            "[ring]\npartition = 1",
+            ": unknown setting \"ring.partition\"; valid keys in this table are: region, zone,",
         ),
         ("[ring]\nname = 'a'", ": unknown setting \"ring.name\"; name belongs at the top level"),
-        ("[rings]\nvnodes = 1", ": unknown setting \"rings\"; valid top-level keys are"),
-        ("[ring]\nvnodes = 'many'", ": ring.vnodes is \"many\": expected a non-negative integer"),
-        ("[ring]\nvnodes = [1]", ": ring.vnodes is a TOML array; expected a single value (COUNT)"),
+        ("[rings]\npartitions = 1", ": unknown setting \"rings\"; valid top-level keys are"),
+        (
+            "[ring]\npartitions = 'many'",
+            ": ring.partitions is \"many\": expected a non-negative integer",
+        ),
+        (
+            "[ring]\npartitions = [1]",
+            ": ring.partitions is a TOML array; expected a single value (COUNT)",
+        ),
         ("[hints]\nhint-window = 3", ": hints.hint-window is \"3\": expected a duration"),
         ("[limits]\nmax-value-size = 'big'", ": limits.max-value-size is \"big\": expected a size"),
         ("listen = '7400'", ": listen is \"7400\": expected host:port"),

@@ -475,8 +475,8 @@ mod tests {
             )
         };
         assert_eq!(
-            resolve(&["--vnodes=8"]),
-            ["--worker-threads=1", "--memory=256MiB", "--expected-nodes=65535", "--vnodes=8"]
+            resolve(&["--partitions=8"]),
+            ["--worker-threads=1", "--memory=256MiB", "--expected-nodes=65535", "--partitions=8"]
         );
         let all = ["--worker-threads=7", "--memory=1GiB", "--expected-nodes=2"];
         assert_eq!(resolve(&all), all);

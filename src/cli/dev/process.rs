@@ -163,12 +163,12 @@ mod tests {
     #[test]
     fn serve_command_includes_addresses_seed_and_extra_arguments() {
         let layout = DevLayout::new("d".into(), 2, 7400).expect("fits");
-        let extra_args = [String::from("--vnodes=8")];
+        let extra_args = [String::from("--partitions=8")];
         let joiner = &layout.nodes[1];
         assert_eq!(
             serve_command_arguments(joiner, layout.seed_address_for(joiner), &extra_args).join(" "),
             "serve --name=node-2 --data-dir=d/node-2/data --listen=127.0.0.1:7410 \
-             --peer-listen=127.0.0.1:7411 --seeds=127.0.0.1:7401 --vnodes=8"
+             --peer-listen=127.0.0.1:7411 --seeds=127.0.0.1:7401 --partitions=8"
         );
         assert!(
             !serve_command_arguments(&layout.nodes[0], None, &[]).join(" ").contains("--seeds")

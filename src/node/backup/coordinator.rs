@@ -45,6 +45,7 @@ use crate::backup::coordinator::error::{BackupError, TaskError};
 use crate::backup::parts::{PartitionBackupRequest, RestoreOptions, RestoredRows};
 use crate::backup::users::snapshot_users_and_roles;
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
+use crate::config::MAX_CLOCK_OFFSET;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::rule::{QuorumRule, level_for_backups, regions_below_level};
 use crate::topology::AccessKind;
@@ -302,7 +303,7 @@ impl BackupCoordinator<'_> {
         into: Option<(&[KeyspaceId], u64)>,
     ) -> Result<(), BackupError> {
         self.note_incomplete_keyspaces(keyspaces);
-        let max_offset_ms = self.worker.config.limits.max_clock_offset.as_millis() as u64;
+        let max_offset_ms = MAX_CLOCK_OFFSET.as_millis() as u64;
         let row_times = latest_row_times(manifests, self.now_ms(), max_offset_ms);
         let mut jobs = Vec::new();
         for (index, copy) in keyspaces.iter().enumerate() {

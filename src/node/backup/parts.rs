@@ -53,6 +53,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
+use crate::config::MAX_CLOCK_OFFSET;
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
@@ -153,7 +154,7 @@ pub(crate) struct RestoredRows {
 impl BackupWorker {
     /// Returns the latest time, in Unix milliseconds, that a correct clock can have reached.
     fn latest_correct_time_ms(&self) -> u64 {
-        let offset_ms = self.config.limits.max_clock_offset.as_millis() as u64;
+        let offset_ms = MAX_CLOCK_OFFSET.as_millis() as u64;
         self.ownership.replica.clock.corrected_wall_ms().saturating_add(offset_ms)
     }
 

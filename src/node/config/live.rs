@@ -65,7 +65,6 @@ live_settings! {
         anti_entropy_bytes_per_second: u64 = anti_entropy.bytes_per_second;
     "anti-entropy-read-bytes-per-second"
         anti_entropy_read_bytes_per_second: u64 = anti_entropy.read_bytes_per_second;
-    "scrub-interval" scrub_interval: Duration = anti_entropy.scrub_interval;
     "tombstone-retention" tombstone_retention: Duration = anti_entropy.tombstone_retention;
     "backup-tombstone-retention"
         backup_tombstone_retention: Duration = anti_entropy.backup_tombstone_retention;
@@ -73,7 +72,6 @@ live_settings! {
     "max-hint-size-per-node" max_hint_bytes_per_target: u64 = hints.max_bytes_per_target;
     "hint-replay-bytes-per-second"
         hint_replay_bytes_per_second: u64 = hints.replay_bytes_per_second;
-    "warn-value-size" warn_value_bytes: usize = limits.warn_value_bytes;
     "max-requests-in-flight" max_requests_in_flight: usize = limits.max_requests_in_flight;
     "request-timeout" request_timeout: Duration = limits.request_timeout;
     "max-watches" max_watches: usize = limits.max_watches;

@@ -7,7 +7,9 @@
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::level::majority_size;
 
-use crate::config::memory::{DERIVED_SETTINGS, memory_per_node, warning_if_exceeds_machine_memory};
+use crate::config::memory::{
+    DERIVED_SETTINGS, derive_internal_sizes, memory_per_node, warning_if_exceeds_machine_memory,
+};
 use crate::config::settings::{ConfigDraft, Setting};
 use crate::config::{Config, ConfigError, LogOptions, validate};
 
@@ -94,6 +96,7 @@ pub fn load(values: Vec<SettingValue>) -> Result<LoadedConfig, ConfigError> {
         .iter()
         .filter(|share| values.iter().all(|value| value.setting.name != share.setting));
     derived.for_each(|share| (share.set)(&mut config, memory));
+    derive_internal_sizes(&mut config, memory);
     let mut warnings = validate::check_config(&config)?;
     warnings.extend(warning_if_exceeds_machine_memory(memory));
     Ok(LoadedConfig { config, log, worker_threads, values, warnings })

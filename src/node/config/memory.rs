@@ -38,7 +38,7 @@ pub(super) struct DerivedSetting {
 /// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
 /// do not improve performance. The exception is the engine cache, which keeps growing with the
 /// memory limit.
-pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 6] = [
     DerivedSetting {
         setting: "max-memtable-size",
         set: |config, memory| {
@@ -46,33 +46,8 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
         },
     },
     DerivedSetting {
-        setting: "max-wal-queue-size",
-        set: |config, memory| {
-            // The WAL queue must be able to hold at least two rows of the maximum size.
-            let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
-            let bytes = (memory / 32).max((row as u64).saturating_mul(2));
-            lower_limit_to(&mut config.storage.max_wal_queue_bytes, bytes);
-        },
-    },
-    DerivedSetting {
         setting: "max-pending-bytes",
         set: |config, memory| lower_limit_to(&mut config.limits.max_pending_bytes, memory / 16),
-    },
-    DerivedSetting {
-        setting: "max-watch-history-size",
-        set: |config, memory| {
-            // One large value must not evict the changes that the node's watches have yet to read.
-            let bytes = (memory / 64).max(largest_value_with_margin(config));
-            lower_limit_to(&mut config.groups.watch_history.max_bytes, bytes);
-        },
-    },
-    DerivedSetting {
-        setting: "max-session-memory",
-        set: |config, memory| {
-            // The cached reply to a pop must not expire its own session, which a retry needs.
-            let bytes = (memory / 32).max(largest_value_with_margin(config));
-            lower_limit_to(&mut config.groups.sessions.max_bytes, bytes);
-        },
     },
     DerivedSetting {
         setting: "max-raft-log-size",
@@ -98,6 +73,19 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
         },
     },
 ];
+
+/// Derives the sizes that have no setting of their own from the memory limit.
+pub(super) fn derive_internal_sizes(config: &mut Config, memory: u64) {
+    // The WAL queue must be able to hold at least two rows of the maximum size.
+    let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
+    let queue_bytes = (memory / 32).max((row as u64).saturating_mul(2));
+    lower_limit_to(&mut config.storage.max_wal_queue_bytes, queue_bytes);
+    let min_bytes = largest_value_with_margin(config);
+    // One large value must not evict the changes that the node's watches have yet to read.
+    lower_limit_to(&mut config.groups.watch_history.max_bytes, (memory / 64).max(min_bytes));
+    // The cached reply to a pop must not expire its own session, which a retry needs.
+    lower_limit_to(&mut config.groups.sessions.max_bytes, (memory / 32).max(min_bytes));
+}
 
 fn above_baseline(memory: u64) -> u64 {
     memory.saturating_sub(BASELINE_BYTES)
@@ -187,9 +175,7 @@ mod tests {
     #[test]
     fn smallest_node_retains_a_reply_and_a_change_with_the_largest_value() {
         let mut config = Config::default();
-        for derived in &DERIVED_SETTINGS {
-            (derived.set)(&mut config, MIN_MEMORY_BYTES);
-        }
+        derive_internal_sizes(&mut config, MIN_MEMORY_BYTES);
         let needed_bytes = config.limits.max_call_value_bytes() + (1 << 20);
         assert!(config.groups.sessions.max_bytes > needed_bytes);
         assert!(config.groups.watch_history.max_bytes > needed_bytes);
@@ -204,6 +190,8 @@ mod tests {
                 assert!(settings::all().any(|known| known.name == *setting), "{setting}");
                 set(&mut config, memory);
             }
+            derive_internal_sizes(&mut config, memory);
+            assert!(config.storage.max_wal_queue_bytes > 2 * config.limits.max_value_bytes);
             assert_eq!(validate::check_config(&config).ok(), Some(Vec::new()), "{memory}");
         }
     }

@@ -302,7 +302,7 @@ mod tests {
             ("hint-window", "soon", "hint-window is \"soon\": expected a duration"),
             ("hint-window", "7h", "must be greater than hint-window (7h)"),
             ("hint-window", &long, "is 300 bytes long, but the maximum is 256"),
-            ("request-timeout", "2m", "at most max-request-timeout (1m)"),
+            ("request-timeout", "2m", "at most 1m"),
             ("max-requests-in-flight", "0", "must be at least 1"),
             (
                 "read-quorum",

@@ -1,7 +1,7 @@
 //! The definition of every `coterie serve` setting: its name, help text and parser.
 //!
-//! The name determines the flag (`--vnodes`), the environment variable (`COTERIE_VNODES`), and the
-//! TOML key within the setting's section (`vnodes` in `[ring]`).
+//! The name determines the flag (`--zone`), the environment variable (`COTERIE_ZONE`), and the
+//! TOML key within the setting's section (`zone` in `[ring]`).
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -61,7 +61,7 @@ impl Setting {
         format!("COTERIE_{}", self.name.replace('-', "_").to_ascii_uppercase())
     }
 
-    /// Returns the dotted TOML key, such as `ring.vnodes`.
+    /// Returns the dotted TOML key, such as `ring.zone`.
     pub fn toml_path(&self) -> String {
         if self.section.is_empty() {
             return self.name.to_owned();
@@ -205,8 +205,6 @@ settings! {
             "Place the node in this failure domain. Replicas are spread across zones";
         "simulated-region-latency" "DURATION" config.simulated_region_latency as DURATION,
             "For testing, delay peer messages from other regions by this long";
-        "vnodes" "COUNT" config.vnodes as number(),
-            "Use this many virtual nodes at a capacity of 1";
         "capacity" "WEIGHT" config.capacity as DECIMAL,
             "Weight this node's share of the data relative to other nodes, such as 0.5 or 2";
         "partitions" "COUNT" config.partitions as number(),
@@ -234,9 +232,6 @@ settings! {
             as SIZE,
             "Limit reads for scheduled anti-entropy, for verifying shards, and for tombstone \
              reaping, each to this rate";
-        "scrub-interval" "DURATION" config.anti_entropy.scrub_interval as DURATION,
-            "Read and verify all rows of each partition and shard at this interval. 0s disables \
-             scrubbing";
         "reap-after" "DURATION" config.anti_entropy.reap_after as DURATION,
             "Permanently remove the tombstones of quorum keyspaces after this time. 0s keeps them \
              forever";
@@ -275,18 +270,12 @@ settings! {
             "Reject values larger than this. Redis commands in strong keyspaces accept at least \
              8MiB, unless this is below 1MiB. At 4MiB or more, gRPC clients must also raise their \
              message size limit";
-        "warn-value-size" "SIZE" config.limits.warn_value_bytes as MEMORY_SIZE,
-            "Log a warning for values that reach this size";
         "max-batch-keys" "COUNT" config.limits.max_batch_keys as number(),
             "Reject batch requests with more keys than this";
         "max-requests-in-flight" "COUNT" config.limits.max_requests_in_flight as number(),
             "Coordinate at most this many client requests concurrently";
         "request-timeout" "DURATION" config.limits.request_timeout as DURATION,
             "Use this timeout for requests that do not specify one";
-        "max-request-timeout" "DURATION" config.limits.max_request_timeout as DURATION,
-            "Limit client-specified timeouts to this duration";
-        "max-clock-offset" "DURATION" config.limits.max_clock_offset as DURATION,
-            "Tolerate clock offsets between nodes up to this duration. Must match on all nodes";
         "max-connections" "COUNT" config.limits.max_connections as number(),
             "Accept at most this many client connections. Lowered if the open file limit is too \
              low";
@@ -294,14 +283,10 @@ settings! {
             "Buffer at most this amount of partially received requests and unread responses";
         "session-timeout" "DURATION" config.groups.sessions.idle_timeout as DURATION,
             "Expire a client session in a strong keyspace after it has been idle for this long";
-        "max-session-memory" "SIZE" config.groups.sessions.max_bytes as MEMORY_SIZE,
-            "Expire the least recently used client sessions when all sessions exceed this size";
         "max-watches" "COUNT" config.limits.max_watches as number(),
             "Allow at most this many open watches. 0 disables watches";
         "max-watch-history-events" "COUNT" config.groups.watch_history.max_events as number(),
             "Keep at most this many recent changes in memory for watches";
-        "max-watch-history-size" "SIZE" config.groups.watch_history.max_bytes as MEMORY_SIZE,
-            "Keep at most this amount of recent changes in memory for watches";
         "max-raft-log-size" "SIZE" config.groups.max_log_bytes as MEMORY_SIZE,
             "Keep at most this amount of applied Raft log entries in memory. A replica that falls \
              further behind catches up from the archive on disk";
@@ -320,16 +305,12 @@ settings! {
             "Allow Redis clients to run Lua scripts";
         "redis-script-timeout" "DURATION" config.redis.script_timeout as DURATION,
             "Abort a Lua script that uses more CPU time than this. Its shard waits while it runs";
-        "redis-script-memory" "SIZE" config.redis.script_memory_bytes as SIZE,
-            "Abort a Lua script that uses more memory than this";
         "redis-pipeline-order" "partition|strict" config.redis.pipeline_order as PIPELINE_ORDER,
             "Keep pipelined commands in order within each partition, or across all partitions";
     }
     "storage" {
         "wal-segment-size" "SIZE" config.storage.wal_segment_bytes as SIZE,
             "Start a new write-ahead log (WAL) segment at this size";
-        "max-wal-queue-size" "SIZE" config.storage.max_wal_queue_bytes as MEMORY_SIZE,
-            "Reject writes when this amount of data is waiting for the WAL";
         "max-memtable-size" "SIZE" config.storage.max_memtable_bytes as MEMORY_SIZE,
             "Flush the memtable when it reaches this size";
         "max-memtable-age" "DURATION" config.storage.max_memtable_age as DURATION,

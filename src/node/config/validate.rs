@@ -14,7 +14,7 @@ use coterie_net::tls::TlsOptions;
 
 use crate::config::memory::MIN_MEMORY_BYTES;
 use crate::config::units::{format_duration, format_size, human_size};
-use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions};
+use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions, VNODES_PER_CAPACITY};
 
 /// The minimum WAL segment size. Smaller segments would rotate constantly.
 const MIN_WAL_SEGMENT_BYTES: u64 = 1 << 20;
@@ -80,13 +80,6 @@ fn check_script_limits(config: &Config) -> Result<(), ConfigError> {
         "redis-script-timeout",
         format_duration(timeout),
         "must be between 1ms and 60s",
-    )?;
-    let memory_bytes = config.redis.script_memory_bytes;
-    require_valid_setting(
-        memory_bytes >= 1 << 20,
-        "redis-script-memory",
-        format_size(memory_bytes),
-        "must be at least 1MiB",
     )
 }
 
@@ -193,17 +186,10 @@ fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
     require_valid_setting(is_valid_region, "region", &config.region, region_name_requirement())?;
     check_label_syntax("zone", &config.zone)?;
     require_valid_setting(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
-    let vnodes = (1..=MAX_VNODES).contains(&config.vnodes);
-    require_valid_setting(
-        vnodes,
-        "vnodes",
-        config.vnodes,
-        format!("must be from 1 to {MAX_VNODES}"),
-    )?;
-    let scaled = f64::from(config.vnodes) * config.capacity;
+    let scaled = f64::from(VNODES_PER_CAPACITY) * config.capacity;
     let usable = config.capacity > 0.0 && (0.5..=f64::from(MAX_VNODES)).contains(&scaled);
     let message =
-        format!("capacity times vnodes ({}) must be from 1 to {MAX_VNODES}", config.vnodes);
+        format!("must be from 1/{VNODES_PER_CAPACITY} to {}", MAX_VNODES / VNODES_PER_CAPACITY);
     require_valid_setting(usable, "capacity", config.capacity, message)?;
     let is_valid = config.partitions.is_power_of_two() && config.partitions <= MAX_PARTITIONS;
     let message = format!("must be a power of two from 1 to {MAX_PARTITIONS}");
@@ -273,24 +259,12 @@ fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
         format_duration(sessions.idle_timeout),
         "must be at least 1s, so that a session outlasts the retries of a write",
     )?;
-    require_valid_setting(
-        sessions.max_bytes > 0,
-        "max-session-memory",
-        0,
-        "must be at least 1 byte",
-    )?;
     let history = config.groups.watch_history;
     require_valid_setting(
         history.max_events > 0,
         "max-watch-history-events",
         0,
         "must be at least 1",
-    )?;
-    require_valid_setting(
-        history.max_bytes > 0,
-        "max-watch-history-size",
-        0,
-        "must be at least 1 byte",
     )
 }
 
@@ -298,21 +272,12 @@ fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
     let Config { limits, hints, anti_entropy, .. } = config;
     let timeout = limits.request_timeout;
     let max_timeout = limits.max_request_timeout;
-    let message = format!(
-        "must be positive and at most max-request-timeout ({})",
-        format_duration(max_timeout)
-    );
+    let message = format!("must be positive and at most {}", format_duration(max_timeout));
     require_valid_setting(
         !timeout.is_zero() && timeout <= max_timeout,
         "request-timeout",
         format_duration(timeout),
         message,
-    )?;
-    require_valid_setting(
-        !limits.max_clock_offset.is_zero(),
-        "max-clock-offset",
-        "0ms",
-        "must be positive",
     )?;
     require_valid_setting(!hints.window.is_zero(), "hint-window", "0ms", "must be positive")?;
     let reap_after = anti_entropy.reap_after;
@@ -366,19 +331,6 @@ fn check_storage_settings(config: &Config) -> Result<(), ConfigError> {
         format_size(segment),
         message,
     )?;
-    let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
-    let queue = storage.max_wal_queue_bytes;
-    let message = format!(
-        "must be at least twice the sum of max-key-size and max-value-size (2 x {})",
-        format_size(row as u64)
-    );
-    let is_large_enough = queue >= row.saturating_mul(2);
-    require_valid_setting(
-        is_large_enough,
-        "max-wal-queue-size",
-        format_size(queue as u64),
-        message,
-    )?;
     let message = format!("must be at least {}", format_size(MIN_BUFFER_BYTES));
     let memtable = storage.max_memtable_bytes as u64;
     require_valid_setting(
@@ -427,12 +379,6 @@ fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<Stri
             format_size(memory)
         ));
     }
-    if config.limits.warn_value_bytes > config.limits.max_value_bytes {
-        warnings.push(String::from(
-            "warn-value-size exceeds max-value-size, so large values are rejected before they \
-             cause a warning; lower --warn-value-size",
-        ));
-    }
     warnings
 }
 
@@ -469,7 +415,6 @@ mod tests {
         assert_validation_errors(&[
             (|c| c.partitions = 100, "partitions is 100: must be a power of two"),
             (|c| c.partitions = 1 << 16, "partitions is 65536"),
-            (|c| c.vnodes = 0, "vnodes is 0"),
             (|c| c.capacity = 0.0, "capacity is 0"),
             (|c| c.capacity = f64::NAN, "capacity is NaN"),
             (|c| c.capacity = 1e6, "capacity is 1000000"),
@@ -505,7 +450,6 @@ mod tests {
             (|c| c.limits.max_key_bytes = 0, "max-key-size is 0"),
             (|c| c.limits.request_timeout = Duration::from_secs(61), "request-timeout is 61s"),
             (|c| c.limits.request_timeout = Duration::ZERO, "request-timeout is 0ms"),
-            (|c| c.storage.max_wal_queue_bytes = 1 << 20, "max-wal-queue-size is 1MiB"),
             (|c| c.memory = Some(1 << 20), "memory is 1MiB: must be at least 256MiB"),
             (|c| c.storage.max_memtable_bytes = 1, "max-memtable-size is 1B"),
             (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),

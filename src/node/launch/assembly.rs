@@ -150,9 +150,16 @@ fn build_cluster_components(
     let write_pacer = Arc::clone(&groups.write_pacer);
     let copier =
         |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
-    let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff);
+    let scrub_interval = node.config.anti_entropy.scrub_interval;
+    let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff, scrub_interval);
     let events = node.reports().event_log();
-    let verifier = ReplicaVerifier::new(local, &groups.client, node.config.name.clone(), events);
+    let verifier = ReplicaVerifier::new(
+        local,
+        &groups.client,
+        node.config.name.clone(),
+        events,
+        scrub_interval,
+    );
     let reaper = TombstoneGc {
         ownership: Arc::clone(&ownership),
         anti_entropy: Arc::clone(&anti_entropy),

@@ -145,6 +145,7 @@ impl AntiEntropy {
         calls: &Arc<PeerCalls>,
         ownership: &Arc<OwnershipCheckedReplica>,
         handoff: &Arc<HintedHandoff>,
+        scrub_interval: Duration,
     ) -> Arc<AntiEntropy> {
         let live = &ownership.replica.live;
         Arc::new(AntiEntropy {
@@ -152,7 +153,7 @@ impl AntiEntropy {
             calls: Arc::clone(calls),
             query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
             handoff: Arc::clone(handoff),
-            scrubs: ScrubSchedule::new(live.scrub_interval.clone()),
+            scrubs: ScrubSchedule::new(scrub_interval),
             rate: PacedRateLimiter::new(
                 &ownership.replica.admission.pacing,
                 &live.anti_entropy_bytes_per_second,

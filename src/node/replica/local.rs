@@ -23,8 +23,8 @@ use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
 use parking_lot::Mutex;
 
-use crate::config::Config;
 use crate::config::live::LiveSettings;
+use crate::config::{Config, MAX_CLOCK_OFFSET};
 use crate::context::clock::Clock;
 use crate::context::env::Env;
 use crate::context::hangs::HangDetector;
@@ -105,7 +105,7 @@ impl LocalNode {
         let hint_log = open_hint_log(&files, &health)?;
         let identity = IdentityStore::new(Arc::clone(&files), identity)
             .map_err(|error| StartError::new("cannot persist the node's identity", &error))?;
-        let clock = Clock::new(Arc::clone(&env), floor, config.limits.max_clock_offset);
+        let clock = Clock::new(Arc::clone(&env), floor, MAX_CLOCK_OFFSET);
         let identity = Arc::new(identity);
         let clock = Arc::new(clock);
         let dot_generator = DotGenerator::new(Arc::clone(&env), Arc::clone(&clock), MAX_ROW_BYTES);

@@ -20,7 +20,7 @@ use coterie_net::transport::NodeMetadata;
 use coterie_proto::v1::Serving;
 use parking_lot::Mutex;
 
-use crate::config::Config;
+use crate::config::{Config, VNODES_PER_CAPACITY};
 use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
@@ -268,7 +268,7 @@ impl ClusterService {
             client_address: config.advertise.unwrap_or(config.listen),
             region: config.region.clone(),
             zone: config.zone.clone(),
-            vnodes: vnode_count_for_capacity(config.vnodes, config.capacity),
+            vnodes: vnode_count_for_capacity(config.capacity),
             members_digest: 0,
             epoch: Epoch(0),
             oldest_request_epoch: Epoch(0),
@@ -464,9 +464,9 @@ fn down_members_suffix(attached: &ClusterComponents) -> String {
     }
 }
 
-/// Returns a node's vnode count: `vnodes` scaled by `capacity`, and at least 1.
-fn vnode_count_for_capacity(vnodes: u32, capacity: f64) -> u32 {
-    let scaled = (f64::from(vnodes) * capacity).round();
+/// Returns a node's vnode count, which is proportional to `capacity` and at least 1.
+fn vnode_count_for_capacity(capacity: f64) -> u32 {
+    let scaled = (f64::from(VNODES_PER_CAPACITY) * capacity).round();
     (scaled as u32).max(1)
 }
 
@@ -476,8 +476,8 @@ mod tests {
 
     #[test]
     fn vnode_count_scales_with_capacity_and_is_at_least_one() {
-        assert_eq!(vnode_count_for_capacity(128, 1.0), 128);
-        assert_eq!(vnode_count_for_capacity(128, 2.5), 320);
-        assert_eq!(vnode_count_for_capacity(128, 0.001), 1);
+        assert_eq!(vnode_count_for_capacity(1.0), 128);
+        assert_eq!(vnode_count_for_capacity(2.5), 320);
+        assert_eq!(vnode_count_for_capacity(0.001), 1);
     }
 }

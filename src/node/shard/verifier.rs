@@ -121,6 +121,8 @@ pub(crate) struct ReplicaVerifier {
     local: Arc<LocalNode>,
     client: Arc<GroupClient>,
     rate: PacedRateLimiter,
+    /// How often all rows of a replica are scanned. Zero disables scrubbing.
+    scrub_interval: Duration,
     findings: Findings,
     runs: Mutex<RepairRuns>,
     wakeup: Notify,
@@ -132,12 +134,14 @@ impl ReplicaVerifier {
         client: &Arc<GroupClient>,
         node_name: String,
         events: Arc<EventLog>,
+        scrub_interval: Duration,
     ) -> ReplicaVerifier {
         let bytes_per_second = &local.live.anti_entropy_read_bytes_per_second;
         ReplicaVerifier {
             local: Arc::clone(local),
             client: Arc::clone(client),
             rate: PacedRateLimiter::new(&local.admission.pacing, bytes_per_second),
+            scrub_interval,
             findings: Findings::new(Arc::clone(local), client.local_id, node_name, events),
             runs: Mutex::default(),
             wakeup: Notify::new(),
@@ -264,7 +268,7 @@ impl ReplicaVerifier {
             RowCondition::Installing => None,
             RowCondition::Intact if is_comparison_due => Some(Reason::Comparison),
             RowCondition::Intact => {
-                has_elapsed(live.scrub_interval.get(), schedule.scanned_at).then_some(Reason::Scrub)
+                has_elapsed(self.scrub_interval, schedule.scanned_at).then_some(Reason::Scrub)
             }
         }
     }

@@ -69,7 +69,6 @@ impl Testbed {
                 "--request-timeout=20s",
                 &format!("--max-key-size={MAX_KEY_BYTES}"),
                 &format!("--max-value-size={MAX_VALUE_BYTES}"),
-                &format!("--warn-value-size={MAX_VALUE_BYTES}"),
             ],
         );
         let audit_log = cluster.root.path().join("audit");

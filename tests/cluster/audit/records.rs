@@ -32,7 +32,6 @@ impl AuditedNode {
             "--audit-reads=*".to_owned(),
             format!("--audit-writes={keyspaces}"),
             format!("--max-value-size={MAX_VALUE_BYTES}"),
-            format!("--warn-value-size={MAX_VALUE_BYTES}"),
         ]);
         cluster.nodes[0].start();
         cluster.wait_until_formed();

@@ -28,7 +28,7 @@ fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
 
 #[test]
 fn mset_with_one_oversized_value_writes_no_key() {
-    let limits = ["--partitions=8", "--max-value-size=49152", "--warn-value-size=49152"];
+    let limits = ["--partitions=8", "--max-value-size=49152"];
     let cluster = Cluster::start_with(1, &limits);
     let node = &cluster.nodes[0];
     let create = ["keyspace", "create", "sharded", "--mode", "strong", "--shards", "4"];

@@ -119,10 +119,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "max_staleness" => {
             (string(), "The maximum age of the data that a stale read returns, such as `500ms`.")
         }
-        "timeout" => (
-            example("10s"),
-            "The time limit, such as `500ms` or `2s`, up to `--max-request-timeout`.",
-        ),
+        "timeout" => (example("10s"), "The time limit, such as `500ms` or `2s`, up to one minute."),
         "ttl" => (
             example("30m"),
             "The time after which the key expires, such as `30m`, or `none` for never. Without it, \

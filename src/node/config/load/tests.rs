@@ -27,6 +27,7 @@ fn empty_input_yields_defaults() {
     let memory = memory_per_node(1);
     let mut expected = Config { name: "node-7401".into(), ..Config::default() };
     DERIVED_SETTINGS.iter().for_each(|share| (share.set)(&mut expected, memory));
+    derive_internal_sizes(&mut expected, memory);
     assert_eq!(loaded.config, Config { memory: Some(memory), ..expected });
     assert_eq!(loaded.log, LogOptions::default());
     assert!(loaded.warnings.is_empty());

@@ -12,7 +12,6 @@ use coterie_core::types::{KeyspacePartition, Moment, NodeId, Timestamp};
 use coterie_storage::store::RefreshMode;
 use parking_lot::Mutex;
 
-use crate::config::live::Live;
 use crate::context::env::run_blocking;
 use crate::quorum::anti_entropy::AntiEntropy;
 use crate::replica::ownership_check::RejectReason;
@@ -128,12 +127,12 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
 /// scrub finds.
 pub(super) struct ScrubSchedule {
     /// The scrub interval. Zero disables scrubbing.
-    interval: Live<Duration>,
+    interval: Duration,
     last: Mutex<BTreeMap<KeyspacePartition, Moment>>,
 }
 
 impl ScrubSchedule {
-    pub(super) fn new(interval: Live<Duration>) -> ScrubSchedule {
+    pub(super) fn new(interval: Duration) -> ScrubSchedule {
         ScrubSchedule { interval, last: Mutex::default() }
     }
 
@@ -152,7 +151,7 @@ impl ScrubSchedule {
         if *query != TreeQuery::Root {
             return RefreshMode::Cached;
         }
-        let interval = self.interval.get();
+        let interval = self.interval;
         if interval.is_zero() {
             return RefreshMode::Stale;
         }
@@ -176,7 +175,7 @@ mod tests {
 
     #[test]
     fn only_tree_root_query_triggers_full_rehash() {
-        let scrubs = ScrubSchedule::new(Live::new(Duration::from_secs(1)));
+        let scrubs = ScrubSchedule::new(Duration::from_secs(1));
         let pass = |query, seconds: u64| {
             scrubs.refresh_mode_for(PARTITION_KEY, &query, Moment(seconds * 1_000_000))
         };
@@ -188,7 +187,7 @@ mod tests {
 
     #[test]
     fn zero_interval_disables_scrubs() {
-        let scrubs = ScrubSchedule::new(Live::new(Duration::ZERO));
+        let scrubs = ScrubSchedule::new(Duration::ZERO);
         for seconds in 0..2 {
             let now = Moment(seconds * 1_000_000);
             assert_eq!(
