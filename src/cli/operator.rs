@@ -29,8 +29,9 @@ pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) 
         value["system_group"] = system_group_role(member, &system).into();
         value
     };
-    let mut body = json!(cluster.call(v1::RingRequest {}).await?);
-    body["members"] = json!(json_array(&status.members, member));
+    let ring = cluster.call(v1::RingRequest {}).await?;
+    let mut body = json!(ring);
+    body["members"] = json_array(&status.members, member);
     output::print_json(&body)
 }
 

@@ -224,7 +224,7 @@ fn console_shows_untrusted_values_and_backups() {
     put_raw("/v1/carts/ada", b"tea");
     put_raw("/v1/carts/ada", b"\xfe");
     run_cli(node, &["keyspace", "create", "tags", "--merge", "record"]);
-    run_cli(node, &["update", "post", "--add", MARKUP, "-k", "tags"]);
+    run_cli(node, &["update", "post", "--add", &format!("={MARKUP}"), "-k", "tags"]);
     run_cli(node, &["keyspace", "create", "jobs", "--mode", "strong", "--shards", "1"]);
     let mut redis = crate::redis::RespConnection::open(node.spec.client_address);
     assert_eq!(redis.call("SELECT jobs"), "+OK");

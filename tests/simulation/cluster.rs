@@ -265,7 +265,8 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         peer_listen: peer,
         region: spec.geography.region_of(machine).to_owned(),
         zone: spec.geography.zone_of(machine),
-        vnodes: 8,
+        // This gives each node 8 vnodes.
+        capacity: 1.0 / 16.0,
         partitions: spec.partitions,
         replication: Some(spec.replication),
         groups: spec.groups,

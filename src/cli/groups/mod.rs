@@ -72,8 +72,8 @@ pub(crate) async fn reset_time(cluster: &ClusterEndpoints, out: OutputFormat) ->
     out.print_result(|| json!({ "groups": groups }), text)
 }
 
-/// Runs `coterie raft transfer-leader`. `selector` names one group, or a keyspace to transfer each of
-/// its groups in which node `to` is a voter.
+/// Runs `coterie raft transfer-leader`. `selector` names one group, or a keyspace to transfer each
+/// of its groups in which node `to` is a voter.
 pub(crate) async fn transfer_leadership(
     cluster: &ClusterEndpoints,
     selector: &str,

@@ -60,7 +60,8 @@ enum EnrollmentError {
     /// The node must use TLS, but has seeds and no join token.
     #[error(
         "joining with --seeds={} would send plaintext over the network; use --join-token \
-         instead (run `coterie token create --join` on a member to create one), pass --tls-cert if \
+         instead (run `coterie token create --join` on a member to create one), pass \
+         --tls-cert if \
          the cluster uses your own certificates, or add --insecure",
         .seeds.join(",")
     )]
