@@ -76,7 +76,8 @@ impl RequestWrites {
             // Caches also write strings in transactions, so a string counts only as a lock or as a
             // result. Celery stores each result with one `SETEX`; the `PUBLISH` that follows it does
             // not reach the leader. A script renews a lock without `NX` (BullMQ).
-            let is_result = self.has_setex && self.commands == 1;
+            let is_result =
+                self.has_setex && self.commands == 1 && kind == RequestKind::Transaction;
             let renews_lock = self.may_renew_lock && kind == RequestKind::Script;
             (1..=MAX_BOOKKEEPING_COMMANDS).contains(&self.commands)
                 && !self.enqueues

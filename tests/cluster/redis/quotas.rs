@@ -54,6 +54,8 @@ fn celery_result_is_stored_at_the_quota() {
     assert_eq!(client.pipeline("GET result"), "done", "{reply}");
     let reply = client.pipeline("MULTI; SETEX a 600 v; SETEX b 600 v; EXEC");
     assert!(reply.contains("OOM"), "{reply}");
+    let reply = client.pipeline("EVAL redis.call('setex',KEYS[1],600,'v') 1 cached");
+    assert!(reply.contains("OOM"), "{reply}");
 }
 
 #[test]
