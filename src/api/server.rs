@@ -344,6 +344,7 @@ impl ConnectionHandler for RequestRouter {
         }
         let cluster = self.node.local.identity.cluster_id();
         let reports_cluster = !is_public && !request.headers().contains_key(CLUSTER_ID_HEADER);
+        let is_last_request = request.version() < Version::HTTP_2 && connection.should_reconnect();
         // Reject cross-site requests, requests for another cluster, unauthorized callers, and data
         // requests to a drained or overloaded node before reading the request body. The cluster is
         // checked before the caller, so that a client of another cluster tries its next node.
@@ -373,6 +374,9 @@ impl ConnectionHandler for RequestRouter {
         };
         if reports_cluster && let Some(cluster) = cluster {
             reply = with_cluster_id(reply, cluster);
+        }
+        if is_last_request {
+            reply = with_connection_close(reply);
         }
         // The health watch of an authenticated client lasts as long as its connection. It has its
         // own limit, because such watches would otherwise leave no memory for new connections.
@@ -407,14 +411,21 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     // node. HTTP/2 has no `Connection` header, so the node instead closes HTTP/2 connections once
     // they are idle.
     let closes = matches!(error, RequestError::NotServing { .. });
-    let mut response = match is_grpc(request.headers()) {
+    let response = match is_grpc(request.headers()) {
         true => error_to_status(error).into_http(),
         false => HttpError::from(error).into_response().map(Body::new),
     };
-    if closes && request.version() < Version::HTTP_2 {
+    let reply = immediate_reply(response, request);
+    if closes && request.version() < Version::HTTP_2 { with_connection_close(reply) } else { reply }
+}
+
+/// Makes a response the last one on its HTTP/1 connection.
+fn with_connection_close(reply: ServiceFuture) -> ServiceFuture {
+    Box::pin(async move {
+        let mut response = reply.await?;
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
-    immediate_reply(response, request)
+        Ok(response)
+    })
 }
 
 /// Returns a response that bypasses the router.

@@ -10,6 +10,8 @@
 //! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
 //!   only operator requests and health checks: for any other request, the handler first checks
 //!   [`ConnectionState::is_within_connection_limit`].
+//! * Before the node rejects clients, it can ask them to reconnect. See
+//!   [`PortConnections::request_reconnects`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle. A Redis connection must be idle for a second, because a pipeline may still be arriving.
 //! * When open HTTP requests approach their memory limit, new requests are rejected on connections
@@ -57,6 +59,9 @@ const MAX_IDLE_SECONDS: u64 = 300;
 /// How long a Redis connection may be idle while the node is draining, in one-second ticks. Two
 /// ticks guarantee at least one full second.
 const REDIS_DRAIN_IDLE_SECONDS: u64 = 2;
+/// How long an HTTP connection may be idle once its client should reconnect, in seconds. Closing
+/// an HTTP/1 connection can race with its next request, so a busy client gets time to send one.
+const RECONNECT_IDLE_SECONDS: u64 = 4;
 /// How long a client may leave a response unread, in seconds. The check runs only once per period
 /// of this length, so the connection is closed after between one and two such periods.
 const MAX_UNREAD_SECONDS: u64 = 30;
@@ -111,6 +116,8 @@ pub struct PortConnections {
     open: Mutex<ConnectionMap>,
     /// The number of connections accepted so far, which is also the next sequence number.
     accepted: AtomicU64,
+    /// The clients of connections with a lower sequence number should reconnect.
+    reconnect_below: AtomicU64,
     /// The number of connections that this node has closed because of eviction, a timeout or
     /// draining.
     closed: AtomicU64,
@@ -164,6 +171,9 @@ pub struct ConnectionState {
     /// Whether the client uses the Redis protocol. Redis connection pools and subscribers stay idle
     /// for hours, and few Redis clients reconnect transparently.
     is_redis: AtomicBool,
+    is_http2: AtomicBool,
+    /// Makes an HTTP/2 connection send `GOAWAY`. Its open streams continue without a time limit.
+    goaway_requested: Notify,
     /// The number of requests in flight on this connection.
     requests: AtomicUsize,
     /// When a request last started or finished on this connection, in seconds since the port was
@@ -194,6 +204,7 @@ impl PortConnections {
             pending,
             open: Mutex::default(),
             accepted: AtomicU64::new(0),
+            reconnect_below: AtomicU64::new(0),
             closed: AtomicU64::new(0),
             unauthenticated_bytes: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
@@ -232,6 +243,15 @@ impl PortConnections {
         self.closed.load(Ordering::Relaxed)
     }
 
+    /// Asks the HTTP and gRPC clients that are connected now to reconnect, without failing their
+    /// requests. A load balancer can then route them to another node.
+    ///
+    /// HTTP/2 connections send `GOAWAY` within a second. HTTP/1 has no such message, so the handler
+    /// checks [`ConnectionState::should_reconnect`]. Redis connections are not affected.
+    pub fn request_reconnects(&self) {
+        self.reconnect_below.fetch_max(self.accepted.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
     /// Registers a new connection, evicting others if the port is at its limit.
     fn register(self: &Arc<Self>) -> ConnectionGuard {
         let mut open = self.open.lock();
@@ -257,6 +277,8 @@ impl PortConnections {
             unyielded_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
+            is_http2: AtomicBool::new(false),
+            goaway_requested: Notify::new(),
             requests: AtomicUsize::new(0),
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
@@ -398,13 +420,18 @@ impl PortConnections {
             if state.is_silent.load(Ordering::Acquire) {
                 return true;
             }
+            if state.should_reconnect() && state.is_http2.load(Ordering::Relaxed) {
+                state.goaway_requested.notify_one();
+            }
+            let max_idle_seconds =
+                if state.should_reconnect() { RECONNECT_IDLE_SECONDS } else { MAX_IDLE_SECONDS };
             let idle_seconds = now.saturating_sub(state.last_active.load(Ordering::Relaxed));
             // While the node is draining, close an idle connection only if it has already had a
             // request. A new connection stays open, because its first request must get a response.
             let is_drained = draining && state.had_request.load(Ordering::Relaxed);
             let is_expired = match state.is_redis() {
                 true => is_drained && idle_seconds >= REDIS_DRAIN_IDLE_SECONDS,
-                false => is_drained || idle_seconds >= MAX_IDLE_SECONDS,
+                false => is_drained || idle_seconds >= max_idle_seconds,
             };
             let idle = state.is_idle() && is_expired;
             // Detect clients that do not read their responses. Time is divided into periods of
@@ -549,6 +576,12 @@ impl ConnectionState {
     /// Returns whether the connection has been asked to close.
     pub fn is_closing(&self) -> bool {
         self.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the client should reconnect. An HTTP/1 response must then have the header
+    /// `Connection: close`.
+    pub fn should_reconnect(&self) -> bool {
+        self.number < self.connections.reconnect_below.load(Ordering::Relaxed)
     }
 
     /// Returns whether the connection has no requests in flight and no unread response chunks.

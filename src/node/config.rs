@@ -119,6 +119,9 @@ with_defaults! {
         /// The host names under which a node without TLS may be addressed, in addition to those
         /// that public DNS cannot resolve.
         pub allowed_hosts: Vec<String> = Vec::new(),
+        /// How long a node that drains or leaves keeps serving after it has become unready. Load
+        /// balancers must notice within the first half. Clients are asked to reconnect in the second.
+        pub drain_delay: Duration = Duration::ZERO,
         /// The node's region: a group of zones with low latency between them, such as a data
         /// center. Empty if none is configured.
         pub region: String = String::new(),

@@ -22,6 +22,7 @@ mod collections;
 mod command_line;
 mod connections;
 mod crdts;
+mod drain_delay;
 mod draining;
 mod encryption;
 mod engines;

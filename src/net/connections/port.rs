@@ -334,29 +334,31 @@ async fn negotiate_tls(
 /// request, was not entitled to a graceful close, or did not close in time.
 async fn drive_connection<F: Future>(
     mut connection: Pin<&mut F>,
-    finish: impl FnOnce(Pin<&mut F>),
+    finish: impl Fn(Pin<&mut F>),
     state: &ConnectionState,
     mut stopped: watch::Receiver<()>,
 ) -> Option<F::Output> {
-    tokio::select! { biased;
-        result = poll_with_coalesced_writes(connection.as_mut(), state) => Some(result),
-        _ = stopped.changed() => {
-            finish(connection.as_mut());
-            Some(connection.await)
-        }
-        () = state.close_requested.notified() => {
-            if state.is_aborted() || !state.had_request.load(Ordering::Relaxed) {
-                return None;
+    loop {
+        tokio::select! { biased;
+            result = poll_with_coalesced_writes(connection.as_mut(), state) => return Some(result),
+            _ = stopped.changed() => {
+                finish(connection.as_mut());
+                return Some(connection.await);
             }
-            let _permit = match state.is_authenticated() {
-                true => None,
-                false if state.unauthenticated_bytes() > FAIR_SHARE_BYTES => return None,
-                false => Some(state.connections.graceful_evictions.try_acquire().ok()?),
-            };
-            finish(connection.as_mut());
-            tokio::time::timeout(CLOSE_TIMEOUT, connection).await.ok()
+            () = state.close_requested.notified() => break,
+            () = state.goaway_requested.notified() => finish(connection.as_mut()),
         }
     }
+    if state.is_aborted() || !state.had_request.load(Ordering::Relaxed) {
+        return None;
+    }
+    let _permit = match state.is_authenticated() {
+        true => None,
+        false if state.unauthenticated_bytes() > FAIR_SHARE_BYTES => return None,
+        false => Some(state.connections.graceful_evictions.try_acquire().ok()?),
+    };
+    finish(connection.as_mut());
+    tokio::time::timeout(CLOSE_TIMEOUT, connection).await.ok()
 }
 
 /// Returns the error message for plaintext requests to a node that requires TLS.
@@ -411,6 +413,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let connection = &self.guard.0;
         if request.version() == Version::HTTP_2 {
+            connection.is_http2.store(true, Ordering::Relaxed);
             connection.record_stream();
         }
         let head_bytes = decoded_head_bytes(&request);

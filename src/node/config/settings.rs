@@ -149,6 +149,9 @@ settings! {
              kv.example.com, *.example.com or *";
         "worker-threads" "COUNT" worker_threads as THREADS,
             "Serve requests with this many threads. Defaults to one per core";
+        "drain-delay" "DURATION" config.drain_delay as DURATION,
+            "Before stopping, draining or leaving, keep serving for this long while not ready. Use \
+             twice the time that your load balancer needs to remove a node";
         "memory" "SIZE" config.memory as OPTIONAL_SIZE,
             "Size memtables, caches and queues to fit this limit. Defaults to a quarter of the \
              machine's memory";

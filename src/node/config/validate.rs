@@ -28,6 +28,9 @@ const MAX_VALUE_BYTES: usize = 16 << 20;
 const MAX_KEY_BYTES: usize = 32 << 10;
 /// The minimum size of the memtable and of the engine cache.
 const MIN_BUFFER_BYTES: u64 = 1 << 20;
+/// The upper bound of `drain-delay`. A drain must finish before `coterie node drain` times out. The
+/// grace period in the Helm chart also depends on this value.
+const MAX_DRAIN_DELAY: Duration = Duration::from_secs(40);
 
 /// Validates `config` and returns warnings about valid but risky settings.
 ///
@@ -52,6 +55,12 @@ pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> 
     check_storage_settings(config)?;
     check_limit_settings(config)?;
     check_durations_and_rates(config)?;
+    require_valid_setting(
+        config.drain_delay <= MAX_DRAIN_DELAY,
+        "drain-delay",
+        format_duration(config.drain_delay),
+        format!("must be at most {}", format_duration(MAX_DRAIN_DELAY)),
+    )?;
     check_script_limits(config)?;
     Ok(risky_setting_warnings(config, replication))
 }

@@ -91,6 +91,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         groups: attached.groups.clone(),
         members: Arc::clone(&attached.members),
         handoff: Arc::clone(&attached.handoff),
+        clients: Arc::clone(&node.clients),
         config: Config::clone(&node.config),
     };
     tasks.spawn_until_stop(rebalance.run());

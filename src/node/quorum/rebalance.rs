@@ -22,7 +22,8 @@ use coterie_core::cluster::system::transfers::next_advance_moves_command;
 use coterie_core::cluster::system::upgrade::protocol_version_to_activate;
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::plant;
-use coterie_core::types::{Epoch, GroupId, Moment};
+use coterie_core::types::{Epoch, GroupId, Moment, NodeId};
+use coterie_net::connections::PortConnections;
 
 use crate::config::{Config, Trigger};
 use crate::quorum::hints::HintedHandoff;
@@ -47,6 +48,7 @@ pub(crate) struct Rebalancer {
     pub(crate) groups: GroupHandles,
     pub(crate) members: Arc<MembershipTracker>,
     pub(crate) handoff: Arc<HintedHandoff>,
+    pub(crate) clients: Arc<PortConnections>,
     pub(crate) config: Config,
 }
 
@@ -62,6 +64,12 @@ struct LeaveProgress {
     propagated_at: Option<Moment>,
 }
 
+/// Returns true if `node` is leaving the cluster and holds no more replicas.
+pub(crate) fn is_about_to_leave(state: &SystemState, node: NodeId) -> bool {
+    state.members().get(&node).is_some_and(|member| member.ring_state == RingState::Leaving)
+        && state.reason_cannot_retire(node).is_none()
+}
+
 impl Rebalancer {
     pub(crate) async fn run(self) {
         let mut progress = LeaveProgress::default();
@@ -71,6 +79,8 @@ impl Rebalancer {
             let busy = self.has_pending_work(&topology.state);
             if busy {
                 self.poll(&topology.state, &mut progress).await;
+            } else {
+                progress = LeaveProgress::default();
             }
             tokio::select! { biased;
                 () = self.ownership.topology.wait_until(|latest| !std::ptr::eq(latest, &*topology)) => {}
@@ -108,19 +118,19 @@ impl Rebalancer {
                 tracing::debug!(%error, "cannot propose the next rebalancing step");
             }
         }
-        let local = state.members().get(&self.ownership.local_id);
-        let is_leaving = local.is_some_and(|local| local.ring_state == RingState::Leaving);
-        let is_unneeded =
-            is_leaving && state.reason_cannot_retire(self.ownership.local_id).is_none();
+        let has_drain_delay_elapsed = self.advance_drain_delay(progress);
         // A leaving node must deliver all its hints before it is removed from the member list,
         // because a hint may be the only copy of a write.
         let has_no_hints = || {
             plant!(LeavesWithHints, return true);
             self.handoff.is_empty()
         };
-        if !is_unneeded {
+        if !is_about_to_leave(state, self.ownership.local_id) {
             *progress = LeaveProgress::default();
-        } else if self.have_requests_drained(state, progress) && has_no_hints() {
+        } else if self.have_requests_drained(state, progress)
+            && has_no_hints()
+            && has_drain_delay_elapsed
+        {
             self.propose_own_removal().await;
         }
     }
@@ -135,6 +145,21 @@ impl Rebalancer {
         next_outage_command(state, |node| self.members.downtime_of(node))
             .or_else(|| next_advance_moves_command(state, &reports))
             .or_else(|| next().map(|version| SystemCommand::Activate { version }))
+    }
+
+    /// Asks clients to reconnect after half of the drain delay, and returns true after all of it.
+    /// The delay starts when this node holds no more replicas, which makes it unready.
+    fn advance_drain_delay(&self, progress: &LeaveProgress) -> bool {
+        let delay = self.config.drain_delay;
+        if delay.is_zero() {
+            return true;
+        }
+        let Some((_, started)) = progress.unneeded else { return false };
+        let waited = self.ownership.env.now().since(started);
+        if waited >= delay / 2 {
+            self.clients.request_reconnects();
+        }
+        waited >= delay
     }
 
     /// Returns true once no member is expected to send more requests to this node: all members have

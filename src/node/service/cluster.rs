@@ -24,6 +24,7 @@ use crate::config::{Config, VNODES_PER_CAPACITY};
 use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
+use crate::quorum::rebalance::is_about_to_leave;
 use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 
@@ -317,6 +318,11 @@ impl ClusterService {
     fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
         if attached.topology.load().drained.contains(&attached.ownership.local_id) {
             return Some(DRAINED_REASON.to_owned());
+        }
+        if !self.config.drain_delay.is_zero()
+            && is_about_to_leave(&attached.topology.load().state, attached.ownership.local_id)
+        {
+            return Some("this node is about to leave the cluster".to_owned());
         }
         // If all disks have stalled, clients have no better node to go to, and reads still work. A
         // load balancer should then keep all nodes.

@@ -3,7 +3,8 @@
 //!
 //! 1. The node reports that it is not ready, and announces that it will not accept the leadership
 //!    of any Raft group.
-//! 2. It transfers leadership of its groups, and keeps serving clients in the meantime.
+//! 2. It transfers leadership of its groups, and keeps serving clients in the meantime. With
+//!    `--drain-delay`, it also waits for load balancers, and then asks its clients to reconnect.
 //! 3. It rejects new client requests and ends watches, so that clients fail over to other nodes.
 //!    A Redis pipeline that has partly taken effect is finished first.
 //! 4. It waits for the requests in flight. Connections are closed as they become idle.
@@ -58,6 +59,7 @@ pub struct DrainOutcome {
 
 /// Drains and resumes the node.
 pub struct DrainService {
+    delay: Duration,
     local: Arc<LocalNode>,
     clients: Arc<PortConnections>,
     cluster: Arc<ClusterService>,
@@ -72,6 +74,7 @@ impl DrainService {
         reports: &Arc<ReportService>,
     ) -> Self {
         DrainService {
+            delay: shared.config.drain_delay,
             local: Arc::clone(&shared.local),
             clients: Arc::clone(&shared.clients),
             cluster: Arc::clone(&shared.cluster),
@@ -102,6 +105,7 @@ impl DrainService {
         attached.members.set_drained(true);
         let leaders = move || attached.groups.gateway.drain_leadership();
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
+        self.wait_for_load_balancers(attached).await;
         self.apply_drain_state(attached);
         self.local.env.sleep_until(self.local.env.now() + REJECTION_GRACE).await;
         // A Redis pipeline has no request in flight between its batches.
@@ -132,6 +136,23 @@ impl DrainService {
         match self.clients.draining.load(Ordering::Relaxed) {
             true => Err(RequestError::not_serving(DRAINED_REASON)),
             false => Ok(()),
+        }
+    }
+
+    /// Keeps serving for the drain delay, unless the node is resumed or already rejects clients.
+    async fn wait_for_load_balancers(&self, attached: &ClusterComponents) {
+        let env = &self.local.env;
+        let started = env.now();
+        while env.now() < started + self.delay
+            && attached.topology.load().drained.contains(&attached.ownership.local_id)
+            && self.check_not_drained().is_ok()
+            && self.cluster.require_cluster_components().is_ok()
+        {
+            // A client that reconnected earlier could be routed to this node again.
+            if env.now() >= started + self.delay / 2 {
+                self.clients.request_reconnects();
+            }
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
         }
     }
 
