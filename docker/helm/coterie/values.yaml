@@ -43,8 +43,11 @@ resources:
   limits: { memory: 2Gi }
 
 # Node settings by their flag names, such as {engine: lsm, memory: 1GiB}. See
-# docs/reference/settings.md.
+# docs/reference/settings.md. They replace the chart's own, such as {drain-delay: 15s}.
 settings: {}
+
+# More environment variables for the nodes, such as [{name: AWS_REGION, value: eu-west-1}].
+extraEnv: []
 
 # How long a pod that is asked to stop waits until the other nodes can serve every keyspace without
 # it. It then stops anyway.
@@ -70,12 +73,25 @@ prometheus:
   # A Secret whose key `token` holds the token of a user with the observer role.
   tokenSecret: ""
   interval: 15s
-  # Labels by which your Prometheus selects PodMonitors.
+  # Also create a PrometheusRule with the alert rules. They cover every release that a Prometheus
+  # scrapes, so keep them in only one.
+  alerts: true
+  # Labels by which your Prometheus selects PodMonitors and PrometheusRules.
   labels: {}
 
 service:
   type: ClusterIP
   annotations: {}
+
+networkPolicy:
+  # Accept connections only from the pods of this release and from the sources below. Both lists have
+  # the format of `from` in a NetworkPolicy. Outgoing connections are not restricted.
+  enabled: false
+  # Who may use the client port, including Prometheus. The default is every pod in the namespace.
+  clients:
+    - podSelector: {}
+  # The cluster's nodes outside this release, such as those in other regions.
+  peers: []
 
 # An existing service account, for example one with a cloud role that can write backups.
 serviceAccountName: ""
@@ -83,3 +99,5 @@ clusterDomain: cluster.local
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []
+affinity: {}
+priorityClassName: ""

@@ -20,3 +20,15 @@ serviceAccountName: coterie
 podAnnotations: { example/team: storage }
 nodeSelector: { example/disk: ssd }
 tolerations: [{ key: storage, operator: Exists }]
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms: [{ matchExpressions: [{ key: example/spot, operator: DoesNotExist }] }]
+priorityClassName: databases
+extraEnv:
+  - { name: AWS_REGION, value: eu-west-1 }
+  - { name: COTERIE_ZONE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+networkPolicy:
+  enabled: true
+  clients: [{ namespaceSelector: { matchLabels: { example/team: shop } } }]
+  peers: [{ ipBlock: { cidr: 10.2.0.0/16 } }]

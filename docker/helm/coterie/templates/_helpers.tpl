@@ -15,6 +15,12 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
 {{- end -}}
 
+{{- define "coterie.jobSelector" -}}
+app.kubernetes.io/name: coterie
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: job
+{{- end -}}
+
 {{- define "coterie.labels" -}}
 app.kubernetes.io/name: coterie
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -40,6 +46,9 @@ imagePullSecrets:
   - name: {{ . | quote }}
   {{- end }}
 {{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . | quote }}
+{{- end }}
 {{- with .Values.nodeSelector }}
 nodeSelector: {{ toJson . }}
 {{- end }}
@@ -63,6 +72,43 @@ securityContext:
 - { name: COTERIE_TLS_CA, value: /tls/ca.crt }
 - { name: COTERIE_TLS_CERT, value: /tls/tls.crt }
 - { name: COTERIE_TLS_KEY, value: /tls/tls.key }
+{{- end -}}
+
+{{- define "coterie.nodeVariables" -}}
+- name: POD_IP
+  valueFrom:
+    fieldRef: { fieldPath: status.podIP }
+- name: COTERIE_NAME
+  valueFrom:
+    fieldRef: { fieldPath: metadata.name }
+# Empty unless Kubernetes copies this label from the Kubernetes node to the pod.
+- name: COTERIE_ZONE
+  valueFrom:
+    fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
+# The volume root is owned by root, so the node uses a subdirectory.
+- { name: COTERIE_DATA_DIR, value: /data/node }
+{{ include "coterie.tlsVariables" . }}
+{{- end -}}
+
+{{/* None of these depends on the number of replicas, so scaling restarts no pod. */}}
+{{- define "coterie.defaultSettings" -}}
+{{- $name := include "coterie.name" . -}}
+secure: true
+listen: 0.0.0.0:7400
+peer-listen: 0.0.0.0:7401
+advertise: $(POD_IP):7400
+peer-advertise: $(POD_IP):7401
+seeds: {{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401{{ end }}
+expected-nodes: 3
+# Bootstraps only if all three seeds report that they are new.
+bootstrap-node: {{ $name }}-0
+drain-delay: 15s
+{{- with .Values.region }}
+region: {{ . | quote }}
+{{- end }}
+{{- if .Values.backups.encryptionKeySecret }}
+backup-key-file: /backup-key/key
+{{- end }}
 {{- end -}}
 
 {{- define "coterie.tlsVolume" -}}

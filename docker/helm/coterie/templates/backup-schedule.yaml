@@ -17,6 +17,9 @@ spec:
   # Retries until the cluster has formed.
   backoffLimit: 10
   template:
+    metadata:
+      labels:
+        {{- include "coterie.jobSelector" . | nindent 8 }}
     spec:
       {{- include "coterie.pod" . | nindent 6 }}
       restartPolicy: OnFailure

@@ -1,4 +1,16 @@
 {{- $name := include "coterie.name" . -}}
+{{- /* The user's settings and variables replace those of the chart, so that none appears twice. */ -}}
+{{- $settings := include "coterie.defaultSettings" . | fromYaml -}}
+{{- range $setting, $value := .Values.settings -}}
+  {{- if has $setting (list "listen" "peer-listen") -}}
+    {{- fail (printf "remove settings.%s: the probes and Services require the ports 7400 and 7401" $setting) -}}
+  {{- end -}}
+  {{- $_ := set $settings $setting $value -}}
+{{- end -}}
+{{- $extraNames := list -}}
+{{- range .Values.extraEnv -}}
+  {{- $extraNames = append $extraNames .name -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -28,8 +40,12 @@ spec:
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
-      # The grace period includes the preStop hook. The shutdown itself needs up to 35 seconds.
-      terminationGracePeriodSeconds: {{ add .Values.maxStopWaitSeconds 40 }}
+      # The grace period includes the preStop hook. The drain delay then takes up to 40 seconds, and
+      # the shutdown up to 35.
+      terminationGracePeriodSeconds: {{ add .Values.maxStopWaitSeconds 80 }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       topologySpreadConstraints:
         {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
         - topologyKey: {{ . }}
@@ -44,42 +60,19 @@ spec:
           {{- include "coterie.container" . | nindent 10 }}
           args:
             - serve
-            - --secure
-            - --listen=0.0.0.0:7400
-            - --peer-listen=0.0.0.0:7401
-            - --advertise=$(POD_IP):7400
-            - --peer-advertise=$(POD_IP):7401
-            # These do not depend on the number of replicas, so scaling restarts no pod.
-            {{- range until 3 }}
-            - --seeds={{ $name }}-{{ . }}.{{ $name }}-peers:7401
-            {{- end }}
-            - --expected-nodes=3
-            # Bootstraps only if all three seeds report that they are new.
-            - --bootstrap-node={{ $name }}-0
-            {{- with .Values.region }}
-            - --region={{ . }}
-            {{- end }}
-            {{- if .Values.backups.encryptionKeySecret }}
-            - --backup-key-file=/backup-key/key
-            {{- end }}
-            {{- range $setting, $value := .Values.settings }}
+            {{- range $setting, $value := $settings }}
             {{- /* Plain formatting would print a large number with an exponent. */}}
             - {{ printf "--%s=%s" $setting (ternary (toString $value) (toJson $value) (kindIs "string" $value)) | quote }}
             {{- end }}
           env:
-            - name: POD_IP
-              valueFrom:
-                fieldRef: { fieldPath: status.podIP }
-            - name: COTERIE_NAME
-              valueFrom:
-                fieldRef: { fieldPath: metadata.name }
-            # Empty unless Kubernetes copies this label from the Kubernetes node to the pod.
-            - name: COTERIE_ZONE
-              valueFrom:
-                fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
-            # The volume root is owned by root, so the node uses a subdirectory.
-            - { name: COTERIE_DATA_DIR, value: /data/node }
-            {{- include "coterie.tlsVariables" . | nindent 12 }}
+            {{- range include "coterie.nodeVariables" . | fromYamlArray }}
+            {{- if not (has .name $extraNames) }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           {{- with .Values.backups.credentialsSecret }}
           envFrom:
             - secretRef: { name: {{ . | quote }} }
@@ -88,19 +81,22 @@ spec:
             - { name: clients, containerPort: 7400 }
             - { name: peers, containerPort: 7401 }
             - { name: gossip, containerPort: 7401, protocol: UDP }
-          # A node responds only after WAL recovery. Allow ten minutes for that.
+          # A node responds only after WAL recovery and any rewrite of its storage engine. A restart
+          # would only repeat that work, so allow a week.
           startupProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /healthz }
             periodSeconds: 2
-            failureThreshold: 300
+            failureThreshold: 302400
           livenessProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /healthz }
             timeoutSeconds: 5
             failureThreshold: 6
+          # A leaving node must be removed from the Service within half of the drain delay.
           readinessProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /readyz }
             periodSeconds: 2
             timeoutSeconds: 2
+            failureThreshold: 2
           # Readiness does not show that the other nodes can do without this one. Kubernetes stops
           # the pod even if the hook fails.
           lifecycle:
