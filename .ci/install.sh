@@ -85,9 +85,18 @@ peers)
     "$peers/bin/valkey-server" --version
     "$peers/bin/etcd" --version
     ;;
-yaml)
-    python3 -c 'import yaml' 2>/dev/null || python3 -m pip install -q pyyaml ||
-        apt-get install -qq -y python3-yaml
+kubernetes)
+    tools=$PWD/target/kubernetes/tools
+    [ -x "$tools/bin/kubelet" ] || micromamba create -q -y -p "$tools" -c conda-forge \
+        kubernetes-{server,node,client}=1.34 kubernetes-helm etcd coredns
+    # Only unpacked, because installing containerd could replace or restart the one that Docker uses.
+    if [ ! -d "$tools/debian" ]; then
+        cd "$dir"
+        apt-get update -qq
+        apt-get download -qq containerd runc containernetworking-plugins
+        for package in ./*.deb; do dpkg-deb --extract "$package" debian; done
+        mv debian "$tools/"
+    fi
     ;;
 *) echo "unknown software: $1" >&2; exit 1 ;;
 esac

@@ -38,6 +38,7 @@ jobs:
           - nightly --only churn,small-memory
           - nightly --only fuzz
           - nightly --only idle,large-shard,large-values
+          - nightly --only kubernetes
           - nightly --only large-cluster
           - nightly --only sim-operations-long
           - nightly --only large-removals

@@ -184,12 +184,6 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--test cluster page:: -- --ignored").run_tests()
     })
     .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
-    // The test of the Helm chart runs in the `containers` step, concurrently with the
-    // other tests. This step prepares it, and reports in the summary if it has to be left out.
-    Step::new("chaos", "pods", "Install the tools for running containers as pods", || {
-        run_script("install.sh yaml")
-    })
-    .skip_if(|| docker_is_disabled().or_else(needs_root_and_helm)),
     Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
         command("docker version").run()?;
         run_script("install.sh compose")?;
@@ -197,10 +191,7 @@ pub(crate) const STEPS: &[Step] = &[
         for filter in env_or("COTERIE_CHAOS_SKIP", "").split_whitespace() {
             arguments += &format!(" --skip {filter}");
         }
-        if needs_root_and_helm().is_some() {
-            return cargo_test(&format!("{arguments} --skip kubernetes")).run_tests();
-        }
-        command(&format!("bash .ci/with-helm.sh {CARGO_TEST} {arguments}")).run_tests()
+        cargo_test(&arguments).run_tests()
     })
     .skip_if(docker_is_disabled),
     Step::new("nightly", "advisories", "Check for security advisories", || {
@@ -263,6 +254,14 @@ pub(crate) const STEPS: &[Step] = &[
         run_script("package.sh")
     })
     .skip_if(|| docker_is_disabled().or_else(needs_root)),
+    Step::new("nightly", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
+        for software in ["iproute", "nftables"] {
+            run_script(&format!("install.sh {software}"))?;
+        }
+        build_binary()?;
+        run_script("kubernetes.sh")
+    })
+    .skip_if(needs_root),
     Step::new("dist", "packages", "Build the tarball and the Debian package", || {
         run_script("dist.sh")
     }),

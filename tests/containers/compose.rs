@@ -40,7 +40,7 @@ const REQUEST_TIMEOUT: &str = "5s";
 const NETWORKS: u32 = 256;
 
 /// Serializes the tests, because concurrent clusters would compete for CPU and distort the results.
-pub(crate) static SERIAL_LOCK: Mutex<()> = Mutex::new(());
+static SERIAL_LOCK: Mutex<()> = Mutex::new(());
 
 /// A running Compose project. Its containers, network and volumes are removed on drop.
 pub(crate) struct ComposeProject {
@@ -378,7 +378,7 @@ fn compose_command() -> Command {
 }
 
 /// Returns the first three octets of a subnet that no Docker network uses.
-pub(crate) fn find_free_subnet() -> String {
+fn find_free_subnet() -> String {
     let ids = run_docker(&["network", "ls", "--quiet"]);
     let mut arguments = vec!["network", "inspect", "--format", "{{json .IPAM.Config}}"];
     arguments.extend(ids.split_whitespace());

@@ -1,6 +1,5 @@
 //! Container tests: five nodes run from the shipped Compose file, and are killed, paused and
-//! disconnected under load. The image is built locally without pulling anything. The `kubernetes`
-//! test derives its containers from the Helm chart instead of the Compose file.
+//! disconnected under load. The image is built locally without pulling anything.
 //!
 //! Security is enabled, as it is by default, except in `restart` and `upgrade`.
 //!
@@ -20,8 +19,6 @@ mod docker;
 mod faults;
 mod growth;
 mod image;
-mod kubernetes;
-mod pods;
 mod recovery;
 mod renewal;
 mod restart;

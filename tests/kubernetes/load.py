@@ -1,0 +1,90 @@
+"""HTTP clients that never retry, so that every failed request is visible."""
+
+import http.client
+import itertools
+import ssl
+import threading
+import time
+
+KEYSPACES = ("default", "orders")
+# A slow machine must not cause failures. The test reports the highest latency instead.
+REQUEST_TIMEOUT_SECONDS = 10
+PAUSE_SECONDS = 0.1
+
+
+class Client(http.client.HTTPConnection):
+    """A TLS connection that reopens only after it was closed in an orderly way."""
+
+    def __init__(self, address, ca_file, token):
+        super().__init__(address, 7400, timeout=2 * REQUEST_TIMEOUT_SECONDS)
+        self.tls = ssl.create_default_context(cafile=ca_file)
+        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+
+    def connect(self):
+        super().connect()
+        self.sock = self.tls.wrap_socket(self.sock, server_hostname="coterie.shop.svc")
+
+    def call(self, method, path, body=None):
+        """Returns the status and the body of the response."""
+        self.request(method, path, body, self.headers)
+        response = self.getresponse()
+        return response.status, response.read().decode()
+
+
+class Load:
+    """Writes new keys and reads them back, in a quorum keyspace and in a strong one.
+
+    One client of each keyspace keeps its connection open. The other one connects for each request.
+    """
+
+    def __init__(self, connect):
+        # The paths of the acknowledged writes. The value of each key is its path.
+        self.written = []
+        self.latencies = []
+        self.failures = []
+        self.stopping = threading.Event()
+        self.threads = [
+            threading.Thread(target=self.work, args=(connect(), keyspace, keep_alive), daemon=True)
+            for keyspace in KEYSPACES
+            for keep_alive in (True, False)
+        ]
+        for thread in self.threads:
+            thread.start()
+
+    def work(self, client, keyspace, keep_alive):
+        for number in itertools.count():
+            if self.stopping.is_set():
+                return
+            path = f"/v1/{keyspace}/{'pooled' if keep_alive else 'single'}-{number}"
+            if self.send(client, "PUT", path, keep_alive):
+                self.written.append(path)
+                self.send(client, "GET", path, keep_alive)
+
+    def send(self, client, method, path, keep_alive):
+        """Sends one request, records its outcome, and returns whether it succeeded."""
+        time.sleep(PAUSE_SECONDS)
+        started = time.monotonic()
+        url = f"{path}?timeout={REQUEST_TIMEOUT_SECONDS}s"
+        try:
+            status, body = client.call(method, url, path if method == "PUT" else None)
+        except (OSError, http.client.HTTPException) as error:
+            status, body = None, repr(error)
+        self.latencies.append(time.monotonic() - started)
+        succeeded = status == 200 and (method == "PUT" or body == path)
+        if not succeeded:
+            self.failures.append(f"{time.strftime('%T')} {method} {path}: {status} {body}")
+            print(self.failures[-1])
+        if not (succeeded and keep_alive):
+            client.close()
+        return succeeded
+
+    def report(self):
+        """Describes the requests since the previous report."""
+        assert all(thread.is_alive() for thread in self.threads), "a client has crashed"
+        latencies, self.latencies = self.latencies, []
+        return f"{len(latencies)} requests, the slowest in {max(latencies):.2f} s"
+
+    def stop(self):
+        self.stopping.set()
+        for thread in self.threads:
+            thread.join()
