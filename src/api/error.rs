@@ -243,8 +243,7 @@ mod tests {
         };
         let outcome_unknown =
             RequestError::OutcomeUnknown { group: "orders/1".to_owned(), waited_ms: 5 };
-        let wrong_value =
-            RequestError::WrongValue { operation_index: None, problem: ValueError::IsCollection };
+        let wrong_value = RequestError::wrong_value(ValueError::IsCollection);
         vec![
             (condition_failed_error(), Code::FailedPrecondition, 412, "condition_failed"),
             (wrong_value, Code::FailedPrecondition, 409, "wrong_value"),

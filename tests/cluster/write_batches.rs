@@ -29,6 +29,8 @@ fn batch_is_applied_completely_or_not_at_all() {
     check_failed_update(node, "record");
     check_failed_update(node, "strong");
     check_record_updates(node);
+    cluster.nodes.iter().for_each(check_wrong_field_is_named);
+    check_many_small_appends(node);
 }
 
 fn post_batch(node: &NodeProcess, keyspace: &str, operations: &Value) -> HttpReply {
@@ -80,6 +82,8 @@ fn check_failed_update(node: &NodeProcess, keyspace: &str) {
     ]);
     let error = post_batch(node, keyspace, &operations).json();
     assert_eq!(error["code"], "wrong_value", "{keyspace}: {error}");
+    let message = error["error"].as_str().expect("a message");
+    assert!(message.contains(r#"the operation to key "{t}order""#), "{keyspace}: {message}");
     read(node, keyspace, "new").expect_status(404);
 }
 
@@ -93,4 +97,33 @@ fn check_record_updates(node: &NodeProcess) {
     assert_eq!(read(node, "record", "open").json()["elements"], json!(["7"]));
     run_expecting_failure(node, &format!("write-batch -k lww put {{t}}new v {writes}"), "record");
     read(node, "lww", "new").expect_status(404);
+}
+
+fn check_wrong_field_is_named(node: &NodeProcess) {
+    let increments =
+        ["orders", "visits", "city"].map(|field| json!({ "field": field, "increment": 1 }));
+    // Setting the field in the same update makes the result independent of replication.
+    let mut changes = vec![json!({ "field": "city", "set": "Oslo" })];
+    changes.extend(increments);
+    let operations = json!([
+        { "op": "update", "key": "{t}user", "operations": changes },
+        { "op": "put", "key": "{t}new", "value": "v" },
+    ]);
+    let error = post_batch(node, "record", &operations).expect_status(409).json();
+    let message = error["error"].as_str().expect("a message");
+    assert!(message.contains(r#"field "city" of key "{t}user""#), "{message}");
+}
+
+/// The size limit of a transaction applies to what it writes, not to the most that it could write.
+fn check_many_small_appends(node: &NodeProcess) {
+    // One key, 28 keys in one shard, and 28 keys across shards.
+    for pattern in ["{t}log", "{t}log#", "log#"] {
+        let keys = (0..28).map(|number| pattern.replace('#', &number.to_string()));
+        let operations: Vec<Value> = keys.map(|key| json!({ "key": key, "append": "x" })).collect();
+        let body = json!({ "operations": operations }).to_string();
+        node.http_request("POST", "/v1/strong", &[], body.as_bytes()).expect_status(200);
+    }
+    assert_eq!(read(node, "strong", "log").json()["value"], "x".repeat(28));
+    assert_eq!(read(node, "strong", "log27").json()["value"], "x");
+    assert_eq!(node.get("/v1/strong/log27").json()["value"], "x");
 }

@@ -459,7 +459,7 @@ fn build_read_response(key: &Key, read: Reply, headers: &HeaderMap) -> Result<Re
         // Like siblings, the fields of a record are JSON even if the client asked for raw bytes.
         if is_raw && collection.is_some() {
             let problem = ValueError::IsCollection;
-            return Err(kv::RequestError::WrongValue { operation_index: None, problem }.into());
+            return Err(kv::RequestError::wrong_value(problem).into());
         }
         let collection = collection.to_proto();
         let fields = fields.map(fields_to_json);

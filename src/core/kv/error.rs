@@ -264,11 +264,14 @@ pub enum RequestError {
     },
     /// The key's value has the wrong type for the operation, or the result would not be a valid
     /// value. Nothing was changed.
-    #[error("cannot apply {} to the key's value: {problem}", format_operation_label(*operation_index))]
+    #[error("cannot apply {} to {}: {problem}", format_operation_label(*operation_index), target.as_deref().unwrap_or("the key's value"))]
     WrongValue {
         /// The zero-based index of the operation in the transaction, or `None` outside a
         /// transaction.
         operation_index: Option<usize>,
+        /// The field or key, such as `field "age" of key "ann"`. `None` if the request concerns
+        /// the whole value of a single key.
+        target: Option<String>,
         /// What is wrong with the value.
         problem: ValueError,
     },
@@ -549,6 +552,11 @@ impl RequestError {
     /// describes what is wrong with its value.
     pub fn invalid_field(field: &'static str, problem: impl ToString) -> RequestError {
         RequestError::Invalid { field, problem: problem.to_string() }
+    }
+
+    /// Returns the error for an operation that does not apply to the value of the request's key.
+    pub fn wrong_value(problem: ValueError) -> RequestError {
+        RequestError::WrongValue { operation_index: None, target: None, problem }
     }
 
     /// Returns the error for a node that cannot serve requests, for example because it has not

@@ -33,7 +33,7 @@ use crate::types::consistency::Consistency;
 use crate::types::trace::TraceParent;
 use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
-use crate::version::update::RowUpdate;
+use crate::version::update::{RowUpdate, TypeMismatch};
 
 codec_enum! { Message {
     1 => (Message::ClockReading(reading)) reading;
@@ -95,7 +95,34 @@ codec_fixed_newtypes! { RequestId }
 
 codec_newtypes! { Namespace ProcedureId }
 
-codec_discriminants! { TrafficClass ReplicaRejection SnapshotRejection RowCondition }
+codec_discriminants! { TrafficClass SnapshotRejection RowCondition TypeMismatch }
+
+codec_enum! { ReplicaRejection {
+    1 => (ReplicaRejection::Overloaded);
+    2 => (ReplicaRejection::DiskFull);
+    3 => (ReplicaRejection::LogFailed);
+    4 => (ReplicaRejection::ClockOffset);
+    5 => (ReplicaRejection::Corrupt);
+    6 => (ReplicaRejection::Expired);
+    7 => (ReplicaRejection::HintNotAdmitted);
+    8 => (ReplicaRejection::Storage);
+    9 => (ReplicaRejection::NotServing);
+    10 => (ReplicaRejection::KeyspaceDropped);
+    11 => (ReplicaRejection::InDoubt);
+    20 => (ReplicaRejection::StaleRing);
+    21 => (ReplicaRejection::TooManySiblings);
+    22 => (ReplicaRejection::OutOfRange);
+    23 => (ReplicaRejection::ContextNotReached);
+    24 => (ReplicaRejection::Superseded);
+    25 => (ReplicaRejection::RolledBack);
+    26 => (ReplicaRejection::RecordTooLarge);
+    27 => (ReplicaRejection::WrongType { mismatch, update_index, operation_index })
+        mismatch, update_index, operation_index;
+    31 => (ReplicaRejection::StaleContext);
+    32 => (ReplicaRejection::KeyNotFound);
+    33 => (ReplicaRejection::BatchTooLarge);
+    34 => (ReplicaRejection::PriorReadRequired);
+}}
 
 // Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
 

@@ -20,7 +20,7 @@ use crate::types::{
 };
 use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
-use crate::version::update::RowUpdate;
+use crate::version::update::{RowUpdate, TypeMismatch};
 
 /// Identifies a request. It is unique only within one run of the sending process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -307,35 +307,34 @@ pub struct RangeDigest {
 
 /// The reason why a replica rejected a request.
 ///
-/// The request had no effect unless [`ReplicaRejection::is_in_doubt`] is true. The discriminants
-/// are part of the peer protocol.
+/// The request had no effect unless [`ReplicaRejection::is_in_doubt`] is true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicaRejection {
     /// A queue, memory or other resource limit was reached. It is safe to retry after a backoff.
     #[error("the replica is overloaded")]
-    Overloaded = 1,
+    Overloaded,
     /// Free disk space is below the reserve.
     #[error("the replica's disk is full")]
-    DiskFull = 2,
+    DiskFull,
     /// An earlier WAL write or sync failed, so the replica can no longer guarantee durability.
     #[error("the replica no longer accepts writes after a WAL failure")]
-    LogFailed = 3,
+    LogFailed,
     /// The WAL write or sync of this row failed. The row may still be recovered at the next
     /// startup.
     #[error("the replica's WAL failed during the write, which may or may not be stored")]
-    InDoubt = 11,
+    InDoubt,
     /// The write's timestamp is older than the replica accepts, or implausibly far in the future.
     #[error("the write's timestamp is too far from the replica's clock; check the nodes' clocks")]
-    ClockOffset = 4,
+    ClockOffset,
     /// The replica's stored data is corrupt, or the request contains an invalid key or record.
     #[error("the replica's copy of the key is corrupt")]
-    Corrupt = 5,
+    Corrupt,
     /// The request's deadline passed before the replica processed it.
     ///
     /// A sender also uses this variant locally when it times out waiting for a reply. In that case
     /// the request may have taken effect.
     #[error("the deadline expired before the request was processed")]
-    Expired = 6,
+    Expired,
     /// The fallback node cannot store the hint. The replica that the hint is meant for is unknown,
     /// has been down for longer than the hint window, or already has as many bytes of hints as the
     /// limit allows.
@@ -343,69 +342,67 @@ pub enum ReplicaRejection {
         "the fallback node cannot store a hint: the unavailable replica is not a known member, \
          has been down too long, or has too many hints waiting for it"
     )]
-    HintNotAdmitted = 7,
+    HintNotAdmitted,
     /// A storage error. The replica's server log has the details.
     #[error("storage error on the replica")]
-    Storage = 8,
+    Storage,
     /// The node is shutting down, has not joined the cluster, or does not know the keyspace yet.
     #[error("the replica is not serving requests")]
-    NotServing = 9,
+    NotServing,
     /// The keyspace was dropped, with all its rows.
     #[error("the keyspace was dropped")]
-    KeyspaceDropped = 10,
+    KeyspaceDropped,
     /// The replica has a newer ring, under which the request is unsafe or belongs to another node.
     #[error("the request was routed with an outdated ring")]
-    StaleRing = 20,
+    StaleRing,
     /// The write would exceed the limit on the number or total size of siblings.
     #[error("the key has too many siblings")]
-    TooManySiblings = 21,
+    TooManySiblings,
     /// The replica has not received writes that precede an update or a delta: those that the
     /// update's coordinator has read, or those that the delta's owner had.
     #[error("the replica has not received all writes in the causal context")]
-    ContextNotReached = 23,
+    ContextNotReached,
     /// The increment would move the counter outside the range of a signed 64-bit integer.
     #[error("increment would overflow a signed 64-bit integer")]
-    OutOfRange = 22,
+    OutOfRange,
     /// The replica acknowledged the write, but has a newer version of the key. Replicas report this
     /// as [`VersionRank::SupersededBy`], and the coordinator lists it in the error of a failed write.
     #[error("the replica has a newer version of the key")]
-    Superseded = 24,
+    Superseded,
     /// The replica's data directory is an earlier copy, so its rows may include deleted keys.
     #[error("the replica's data directory was rolled back")]
-    RolledBack = 25,
+    RolledBack,
     /// The write would exceed the limit on the number of fields or the size of a record.
     #[error("the record would be too large")]
-    RecordTooLarge = 26,
-    /// The update increments a value that is not a decimal integer.
-    #[error("the value is not an integer")]
-    NotAnInteger = 27,
-    /// The update increments a set, or increments a record without naming a field.
-    #[error("the value is not a counter")]
-    IsCollection = 28,
-    /// The update changes the elements of something other than a set.
-    #[error("the value is not a set")]
-    NotASet = 29,
-    /// The update names a field, but the key holds a single value, counter or set.
-    #[error("the value has no named fields")]
-    NotARecord = 30,
+    RecordTooLarge,
+    /// An operation of an update does not apply to the type of the stored value.
+    #[error("the operation does not apply to the type of the stored value")]
+    WrongType {
+        /// How the types differ.
+        mismatch: TypeMismatch,
+        /// The index of the update in [`CrdtUpdate::updates`].
+        update_index: u16,
+        /// The index of the operation in that update.
+        operation_index: u16,
+    },
     /// The update removes a counter that has changed since the client read it, and the client's
     /// context does not include the total that it read.
     #[error("the causal context lacks a counter that has changed")]
-    StaleContext = 31,
+    StaleContext,
     /// The update changes the TTL of a key that is missing or has expired.
     #[error("the key does not exist")]
-    KeyNotFound = 32,
+    KeyNotFound,
     /// The rows that a batch changes are too large for one commit.
     #[error("the rows of the batch are too large")]
-    BatchTooLarge = 33,
+    BatchTooLarge,
     /// The coordinator must read the key's clock, and then send the update again.
     #[error("the key must be read before this update")]
-    PriorReadRequired = 34,
+    PriorReadRequired,
 }
 
 impl ReplicaRejection {
-    /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 26] = [
+    /// One value of every variant, in declaration order.
+    pub const ALL: [ReplicaRejection; 23] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -424,10 +421,11 @@ impl ReplicaRejection {
         ReplicaRejection::Superseded,
         ReplicaRejection::RolledBack,
         ReplicaRejection::RecordTooLarge,
-        ReplicaRejection::NotAnInteger,
-        ReplicaRejection::IsCollection,
-        ReplicaRejection::NotASet,
-        ReplicaRejection::NotARecord,
+        ReplicaRejection::WrongType {
+            mismatch: TypeMismatch::NotASet,
+            update_index: 1,
+            operation_index: 2,
+        },
         ReplicaRejection::StaleContext,
         ReplicaRejection::KeyNotFound,
         ReplicaRejection::BatchTooLarge,

@@ -284,7 +284,11 @@ fn invalid_operations_are_rejected() {
     ];
     for (first, second, mismatch) in cases {
         let result = try_apply(&create(owner_at(A, 1), first), owner_at(B, 2), second.clone());
-        assert_eq!(result, Err(UpdateError::WrongType { mismatch }), "{second:?}");
+        assert_eq!(
+            result,
+            Err(UpdateError::WrongType { mismatch, operation_index: 0 }),
+            "{second:?}"
+        );
     }
     let max = create(owner_at(A, 1), increment("f", i64::MAX));
     assert_eq!(try_apply(&max, owner_at(B, 2), increment("f", 1)), Err(UpdateError::Overflow));

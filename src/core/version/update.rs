@@ -112,6 +112,8 @@ pub enum UpdateError {
     WrongType {
         /// How the types differ.
         mismatch: TypeMismatch,
+        /// The index of the operation in [`CrdtChange::Fields`].
+        operation_index: u16,
     },
     /// The client's context lacks the subtotal of a counter that has changed since.
     #[error("a counter has changed and is not in the context; read again, with fewer fields")]

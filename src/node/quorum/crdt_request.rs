@@ -17,7 +17,7 @@ use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_core::version::dvv::NEVER;
 use coterie_core::version::fields::{FieldAction, FieldOperation};
-use coterie_core::version::update::{CrdtChange, RowUpdate};
+use coterie_core::version::update::{CrdtChange, RowUpdate, TypeMismatch};
 
 use crate::quorum::KeyRequest;
 
@@ -96,16 +96,24 @@ pub(super) fn check_selected_fields(
 
 /// Returns the client's error if an owner's rejection concerns the update itself. For any other
 /// rejection, another owner may still apply the update.
-pub(super) fn error_for_rejection(rejection: ReplicaRejection) -> Option<RequestError> {
-    let wrong_value = |problem| RequestError::WrongValue { operation_index: None, problem };
+pub(super) fn error_for_rejection(
+    rejection: ReplicaRejection,
+    updates: &[(Key, RowUpdate)],
+) -> Option<RequestError> {
     Some(match rejection {
         ReplicaRejection::TooManySiblings => RequestError::TooManySiblings,
         ReplicaRejection::RecordTooLarge => RequestError::RecordTooLarge,
         ReplicaRejection::OutOfRange => RequestError::OutOfRange,
-        ReplicaRejection::NotAnInteger => wrong_value(ValueError::NotAnInteger),
-        ReplicaRejection::IsCollection => wrong_value(ValueError::IsCollection),
-        ReplicaRejection::NotASet => wrong_value(ValueError::NotASet),
-        ReplicaRejection::NotARecord => wrong_value(ValueError::NotARecord),
+        ReplicaRejection::WrongType { mismatch, update_index, operation_index } => {
+            let problem = match mismatch {
+                TypeMismatch::NotAnInteger => ValueError::NotAnInteger,
+                TypeMismatch::IsCollection => ValueError::IsCollection,
+                TypeMismatch::NotASet => ValueError::NotASet,
+                TypeMismatch::NotARecord => ValueError::NotARecord,
+            };
+            let target = describe_target(updates, update_index, operation_index);
+            RequestError::WrongValue { operation_index: None, target, problem }
+        }
         ReplicaRejection::StaleContext => RequestError::invalid_context(
             "a counter has changed since the read, and the context does not include its total; \
              read fewer fields and retry, or omit the context",
@@ -119,6 +127,22 @@ pub(super) fn error_for_rejection(rejection: ReplicaRejection) -> Option<Request
         ),
         _ => return None,
     })
+}
+
+/// Names the key and, unless it is bare, the field of an operation in `updates`.
+fn describe_target(
+    updates: &[(Key, RowUpdate)],
+    update_index: u16,
+    operation_index: u16,
+) -> Option<String> {
+    let (key, update) = updates.get(usize::from(update_index))?;
+    let CrdtChange::Fields(operations) = &update.change else { return None };
+    let field = &operations.get(usize::from(operation_index))?.field;
+    if field.is_empty() {
+        return Some(format!("key {}", key.quoted()));
+    }
+    let start = String::from_utf8_lossy(&field[..field.len().min(MAX_QUOTED_BYTES)]);
+    Some(format!("field {start:?} of key {}", key.quoted()))
 }
 
 fn require_record_keyspace(

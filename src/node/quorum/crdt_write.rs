@@ -280,7 +280,7 @@ impl Coordinator {
                         let receipt = reads.first().map(|read| read.receipt.clone());
                         return Ok(Applied::KeyNotFound(Box::new(receipt.unwrap_or_default())));
                     }
-                    Err(rejection) => match error_for_rejection(rejection) {
+                    Err(rejection) => match error_for_rejection(rejection, &request.updates) {
                         Some(error) => return Err(error),
                         None => rejections.push((owner, rejection)),
                     },

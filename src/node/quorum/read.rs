@@ -96,7 +96,7 @@ impl Coordinator {
         let reply = build_reply(record, receipt, keyspace, key, selected, wall_ms);
         if reply.value.is_some() && reply.kind != ValueKind::Fields {
             let problem = ValueError::NotARecord;
-            return Err(RequestError::WrongValue { operation_index: None, problem });
+            return Err(RequestError::wrong_value(problem));
         }
         Ok(reply)
     }

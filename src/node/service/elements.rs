@@ -208,11 +208,9 @@ async fn execute(
     match ElementReply::decode(&call_leader(&admitted, &call).await?) {
         Some(ElementReply::NotACollection) => {
             let problem = ValueError::NotACollection;
-            Err(RequestError::WrongValue { operation_index: None, problem })
+            Err(RequestError::wrong_value(problem))
         }
-        Some(ElementReply::NotAStream) => {
-            Err(RequestError::WrongValue { operation_index: None, problem: ValueError::NotAStream })
-        }
+        Some(ElementReply::NotAStream) => Err(RequestError::wrong_value(ValueError::NotAStream)),
         Some(ElementReply::Failed(reason)) => {
             let field = match request.operation {
                 ElementOperation::Append(_) => "key",

@@ -148,7 +148,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 Operation::WriteBatch(writes) => {
                     let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
                     // The caller may lack the permission to read the results.
-                    let receipt = self.write(&write).await?.receipt;
+                    let receipt = self.write(&write).await.map_err(to_batch_error)?.receipt;
                     let receipt = Receipt { expires_at: None, ..receipt };
                     return Ok(Reply { receipt, ..Reply::default() });
                 }
@@ -276,9 +276,9 @@ impl StrongKeyspaceCoordinator<'_> {
         let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
-                RequestError::WrongValue { operation_index: None, problem }
+                RequestError::wrong_value(problem)
             }
-            error => add_violated_bound(self.explain_write_error(group, error), command),
+            error => add_operation_details(self.explain_write_error(group, error), command),
         })?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
@@ -324,7 +324,7 @@ impl StrongKeyspaceCoordinator<'_> {
             let result = coordinator.run().await;
             let results = result
                 .map_err(|error| self.explain_write_error(group, error))?
-                .map_err(|rejection| add_violated_bound(to_request_error(rejection), command))?;
+                .map_err(|rejection| add_operation_details(to_request_error(rejection), command))?;
             let receipt = self.build_receipt(group, None, Consistency::Linearizable);
             Ok(Reply { results, receipt, ..Reply::default() })
         })
@@ -405,7 +405,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let stored = stored.unwrap_or_default();
         if needs_members && stored.set_header().is_some() {
             let problem = ValueError::SetNeedsPaging;
-            return Err(RequestError::WrongValue { operation_index: None, problem });
+            return Err(RequestError::wrong_value(problem));
         }
         Ok(Reply {
             value: stored.value,
@@ -786,13 +786,26 @@ fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpRe
     results.is_empty() || read_only.zip(results).any(changed)
 }
 
-/// If `error` reports that a bounded increment of `command` failed, adds the bound to it.
-fn add_violated_bound(mut error: RequestError, command: &Command) -> RequestError {
+/// Adds the violated bound, or the key with the wrong value, from the failed operation of `command`.
+fn add_operation_details(mut error: RequestError, command: &Command) -> RequestError {
     if let RequestError::ConditionFailed { operation_index, current, violated_bound } = &mut error
         && let Some(operation) = command.operation.ops().get(*operation_index)
         && let Action::BoundedAdd { by, bounds } = operation.action
     {
         *violated_bound = find_bound_violation(current.as_ref(), by, bounds).map(Box::new);
+    }
+    if let RequestError::WrongValue { operation_index: Some(index), target, .. } = &mut error
+        && let Some(operation) = command.operation.ops().get(*index)
+    {
+        *target = Some(format!("key {}", operation.key.quoted()));
+    }
+    error
+}
+
+/// Removes the operation index, because one write of a batch can become several operations.
+fn to_batch_error(mut error: RequestError) -> RequestError {
+    if let RequestError::WrongValue { operation_index, .. } = &mut error {
+        *operation_index = None;
     }
     error
 }
@@ -822,7 +835,7 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             got: usize::try_from(bytes).unwrap_or(usize::MAX),
         },
         WriteRejection::WrongValue { op_index, problem } => {
-            RequestError::WrongValue { operation_index: Some(op_index), problem }
+            RequestError::WrongValue { operation_index: Some(op_index), target: None, problem }
         }
         WriteRejection::Conflict => RequestError::Conflict,
         WriteRejection::Session(error) => RequestError::Session(error),

@@ -91,8 +91,9 @@ impl<'a> RowEditor<'a> {
             }
             CrdtChange::Delete => self.remove_seen(self.row.content().cloned().collect())?,
             CrdtChange::Fields(operations) => {
-                for operation in operations {
-                    results.push(self.apply_operation(operation)?);
+                for (index, operation) in operations.iter().enumerate() {
+                    let result = self.apply_operation(operation);
+                    results.push(result.map_err(|error| with_operation_index(error, index))?);
                 }
             }
             CrdtChange::Expire => {}
@@ -388,5 +389,12 @@ impl<'a> RowEditor<'a> {
 }
 
 fn wrong_type(mismatch: TypeMismatch) -> UpdateError {
-    UpdateError::WrongType { mismatch }
+    UpdateError::WrongType { mismatch, operation_index: 0 }
+}
+
+fn with_operation_index(mut error: UpdateError, index: usize) -> UpdateError {
+    if let UpdateError::WrongType { operation_index, .. } = &mut error {
+        *operation_index = u16::try_from(index).unwrap_or(u16::MAX);
+    }
+    error
 }

@@ -30,7 +30,7 @@ use coterie_core::version::delta::replication::{
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::merging::merge_incoming;
-use coterie_core::version::update::{CrdtChange, OwnerState, TypeMismatch, UpdateError};
+use coterie_core::version::update::{CrdtChange, OwnerState, UpdateError};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
@@ -212,9 +212,13 @@ impl<'s> BatchMerger<'s> {
         let dot = is_update.then(|| self.dot_generator.next_dot(latest));
         let mut records = Vec::new();
         for (queued, stored) in rows.iter_mut().zip(&stored_records) {
-            let merged = self.merge_row(queued, stored.as_ref(), dot);
+            let mut merged = self.merge_row(queued, stored.as_ref(), dot);
+            if let Err(ReplicaRejection::WrongType { update_index, .. }) = &mut merged {
+                *update_index = u16::try_from(records.len()).unwrap_or(u16::MAX);
+            }
             plant!(BatchPartlyRejected if merged.is_err() && !records.is_empty(), {
-                queued.status = RowStatus::Rejected(ReplicaRejection::NotAnInteger);
+                let rejection = merged.as_ref().err().copied();
+                queued.status = rejection.map_or(RowStatus::Skipped, RowStatus::Rejected);
                 break;
             });
             records.push(merged?);
@@ -373,12 +377,9 @@ fn to_rejection(error: UpdateError) -> ReplicaRejection {
         UpdateError::TooManySiblings => ReplicaRejection::TooManySiblings,
         UpdateError::RecordTooLarge => ReplicaRejection::RecordTooLarge,
         UpdateError::Overflow => ReplicaRejection::OutOfRange,
-        UpdateError::WrongType { mismatch, .. } => match mismatch {
-            TypeMismatch::NotAnInteger => ReplicaRejection::NotAnInteger,
-            TypeMismatch::IsCollection => ReplicaRejection::IsCollection,
-            TypeMismatch::NotASet => ReplicaRejection::NotASet,
-            TypeMismatch::NotARecord => ReplicaRejection::NotARecord,
-        },
+        UpdateError::WrongType { mismatch, operation_index } => {
+            ReplicaRejection::WrongType { mismatch, update_index: 0, operation_index }
+        }
         UpdateError::StaleContext => ReplicaRejection::StaleContext,
     }
 }
