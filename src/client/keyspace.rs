@@ -51,6 +51,13 @@ impl Keyspace {
         Ok(info.shard_of(first.as_bytes()) == info.shard_of(second.as_bytes()))
     }
 
+    /// Returns whether this is a strong keyspace.
+    pub(crate) async fn is_strong(&self) -> Result<bool> {
+        let deadline = self.core.deadline_from_timeout(None);
+        let info = self.core.lookup_keyspace(&self.name, deadline).await?;
+        Ok(info.mode == Mode::Strong)
+    }
+
     pub(crate) fn new(core: Arc<ClientCore>, name: String) -> Keyspace {
         Keyspace { core, name: name.into() }
     }

@@ -1,14 +1,17 @@
 //! Leases: groups of keys in a strong keyspace that expire together.
 //!
-//! A lease consists of a marker key, which represents the lease itself, and the keys that the
-//! holder writes. Each renewal or put is one transaction that sets the same expiry time on all
-//! these keys, so they all get the same version. The transaction also checks that each key still
-//! has the version that the lease's previous transaction gave it. This check has two effects:
+//! The cluster stores only the keys that the holder writes. Each renewal or put is one transaction
+//! that sets the same expiry time on all these keys, so they all get the same version. The
+//! transaction also checks that each key still has the version that the lease's previous
+//! transaction gave it. This check has two effects:
 //!
-//! * The holder of an expired lease cannot write again, no matter how long the holder was paused.
-//! * A key that another client has overwritten is removed from the lease.
+//! * A key that another client has overwritten or deleted is removed from the lease.
+//! * The lease is lost with its last key, so the holder of an expired lease cannot write again, no
+//!   matter how long the holder was paused.
+//!
+//! After a write with an unknown outcome, the version is unknown too. The next transaction then
+//! checks the values instead.
 
-use std::iter::once;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,8 +20,8 @@ use coterie_proto::v1::Receipt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use crate::clock::{now, random_u64};
-use crate::error::{ClientError, CurrentValue, Result};
+use crate::clock::{Deadline, now};
+use crate::error::{ClientError, Outcome, Result};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
 use crate::write::Condition;
@@ -31,13 +34,13 @@ impl Keyspace {
     /// Creates a lease: a group of keys that is renewed in the background and expires `ttl` after
     /// the last renewal. Strong keyspaces only.
     ///
-    /// The lease itself is stored under a key that starts with `name`. All keys of the lease must
-    /// be in the same shard as that key, so give them the same hash tag (the part in braces) as
-    /// `name`. For example, use `web:{7}` for the name and `web:{7}:address` for a key.
+    /// Nothing is stored until the first [`Lease::put`]. All keys of the lease must be in the shard
+    /// of `name`, so give them the same hash tag (the part in braces). For example, use `web:{7}`
+    /// for the name and `web:{7}:address` for a key.
     ///
     /// # Errors
-    /// Returns [`ClientError::ConditionFailed`] if the lease expired before the response arrived,
-    /// or any other [`ClientError`] if the write fails.
+    /// Returns [`ClientError::Invalid`] if the keyspace is not a strong keyspace, or any other
+    /// [`ClientError`] if it cannot be looked up.
     ///
     /// # Examples
     ///
@@ -54,22 +57,20 @@ impl Keyspace {
     /// # }
     /// ```
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
-        let marker = format!("{}#{:016x}", name.into(), random_u64());
-        run_to_completion(self.clone().create_lease(marker, ttl)).await
-    }
-
-    async fn create_lease(self, marker: String, ttl: Duration) -> Result<Lease> {
-        let sent_at = now();
-        let put = self.put(&marker, "lease").ttl(ttl).only_if(Condition::Absent);
-        let receipt = put.timeout(ttl.min(WRITE_TIMEOUT)).await?;
-        let (token, granted_ttl) = revision_and_granted_ttl(&receipt, ttl);
-        // Measure the TTL from before the request was sent, so that the client considers the lease
-        // expired no later than the cluster does.
-        let valid_until = watch::Sender::new(sent_at + granted_ttl);
-        let names = Vec::new();
-        let keys = Mutex::new(LeaseKeys { names, version: receipt.version });
-        let state =
-            LeaseState { keyspace: self, marker, ttl, keys, valid_until: valid_until.clone() };
+        let name: String = name.into();
+        if !self.is_strong().await? {
+            let problem =
+                format!("a lease requires a strong keyspace; {:?} is not one", self.name());
+            return Err(ClientError::invalid_argument("keyspace", problem));
+        }
+        let valid_until = watch::Sender::new(Deadline::after(ttl).at);
+        let state = LeaseState {
+            keyspace: self.clone(),
+            name,
+            ttl,
+            keys: Mutex::default(),
+            valid_until: valid_until.clone(),
+        };
         if state.remaining_ttl().is_zero() {
             return Err(state.mark_lost());
         }
@@ -79,7 +80,8 @@ impl Keyspace {
         let renewal = async move { renewed.renew_until_lost().await };
         let revocation =
             async move { revoked.run_lease_transaction(&LeaseWrite::Revocation).await };
-        Ok(Lease { state, guard: LockGuard::new(token, valid_until, renewal, revocation) })
+        // A lease has no fencing token.
+        Ok(Lease { state, guard: LockGuard::new(0, valid_until, renewal, revocation) })
     }
 }
 
@@ -117,10 +119,10 @@ impl Lease {
     /// ```
     pub async fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Result<Receipt> {
         let key = key.into();
-        let LeaseState { keyspace, marker, .. } = &*self.state;
+        let LeaseState { keyspace, name, .. } = &*self.state;
         // A transaction across shards has no single version for the next renewal to check.
-        if !keyspace.are_in_same_shard(&key, marker).await? {
-            let problem = format!("{key:?} must have the same hash tag as the lease {marker:?}");
+        if !keyspace.are_in_same_shard(&key, name).await? {
+            let problem = format!("{key:?} must have the same hash tag as the lease {name:?}");
             return Err(ClientError::invalid_argument("key", problem));
         }
         let state = Arc::clone(&self.state);
@@ -133,8 +135,8 @@ impl Lease {
         self.guard.is_held()
     }
 
-    /// Waits until the lease is lost. That happens if it could not be renewed in time, or if the
-    /// marker key that represents the lease was deleted.
+    /// Waits until the lease is lost. That happens if it could not be renewed in time, or if other
+    /// clients have deleted or overwritten all its keys.
     ///
     /// # Examples
     ///
@@ -176,8 +178,7 @@ impl Lease {
 #[derive(Debug)]
 struct LeaseState {
     keyspace: Keyspace,
-    /// The marker key, which represents the lease itself.
-    marker: String,
+    name: String,
     ttl: Duration,
     /// The lease's keys and their version. The lock is held during each write, so that lease writes
     /// run one at a time.
@@ -187,14 +188,20 @@ struct LeaseState {
 }
 
 /// The keys of a lease as of its last write.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct LeaseKeys {
-    /// The keys written through the lease. Does not include the marker key, which represents the
-    /// lease itself.
-    names: Vec<String>,
-    /// The version of the lease's last write. All keys of the lease have this version, including
-    /// the marker key.
-    version: String,
+    entries: Vec<LeaseKey>,
+    /// The version of the lease's last write, which all its keys have. `None` if it is unknown.
+    version: Option<String>,
+}
+
+#[derive(Debug)]
+struct LeaseKey {
+    name: String,
+    /// The value of the last confirmed put.
+    value: Bytes,
+    /// The values of later puts whose outcome is unknown.
+    unconfirmed: Vec<Bytes>,
 }
 
 /// The kind of change that a lease transaction makes: renew the lease, put a key, or revoke the
@@ -213,7 +220,8 @@ impl LeaseState {
     /// Marks the lease as lost and returns the error to report.
     fn mark_lost(&self) -> ClientError {
         self.valid_until.send_replace(now());
-        let message = format!("lease {:?} has expired; create a new lease", self.marker);
+        let message =
+            format!("lease {:?} has expired or lost all its keys; create a new lease", self.name);
         ClientError::ConditionFailed { operation_index: 0, current: None, message }
     }
 
@@ -227,12 +235,20 @@ impl LeaseState {
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
+            if keys.entries.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
+                self.valid_until.send_replace(Deadline::after(self.ttl).at);
+                return Ok(Receipt::default());
+            }
+            // The version stays unknown if this future is dropped while the write is in flight.
+            let version = keys.version.take();
             let mut transaction = self.keyspace.transact().timeout(remaining.min(WRITE_TIMEOUT));
-            // Add exactly two operations per key, starting with the marker key.
-            // `LeaseKeys::update_after_version_conflict` relies on this order to map a failed
-            // operation's index to its key.
-            for name in once(&self.marker).chain(&keys.names) {
-                transaction = transaction.check(name, Condition::Version(keys.version.clone()));
+            // Add exactly two operations per key, which maps a failed operation's index to its key.
+            for LeaseKey { name, value, unconfirmed } in &keys.entries {
+                let condition = match &version {
+                    Some(version) => Condition::Version(version.clone()),
+                    None => Condition::Value(unconfirmed.last().unwrap_or(value).clone()),
+                };
+                transaction = transaction.check(name, condition);
                 transaction = match change {
                     LeaseWrite::Revocation => transaction.delete(name),
                     LeaseWrite::Renewal | LeaseWrite::Put(..) => transaction.ttl(name, self.ttl),
@@ -252,21 +268,26 @@ impl LeaseState {
                     let expires_at_ms = result.results.last().and_then(|last| last.expires_at_ms);
                     let receipt = Receipt { expires_at_ms, ..result.receipt };
                     let (_, granted_ttl) = revision_and_granted_ttl(&receipt, self.ttl);
+                    // Measure the TTL from before the request was sent, so that the client
+                    // considers the lease expired no later than the cluster does.
                     self.valid_until.send_replace(sent_at + granted_ttl);
-                    keys.version.clone_from(&receipt.version);
-                    if let LeaseWrite::Put(key, _) = change
-                        && !keys.names.contains(key)
-                    {
-                        keys.names.push(key.clone());
-                    }
+                    keys.on_success(change, receipt.version.clone());
                     return Ok(receipt);
                 }
-                Err(ClientError::ConditionFailed { operation_index, current, .. }) => {
-                    if !keys.update_after_version_conflict(operation_index, current) {
+                Err(ClientError::ConditionFailed { operation_index, .. }) => {
+                    keys.version = version;
+                    if !keys.on_conflict(operation_index as usize / 2) {
                         return Err(self.mark_lost());
                     }
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    if error.outcome() == Outcome::Unknown {
+                        keys.on_unknown_outcome(change);
+                    } else {
+                        keys.version = version;
+                    }
+                    return Err(error);
+                }
             }
         }
     }
@@ -284,26 +305,41 @@ impl LeaseState {
 }
 
 impl LeaseKeys {
-    /// Updates the lease's version or key list after the version check at `operation_index` of a
-    /// lease transaction failed. Returns `true` if the transaction can be retried, and `false` if
-    /// the lease is lost.
-    fn update_after_version_conflict(
-        &mut self,
-        operation_index: u32,
-        current: Option<CurrentValue>,
-    ) -> bool {
-        // The transaction has two operations per key. The first pair is for the lease's marker key,
-        // and the rest follow the order of `names`.
-        match ((operation_index as usize / 2).checked_sub(1), current) {
-            // The marker key has a different version. Only this lease writes that key, so an
-            // earlier lease write must have succeeded although its response was lost. Use the
-            // marker key's current version from now on.
-            (None, Some(marker)) => self.version = marker.version,
-            // Another client changed or deleted this key, so remove it from the lease.
-            (Some(index), _) if index < self.names.len() => drop(self.names.remove(index)),
-            _ => return false,
+    fn on_success(&mut self, change: &LeaseWrite, version: String) {
+        self.version = Some(version);
+        for key in &mut self.entries {
+            // The transaction has checked that the key has this value.
+            if let Some(value) = key.unconfirmed.pop() {
+                key.value = value;
+                key.unconfirmed.clear();
+            }
         }
-        true
+        if let LeaseWrite::Put(name, value) = change {
+            self.entries.retain(|key| key.name != *name);
+            self.entries.push(LeaseKey {
+                name: name.clone(),
+                value: value.clone(),
+                unconfirmed: Vec::new(),
+            });
+        }
+    }
+
+    fn on_unknown_outcome(&mut self, change: &LeaseWrite) {
+        if let LeaseWrite::Put(name, value) = change
+            && let Some(key) = self.entries.iter_mut().find(|key| key.name == *name)
+        {
+            key.unconfirmed.push(value.clone());
+        }
+    }
+
+    /// Handles a failed check of the key at `index`. Returns `false` if the lease is lost.
+    fn on_conflict(&mut self, index: usize) -> bool {
+        let Some(key) = self.entries.get_mut(index) else { return false };
+        if key.unconfirmed.pop().is_none() {
+            // The key has expired, or another client has changed it.
+            self.entries.remove(index);
+        }
+        !self.entries.is_empty()
     }
 }
 
@@ -312,24 +348,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_conflict_updates_lease_version_or_removes_overwritten_key() {
-        let names = ["a", "b"].map(str::to_owned).to_vec();
-        let mut keys = LeaseKeys { names, version: "1".to_owned() };
-        let with_version = |version: &str| {
-            Some(CurrentValue { value: None, collection: None, version: version.to_owned() })
-        };
-        assert!(keys.update_after_version_conflict(0, with_version("2")));
-        assert_eq!((keys.version.as_str(), keys.names.len()), ("2", 2));
-        assert!(
-            keys.update_after_version_conflict(2, with_version("3")),
-            "another client overwrote the first key"
-        );
-        assert_eq!((keys.version.as_str(), &keys.names[..]), ("2", &["b".to_owned()][..]));
-        assert!(
-            keys.update_after_version_conflict(2, None),
-            "another client deleted the second key"
-        );
-        assert!(keys.names.is_empty());
-        assert!(!keys.update_after_version_conflict(0, None), "the marker has expired");
+    fn key_leaves_the_lease_once_it_has_none_of_the_written_values() {
+        let put = |name: &str, value: &'static str| LeaseWrite::Put(name.to_owned(), value.into());
+        let mut keys = LeaseKeys::default();
+        keys.on_success(&put("a", "old"), "1".to_owned());
+        keys.on_success(&put("b", "old"), "2".to_owned());
+        keys.on_unknown_outcome(&put("a", "applied"));
+        keys.on_unknown_outcome(&put("a", "lost"));
+        assert!(keys.on_conflict(0));
+        keys.on_success(&LeaseWrite::Renewal, "3".to_owned());
+        assert_eq!(keys.entries[0].value, "applied");
+        assert!(keys.on_conflict(0));
+        assert_eq!(keys.entries[0].name, "b");
+        assert!(!keys.on_conflict(0), "the lease is lost with its last key");
     }
 }

@@ -166,20 +166,47 @@ def test_lease_renews_and_deletes_only_its_own_keys(strong: Keyspace) -> None:
     assert (taken.text, taken.expires_at_ms) == ("2", None)
 
 
-def test_lease_survives_a_write_with_an_unknown_outcome(proxy: Proxy, proxied: Client) -> None:
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_lease_survives_a_write_with_an_unknown_outcome(
+    proxy: Proxy, proxied: Client, is_applied: bool
+) -> None:
     keyspace = proxied.keyspace("strong")
+    unknown = (
+        lose_response if is_applied else reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
+    )
+    expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
     with keyspace.lease("{unknown}", ttl=TIMEOUT) as lease:
-        expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
-        proxy.faults = [lose_response, expired]
-        with pytest.raises(CoterieError):
-            lease.put("{unknown}key", "1")
-        lease.put("{unknown}key", "1")
+        # The first put, and then a put that changes the only key.
+        for value in ("1", "2"):
+            proxy.faults = [unknown, expired]
+            with pytest.raises(CoterieError) as raised:
+                lease.put("{unknown}key", value)
+            assert raised.value.outcome == "unknown"
+            lease.put("{unknown}key", value)
     assert not keyspace.exists("{unknown}key")
+
+
+def test_leases_and_locks_store_only_the_named_keys(client: Client) -> None:
+    keyspace = client.create_keyspace("presence", mode="strong", shards=1)
+    with keyspace.lease("ann", ttl=TIMEOUT) as lease, keyspace.lock("job", ttl=TIMEOUT):
+        lease.put("ann", "online")
+        assert [entry.key for entry in keyspace.scan()] == ["ann", "job"]
+        assert keyspace.count() == 2
+        with keyspace.watch(snapshot=True) as watch:
+            assert {event.key for event in take(watch, 2)} == {"ann", "job"}
+
+
+def test_lease_leaves_a_key_that_another_lease_wrote_with_the_same_value(strong: Keyspace) -> None:
+    with strong.lease("{tab}", ttl=TIMEOUT) as new, strong.lease("{tab}", ttl=TIMEOUT) as old:
+        old.put("{tab}", "online")
+        new.put("{tab}", "online")
+        assert not old.release()
+        assert strong.exists("{tab}")
 
 
 def test_revoked_lease_cannot_write(strong: Keyspace) -> None:
     with pytest.raises(LockLostError), strong.lease("{revoked}", ttl=TIMEOUT) as lease:
-        [marker] = strong.scan("{revoked}#")
-        strong.delete(marker.key)
+        lease.put("{revoked}first", "1")
+        strong.delete("{revoked}first")
         lease.put("{revoked}key", "1")
     assert not strong.exists("{revoked}key")

@@ -16,7 +16,7 @@ from coterie import Client, Keyspace, aio
 TTL = 10 * TIMEOUT
 
 # The writes of the block that each test runs, in order.
-WRITES = ["acquire", "create lease", "put", "delete lease", "release"]
+WRITES = ["acquire", "put", "delete lease", "release"]
 
 
 def interrupt_write(proxy: Proxy, write: str, interrupt: Callable[[], object]) -> threading.Event:

@@ -108,8 +108,12 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
 async fn check_lost_lease_rejects_writes(keyspace: &Keyspace) {
     let mut stream = keyspace.watch().prefix("late:{2}").await.expect("a watch");
     let lease = keyspace.lease("late:{2}", TTL).await.expect("the lease must be granted");
-    let marker = next_batch_with_matching_event(&mut stream, |_| true).await.remove(0).key;
-    keyspace.delete(marker).await.expect("deleted");
+    lease.put("late:{2}:address", "x").await.expect("written");
+    // The lease stores nothing but this key.
+    let events = next_batch_with_matching_event(&mut stream, |_| true).await;
+    assert!(events.iter().all(|event| event.key == "late:{2}:address"), "{events:?}");
+    assert_eq!(keyspace.list().prefix("late:").send().await.expect("a page").rows.len(), 1);
+    keyspace.delete("late:{2}:address").await.expect("deleted");
     let error = lease.put("late:{2}:load", "x").await.expect_err("the lease was lost");
     assert!(matches!(error, ClientError::ConditionFailed { .. }), "{error:?}");
     timeout(WAIT_TIMEOUT, lease.lost()).await.expect("the client must detect the lost lease");

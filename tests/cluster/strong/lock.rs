@@ -190,7 +190,9 @@ fn lock_or_lease_that_is_dropped_during_its_write_leaves_no_key() {
         let keyspace = client.keyspace(NAME);
         drop_once_written(&keyspace, "job/lock", keyspace.lock("job/lock").ttl(LONG_TTL).send())
             .await;
-        drop_once_written(&keyspace, "job/lease", keyspace.lease("job/lease", LONG_TTL)).await;
+        let lease = keyspace.lease("job/lease", LONG_TTL).await.expect("a lease");
+        drop_once_written(&keyspace, "job/lease", lease.put("job/lease", "v")).await;
+        drop(lease);
         let deleted = async {
             while has_keys(&keyspace, "job/").await {
                 sleep(Duration::from_millis(20)).await;

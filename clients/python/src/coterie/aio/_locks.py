@@ -18,6 +18,7 @@ from coterie._errors import (
     CoterieError,
     LockLostError,
     LockTimeoutError,
+    Outcome,
     UnavailableError,
 )
 from coterie._model import Condition, Key, Value, to_bytes
@@ -251,19 +252,20 @@ class Lease(Renewable):
 
     Leaving its `with` block deletes the keys, or raises `LockLostError` if the lease was lost.
 
-    A marker key represents the lease itself. Each write is one transaction that sets the TTL of all
-    keys, so they all have the same version. The transaction checks that version first. An expired
-    lease therefore cannot write again, and a key that another client overwrites leaves the lease.
+    The cluster stores only the keys that `put` writes. A key that another client overwrites or
+    deletes leaves the lease. The lease is lost with its last key, and then cannot write again.
     """
 
     def __init__(self, keyspace: "Keyspace", core: ClientCore, name: str, ttl: float) -> None:
         super().__init__(keyspace, f'lease "{name}"', ttl)
         self._core = core
-        self._marker = to_bytes(f"{name}#{secrets.token_hex(8)}")
-        # Held during each write. Protects `_keys`, which starts with the marker, and `_version`.
+        self._name = to_bytes(name)
+        # Held during each write. Protects `_values` and `_version`.
         self._mutex = Mutex()
-        self._keys = [self._marker]
-        self._version = ""
+        # The confirmed value of each key, followed by those of puts with an unknown outcome.
+        self._values: dict[bytes, list[Value]] = {}
+        # The version of the last write, which all keys have. `None` if it is unknown.
+        self._version: str | None = None
 
     async def put(self, key: Key, value: Value) -> None:
         """Writes a value that expires with the lease.
@@ -276,7 +278,7 @@ class Lease(Renewable):
         key = to_bytes(key)
         info = await self._core.lookup_keyspace(self._keyspace.name, Deadline(MAX_WRITE_TIMEOUT))
         # A transaction across shards has no single version for the next one to check.
-        if info.shard_of(key) != info.shard_of(self._marker):
+        if info.shard_of(key) != info.shard_of(self._name):
             raise ValueError(f"key {key!r} must have the same hash tag as {self._description}")
         # The first operation is padding: a put uses at least as many operations as later renewals
         # will. If the lease grows too large for a transaction, the put fails and not the renewal.
@@ -286,25 +288,22 @@ class Lease(Renewable):
             async with self._mutex:
                 if not self.is_held:
                     raise self._lost_error()
-                await self._transact(operations)
-                if key not in self._keys:
-                    self._keys.append(key)
+                try:
+                    await self._transact(operations)
+                except CoterieError as error:
+                    if error.outcome is Outcome.UNKNOWN and key in self._values:
+                        self._values[key].append(value)
+                    raise
+                self._values[key] = [value]
 
         await run_to_completion(write)
 
     async def _create(self) -> None:
-        await run_to_completion(self._write_marker)
-
-    async def _write_marker(self) -> None:
-        valid_until = self._start_ttl()
-        keyspace = self._keyspace_until(valid_until)
-        receipt = await keyspace.put(
-            self._marker, "lease", ttl=self._ttl, condition=Condition.absent()
-        )
-        self._version = receipt.version
-        self._valid_until = valid_until
-        if not self.is_held:
-            raise self._lost_error()
+        name = self._keyspace.name
+        info = await self._core.lookup_keyspace(name, Deadline(MAX_WRITE_TIMEOUT))
+        if not info.shard_count:
+            raise ValueError(f'a lease requires a strong keyspace; "{name}" is not one')
+        self._valid_until = self._start_ttl()
 
     async def _renew(self) -> None:
         async with self._mutex:
@@ -321,27 +320,41 @@ class Lease(Renewable):
     async def _transact(self, extra: list[op.Operation], delete: bool = False) -> None:
         """Renews or deletes all keys, and then applies `extra`. The caller holds the mutex."""
         while True:
-            operations = []
-            for key in self._keys:
-                operations.append(op.check(key, Condition.version(self._version)))
-                operations.append(op.delete(key) if delete else op.expire(key, self._ttl))
             keyspace = self._keyspace_until(self._valid_until)
             valid_until = self._start_ttl()
+            if not self._values and not extra:
+                self._valid_until = valid_until
+                return
+            # The version stays unknown unless the outcome of this write becomes known. The next
+            # write then recognizes the keys by their values.
+            version = self._version
+            self._version = None
+            operations = []
+            for key, values in self._values.items():
+                condition = Condition.version(version) if version else Condition.equals(values[-1])
+                operations.append(op.check(key, condition))
+                operations.append(op.delete(key) if delete else op.expire(key, self._ttl))
             try:
                 result = await keyspace.transact(*operations, *extra)
             except ConditionFailedError as error:
-                index = error.operation_index // 2
-                if index > 0:
-                    # Another client has changed or deleted this key.
-                    del self._keys[index]
-                elif error.version:
-                    # Only this lease writes the marker, so an earlier write must have succeeded
-                    # although its response was lost.
-                    self._version = error.version
-                else:
-                    self._ended.set()
-                    raise self._lost_error() from None
+                self._version = version
+                self._on_conflict(list(self._values)[error.operation_index // 2])
+            except CoterieError as error:
+                if error.outcome is not Outcome.UNKNOWN:
+                    self._version = version
+                raise
             else:
+                self._values = {key: values[-1:] for key, values in self._values.items()}
                 self._version = result.receipt.version
                 self._valid_until = valid_until
                 return
+
+    def _on_conflict(self, key: bytes) -> None:
+        self._values[key].pop()
+        if not self._values[key]:
+            # The key has expired, or another client has changed it.
+            del self._values[key]
+        if not self._values:
+            self._valid_until = Deadline(0)
+            self._ended.set()
+            raise self._lost_error() from None
