@@ -13,6 +13,10 @@ cd clients/python
 pip install -q --no-compile '.[dev]'
 ruff check --config pyproject.toml . ../../examples/{chat,shop}
 ruff format --config pyproject.toml --check . ../../examples/{chat,shop}
+python reference.py | diff ../../docs/reference/python.md - || {
+    echo 'run: python3 clients/python/reference.py > docs/reference/python.md' >&2
+    exit 1
+}
 mypy --cache-dir "$dir/mypy"
 timeout --verbose 600 pytest -q -p no:cacheprovider --basetemp "$dir/tests" "$@" || {
     shopt -s nullglob

@@ -186,3 +186,20 @@ def test_transfers_across_shards_keep_the_total(strong: Keyspace) -> None:
         strong.transact(*map(op.delete, accounts[:5]), op.increment(accounts[5], -601, min=0))
     assert raised.value.operation_index == 5
     assert [value_of(strong, account) for account in accounts] == before
+
+
+def test_get_and_set_returns_the_previous_value(strong: Keyspace) -> None:
+    previous = [strong.get_and_set("swapped", value).value for value in ("", "a", "b")]
+    assert previous == [None, b"", b"a"]
+
+
+def test_keyspace_is_altered_and_dropped(proxied: Client) -> None:
+    # All calls go to one node, because the others learn of a change later.
+    proxied.create_keyspace("temporary")
+    proxied.alter_keyspace("temporary", default_ttl=60)
+    ttls = {each.name: each.default_ttl_ms for each in proxied.list_keyspaces()}
+    assert ttls["temporary"] == 60_000
+    proxied.drop_keyspace("temporary")
+    with pytest.raises(CoterieError) as raised:
+        proxied.keyspace("temporary").get("key")
+    assert raised.value.code == "unknown_keyspace"

@@ -10,6 +10,7 @@
 
 from coterie import op
 from coterie._errors import (
+    BatchError,
     ConditionFailedError,
     CoterieError,
     LockLostError,
@@ -40,6 +41,7 @@ from coterie._sync._watch import Watch
 
 __all__ = [
     "NO_TTL",
+    "BatchError",
     "ChangeBatch",
     "Client",
     "Collection",

@@ -59,6 +59,18 @@ class ConditionFailedError(CoterieError):
         self.value = value
 
 
+class BatchError(CoterieError):
+    """Some writes of `put_many` failed. All others were applied.
+
+    Attributes:
+        errors: The error of each key that failed, with its own `code` and `outcome`.
+    """
+
+    def __init__(self, message: str, errors: dict[str | bytes, CoterieError] | None = None) -> None:
+        super().__init__(message, "batch_failed", Outcome.UNKNOWN)
+        self.errors = errors or {}
+
+
 class WatchLostError(CoterieError):
     """A watch cannot resume, because the changes after its token are no longer retained."""
 

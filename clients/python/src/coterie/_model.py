@@ -6,7 +6,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from coterie.v1 import collection_pb2, kv_pb2, receipt_pb2, record_pb2, transaction_pb2, watch_pb2
+from coterie.v1 import (
+    batch_pb2,
+    collection_pb2,
+    kv_pb2,
+    receipt_pb2,
+    record_pb2,
+    transaction_pb2,
+    watch_pb2,
+)
 
 Key = str | bytes
 """A key. Text is encoded as UTF-8."""
@@ -20,6 +28,9 @@ FieldValue = bytes | int | set[str]
 """The content of a field of a record: a value, a counter or a set."""
 
 Receipt = receipt_pb2.Receipt
+"""How a request was served: the `Receipt` message of the gRPC API."""
+
+ReadResponse = kv_pb2.GetResponse | batch_pb2.BatchGetResult
 
 
 class NoTtl(enum.Enum):
@@ -241,7 +252,7 @@ class TransactionResult:
 
 def value_of(
     message: collection_pb2.EntryField
-    | kv_pb2.GetResponse
+    | ReadResponse
     | kv_pb2.ListedRow
     | receipt_pb2.Sibling
     | watch_pb2.WatchEvent,
@@ -250,7 +261,7 @@ def value_of(
 
 
 def collection_of(
-    message: kv_pb2.GetResponse
+    message: ReadResponse
     | kv_pb2.ListedRow
     | transaction_pb2.OperationResult
     | watch_pb2.WatchEvent,
@@ -274,8 +285,17 @@ def element_from_message(element: collection_pb2.Element) -> Element:
     )
 
 
+def element_to_message(element: Element) -> collection_pb2.Element:
+    message = collection_pb2.Element(
+        member=element.member, value=element.value, score=element.score, id=element.id or None
+    )
+    for name, value in element.fields.items():
+        message.fields.add(name_bytes=to_bytes(name), value_bytes=value)
+    return message
+
+
 def fields_of(
-    message: kv_pb2.GetResponse | kv_pb2.ListedRow | watch_pb2.WatchEvent,
+    message: ReadResponse | kv_pb2.ListedRow | watch_pb2.WatchEvent,
 ) -> dict[str, FieldValue]:
     return {name: field_value(message.fields[name]) for name in sorted(message.fields)}
 
@@ -288,7 +308,7 @@ def field_value(message: record_pb2.Field) -> FieldValue:
     return message.value_bytes or message.value.encode()
 
 
-def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
+def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
     receipt = response.receipt
     siblings = tuple(value_of(sibling) for sibling in response.siblings)
     expires_at_ms = receipt.expires_at_ms or None
@@ -345,7 +365,8 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
     )
 
 
-def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:
+def transaction_result(response: kv_pb2.TransactResponse, origins: list[int]) -> TransactionResult:
+    """Returns the first result of each operation. `origins` has the operation of each message."""
     results = [
         OperationResult(
             result.existed,
@@ -353,7 +374,8 @@ def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:
             result.count,
             collection_of(result),
         )
-        for result in response.results
+        for index, result in enumerate(response.results)
+        if index == 0 or origins[index] != origins[index - 1]
     ]
     return TransactionResult(results, response.receipt)
 

@@ -3,7 +3,8 @@
 A transaction accepts all of them except `update`, and each operation sees the effects of the ones
 before it. An atomic batch accepts `put`, `delete`, `increment`, `update_set` and `update`.
 
-Only a batch accepts the arguments `ttl` and `context`, which `Keyspace` describes.
+`Keyspace` describes the arguments `ttl` and `context`. Only a batch accepts `context`. An operation
+with a `ttl` counts as two toward the limits of a transaction.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,6 +14,7 @@ from typing import Any
 from coterie._model import (
     Condition,
     Key,
+    NoTtl,
     Ttl,
     Value,
     field_operations,
@@ -31,10 +33,12 @@ __all__ = [
     "check",
     "delete",
     "expire",
+    "expire_at",
     "get",
     "get_and_delete",
     "increment",
     "put",
+    "replace",
     "update",
     "update_set",
 ]
@@ -51,14 +55,17 @@ class Operation:
     _ttl: Ttl | None = None
     _context: str | None = None
 
-    def to_transaction_message(self) -> transaction_pb2.Operation:
+    def to_transaction_messages(self) -> list[transaction_pb2.Operation]:
         """Returns the operation as a part of a transaction, or raises `ValueError`."""
-        if self._transaction is None or self._ttl is not None or self._context is not None:
+        if self._transaction is None or self._context is not None:
             raise ValueError(
                 f"the operation on key {self._key!r} requires write_batch; a transaction has no "
-                "update, context or ttl, but can set a TTL with op.expire"
+                "update or context"
             )
-        return transaction_pb2.Operation(key_bytes=to_bytes(self._key), **self._transaction)
+        messages = [transaction_pb2.Operation(key_bytes=to_bytes(self._key), **self._transaction)]
+        if self._ttl is not None:
+            messages += expire(self._key, self._ttl).to_transaction_messages()
+        return messages
 
     def to_batch_message(self) -> BatchWrite:
         """Returns the operation as a part of an atomic batch, or raises `ValueError`."""
@@ -91,8 +98,20 @@ def put(key: Key, value: Value, *, ttl: Ttl | None = None, context: str | None =
     return Operation(key, {"put": data}, {"put_bytes": data}, ttl, context)
 
 
-def expire(key: Key, ttl: float) -> Operation:
-    """Sets the TTL of an existing value, in seconds."""
+def replace(key: Key, value: Value) -> Operation:
+    """Sets the value, and keeps the key's expiry."""
+    return Operation(key, {"replace": to_bytes(value)})
+
+
+def expire_at(key: Key, expires_at_ms: int) -> Operation:
+    """Sets the expiry time of an existing value, in Unix milliseconds."""
+    return Operation(key, {"expires_at_ms": expires_at_ms})
+
+
+def expire(key: Key, ttl: Ttl) -> Operation:
+    """Sets the TTL of an existing value in seconds, or removes it with `NO_TTL`."""
+    if isinstance(ttl, NoTtl):
+        return expire_at(key, 0)
     return Operation(key, {"ttl_ms": to_milliseconds(ttl)})
 
 

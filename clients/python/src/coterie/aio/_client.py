@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Literal, Self
 
-from coterie._model import Consistency, Level, to_milliseconds
+from coterie._model import Consistency, Level, NoTtl, Ttl, to_milliseconds
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie._routing import Locality, RoutingTable
 from coterie._transport import FilePath, TransportSettings
@@ -140,10 +140,6 @@ class Client:
         With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
         strategy and, if given, number of shards.
         """
-        default_ttl_ms = to_milliseconds(default_ttl)
-        # The node would take 0 to mean that keys never expire.
-        if default_ttl_ms is not None and default_ttl_ms < 1:
-            raise ValueError(f"default_ttl must be at least 0.001 seconds, not {default_ttl}")
         request = keyspace_pb2.CreateKeyspaceRequest(
             name=name,
             mode=mode,
@@ -155,7 +151,7 @@ class Client:
             write_level=write_level,
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
-            default_ttl_ms=default_ttl_ms,
+            default_ttl_ms=default_ttl_ms(default_ttl),
             quota_bytes=quota_bytes,
             quota_policy=quota_policy,
             force=force,
@@ -169,3 +165,54 @@ class Client:
         )
         self._core.cache_keyspace(response.keyspace)
         return self.keyspace(name)
+
+    async def alter_keyspace(
+        self,
+        name: str,
+        *,
+        default_ttl: Ttl | None = None,
+        feed_retention: float | None = None,
+        quota_bytes: int | None = None,
+    ) -> None:
+        """Changes the given settings of a keyspace, which `create_keyspace` describes.
+
+        `NO_TTL` removes the default TTL, and 0 removes the change feed or the quota.
+        """
+        request = keyspace_pb2.AlterKeyspaceRequest(
+            name=name,
+            default_ttl_ms=default_ttl_ms(default_ttl),
+            feed_retention_ms=to_milliseconds(feed_retention),
+            quota_bytes=quota_bytes,
+        )
+        retry = RetryState(Idempotency.IDEMPOTENT, Deadline(self._options.timeout))
+        await self._core.call("Admin/AlterKeyspace", request, keyspace_pb2.KeyspaceResponse, retry)
+
+    async def drop_keyspace(self, name: str) -> None:
+        """Deletes a keyspace and all its data. It is never retried after an unknown outcome."""
+        request = keyspace_pb2.DropKeyspaceRequest(name=name)
+        retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
+        try:
+            await self._core.call(
+                "Admin/DropKeyspace", request, keyspace_pb2.DropKeyspaceResponse, retry
+            )
+        finally:
+            self._core.evict_keyspace(name)
+
+    async def list_keyspaces(self) -> list[keyspace_pb2.Keyspace]:
+        """Returns the settings of all keyspaces, as `Keyspace` messages of the gRPC API."""
+        request = keyspace_pb2.ListKeyspacesRequest()
+        retry = RetryState(Idempotency.READ_ONLY, Deadline(self._options.timeout))
+        response = await self._core.call(
+            "Admin/ListKeyspaces", request, keyspace_pb2.ListKeyspacesResponse, retry
+        )
+        return list(response.keyspaces)
+
+
+def default_ttl_ms(ttl: Ttl | None) -> int | None:
+    """Converts a default TTL for a request, in which 0 means that keys never expire."""
+    if isinstance(ttl, NoTtl):
+        return 0
+    milliseconds = to_milliseconds(ttl)
+    if milliseconds is not None and milliseconds < 1:
+        raise ValueError(f"default_ttl must be at least 0.001 seconds, not {ttl}")
+    return milliseconds

@@ -3,11 +3,11 @@
 import dataclasses
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import Any, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 from google.protobuf.message import Message
 
-from coterie._errors import CoterieError, Outcome
+from coterie._errors import BatchError, ConditionFailedError, CoterieError, Outcome
 from coterie._model import (
     Condition,
     Consistency,
@@ -16,12 +16,15 @@ from coterie._model import (
     FieldValue,
     Key,
     Level,
+    NoTtl,
+    OperationResult,
     Receipt,
     TransactionResult,
     Ttl,
     UpdateResult,
     Value,
     element_from_message,
+    element_to_message,
     entry_from_get,
     entry_from_row,
     field_operations,
@@ -37,12 +40,14 @@ from coterie.aio._core import ClientCore, Response
 from coterie.aio._locks import Lease, Lock
 from coterie.aio._watch import Watch
 from coterie.op import Operation
-from coterie.v1 import collection_pb2, kv_pb2, watch_pb2, write_batch_pb2
+from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, watch_pb2, write_batch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
 # These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
 STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
+
+AnyKey = TypeVar("AnyKey", bound=Key)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -112,6 +117,28 @@ class Keyspace:
         """Returns the entry of a key, or `None` if the key has no value."""
         return await self._get(key, (), context)
 
+    async def get_many(self, keys: Iterable[Key]) -> list[Entry | None]:
+        """Reads up to 1,000 keys in one request, and returns their entries in the same order.
+
+        The result is not a snapshot. A key whose read fails is retried with `get`, which has its
+        own timeout. In a strong keyspace, the request always uses linearizable reads.
+        """
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"keys must be a collection, such as [{keys!r}]")
+        request = batch_pb2.BatchGetRequest(
+            keyspace=self.name, keys_bytes=map(to_bytes, keys), level=self._options.level_name()
+        )
+        if not request.keys_bytes:
+            return []
+        response = await self._read("BatchGet", request, batch_pb2.BatchGetResponse)
+        entries = []
+        for key, result in zip(request.keys_bytes, response.results, strict=True):
+            if result.HasField("error"):
+                entries.append(await self.get(key))
+            else:
+                entries.append(entry_from_get(key, result) if result.found else None)
+        return entries
+
     async def get_fields(
         self, key: Key, *names: str, context: str | None = None
     ) -> dict[str, FieldValue]:
@@ -171,6 +198,57 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         return (await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)).receipt
+
+    async def put_many(
+        self, values: Mapping[AnyKey, Value], *, ttl: Ttl | None = None
+    ) -> list[Receipt]:
+        """Writes up to 1,000 keys in one request, and returns their receipts in the same order.
+
+        Unlike in `write_batch`, the keys need no hash tag, and each write can fail on its own. The
+        request is never retried after an unknown outcome.
+
+        Raises:
+            BatchError: Some of the writes failed.
+        """
+        if not values:
+            return []
+        request = batch_pb2.BatchPutRequest(keyspace=self.name, level=self._options.level_name())
+        for key, value in values.items():
+            request.items.add(
+                key_bytes=to_bytes(key), value_bytes=to_bytes(value), **ttl_fields(ttl)
+            )
+        keys = list(values)
+        response = await self._call(
+            "BatchPut", request, batch_pb2.BatchPutResponse, Idempotency.NON_IDEMPOTENT, None
+        )
+        errors: dict[Key, CoterieError] = {
+            key: CoterieError(
+                result.error.message, result.error.code, Outcome(result.error.outcome)
+            )
+            for key, result in zip(keys, response.results, strict=True)
+            if result.HasField("error")
+        }
+        if errors:
+            first = next(iter(errors))
+            message = f"{len(errors)} of {len(keys)} writes failed; key {first!r}: {errors[first]}"
+            raise BatchError(message, errors)
+        return [result.receipt for result in response.results]
+
+    async def get_and_set(
+        self, key: Key, value: Value, *, condition: Condition | None = None
+    ) -> OperationResult:
+        """Sets a value, and returns the previous one in `value`. Strong keyspaces only."""
+        request = kv_pb2.GetAndSetRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            value_bytes=to_bytes(value),
+            condition=condition.message if condition else None,
+        )
+        response = await self._write(
+            "GetAndSet", request, kv_pb2.GetAndSetResponse, request.key_bytes
+        )
+        previous = response.value_bytes or response.value.encode()
+        return OperationResult(response.existed, previous if response.HasField("data") else None, 0)
 
     async def delete(
         self, key: Key, *, condition: Condition | None = None, context: str | None = None
@@ -357,15 +435,23 @@ class Keyspace:
         """
         if not operations:
             raise ValueError("a transaction must have at least one operation")
-        messages = [each.to_transaction_message() for each in operations]
+        groups = [each.to_transaction_messages() for each in operations]
+        messages = [message for group in groups for message in group]
+        origins = [index for index, group in enumerate(groups) for _ in group]
         request = kv_pb2.TransactRequest(keyspace=self.name, operations=messages)
         # A transaction that only reads needs no session. A retry then reads again, instead of
         # receiving a cached response that may omit large values.
         only_reads = all(each.WhichOneof("action") in ("read", "check") for each in messages)
         idempotency = Idempotency.READ_ONLY if only_reads else Idempotency.NON_IDEMPOTENT
         key = messages[0].key_bytes
-        response = await self._call("Transact", request, kv_pb2.TransactResponse, idempotency, key)
-        return transaction_result(response)
+        try:
+            response = await self._call(
+                "Transact", request, kv_pb2.TransactResponse, idempotency, key
+            )
+        except ConditionFailedError as error:
+            error.operation_index = origins[error.operation_index]
+            raise
+        return transaction_result(response, origins)
 
     async def scan(
         self,
@@ -441,6 +527,37 @@ class Keyspace:
                 return
             request.cursor = page.cursor
             remaining -= len(page.elements)
+
+    async def put_elements(
+        self,
+        key: Key,
+        type: Literal["hash", "list", "set", "zset", "stream"],
+        elements: Iterable[Element],
+        *,
+        offset: int = 0,
+        expires_at_ms: int | NoTtl | None = None,
+        last_id: str | None = None,
+    ) -> None:
+        """Replaces a key with a collection of up to 1,000 elements. Strong keyspaces only.
+
+        To load more, call it again with the number of elements sent so far as `offset`.
+        `expires_at_ms` is a Unix time or `NO_TTL`; without it, the keyspace's default TTL applies.
+        `last_id` raises the last ID of a stream. The call has no session, so a retry can overwrite
+        another client's write.
+        """
+        request = collection_pb2.PutElementsRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            type=type,
+            elements=map(element_to_message, elements),
+            offset=offset,
+            expires_at_ms=None if isinstance(expires_at_ms, NoTtl) else expires_at_ms,
+            no_ttl=isinstance(expires_at_ms, NoTtl),
+            last_id=last_id,
+        )
+        await self._call(
+            "PutElements", request, collection_pb2.PutElementsResponse, Idempotency.IDEMPOTENT, None
+        )
 
     async def count(self, prefix: Key = "", *, start: Key = "", end: Key = "") -> int:
         """Returns the number of keys in a range. Like a scan, a count is not a snapshot."""
