@@ -22,7 +22,7 @@ const REGION_MAPS: [&str; 4] = [
 
 /// The fields whose JSON form differs from the default. Each entry has the name of the constant that
 /// exports the list from `coterie_proto::json`, a serde attribute, and the fields.
-const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
+const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 5] = [
     (
         "SKIPPED",
         "#[serde(skip)]",
@@ -38,6 +38,7 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
         r#"#[serde(serialize_with = "crate::or_null")]"#,
         &["NodeReport.cluster_id", "RaftSummary.system_leader", "Receipt.version"],
     ),
+    ("AS_STRING", r#"#[serde(serialize_with = "crate::as_string")]"#, &["OwnersResponse.token"]),
     (
         "KEY_HEX",
         r#"#[serde(rename = "key_hex", serialize_with = "crate::as_hex")]"#,

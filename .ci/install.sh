@@ -67,6 +67,12 @@ sidekiq)
     sidekiq --version 2>/dev/null | grep -v 'Sidekiq 6' || install_sidekiq "$PWD/target/sidekiq"
     ;;
 venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
+openapi-go)
+    install_debian go golang-go
+    install_debian java default-jre-headless
+    [ -d /usr/share/gocode/src/gopkg.in/validator.v2 ] ||
+        install_debian validator.v2 --no-install-recommends golang-gopkg-validator.v2-dev
+    ;;
 iproute) install_debian ip iproute2 ;;
 nftables) install_debian nft nftables ;;
 systemd) install_debian systemd-analyze systemd ;;

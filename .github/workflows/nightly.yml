@@ -42,6 +42,7 @@ jobs:
           - nightly --only large-cluster
           - nightly --only sim-operations-long
           - nightly --only large-removals
+          - nightly --only openapi-go
           - nightly --only sim-streams
           - nightly --only sim-rollbacks
           - nightly --only sim-scale

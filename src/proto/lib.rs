@@ -87,6 +87,14 @@ pub(crate) fn as_hex<S: serde::Serializer>(
     serializer.collect_str(&format_args!("{bytes:x}"))
 }
 
+/// Serializes a number as a string, because many JSON parsers cannot represent every `u64`.
+pub(crate) fn as_string<S: serde::Serializer>(
+    number: &impl std::fmt::Display,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(number)
+}
+
 /// Returns true if a field has its default value.
 pub(crate) fn is_empty<T: Default + PartialEq>(field: &T) -> bool {
     *field == T::default()

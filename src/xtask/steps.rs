@@ -200,6 +200,13 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "openapi-go", "Generate, compile and run a Go client", || {
+        run_script("install.sh venv")?;
+        run_script("install.sh openapi-go")?;
+        build_binary()?;
+        run_script("openapi-go.sh")
+    })
+    .skip_if(|| needs_debian_tool("go", "needs go")),
     Step::new("nightly", "large-removals", "Remove more elements than a log entry holds", || {
         cargo_test("--test cluster collections::removals -- --ignored").run_tests()
     }),

@@ -55,6 +55,7 @@ fn document_lists_exactly_the_served_paths_and_methods() {
 #[test]
 fn document_is_complete() {
     let document = coterie_api::openapi_document();
+    assert_numbers_have_formats(&document);
     assert_references_resolve(&document, &document);
     let tags = document["tags"].as_array().expect("tags");
     let mut operation_ids = BTreeSet::new();
@@ -65,7 +66,17 @@ fn document_is_complete() {
             assert!(tags.iter().any(|tag| tag["name"] == operation["tags"][0]), "{context}");
             let summary = operation["summary"].as_str().unwrap_or_default();
             assert!(summary.ends_with('.') && !summary.contains('\n'), "{context}: {summary:?}");
+            let mut identifiers = BTreeSet::new();
             for parameter in operation["parameters"].as_array().into_iter().flatten() {
+                // Generated code declares a variable for each parameter, next to its own.
+                let name = parameter["name"].as_str().expect("a name");
+                let identifier = name.to_lowercase().replace(['-', '_'], "");
+                let is_taken =
+                    ["body", "client", "ctx", "execute", "url"].contains(&identifier.as_str());
+                assert!(
+                    name.len() > 1 && !is_taken && identifiers.insert(identifier),
+                    "{context}: {name} can collide in a generated client"
+                );
                 assert!(
                     parameter["description"].is_string() && parameter["schema"].is_object(),
                     "{context}: describe {parameter} in src/api/http/openapi/parameters.rs"
@@ -73,6 +84,32 @@ fn document_is_complete() {
             }
         }
     }
+}
+
+#[test]
+fn requests_of_generated_clients_are_accepted() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.put("/kv/key?write_quorum=1", "value").expect_status(200);
+    node.get("/kv/key?read_quorum=1").expect_status(200);
+    node.get("/kv/key?read_quorum=1&r=1").expect_status(400);
+    let path = "/v1/default/key?op=expire&ttl=1h";
+    node.http_request("POST", path, &[], b"null\n").expect_status(200);
+    node.http_request("POST", path, &[], b"5").expect_status(400);
+    // Half of all tokens exceed `i64::MAX`.
+    assert!(node.get("/ring?key=key").json()["token"].is_string());
+}
+
+fn assert_numbers_have_formats(value: &Value) {
+    for kind in value["type"].as_array().into_iter().flatten().chain([&value["type"]]) {
+        match kind.as_str() {
+            Some("integer") => assert_eq!(value["format"], "int64", "{value}"),
+            Some("number") => assert_eq!(value["format"], "double", "{value}"),
+            _ => {}
+        }
+    }
+    let fields = value.as_object().into_iter().flat_map(|object| object.values());
+    fields.chain(value.as_array().into_iter().flatten()).for_each(assert_numbers_have_formats);
 }
 
 fn assert_references_resolve(value: &Value, document: &Value) {

@@ -333,7 +333,8 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
 /// Reads the body of a request that must not have one. `usage` is the error message.
 async fn require_empty_body(node: &Node, parts: &Parts, body: Body, usage: &str) -> Result<()> {
     let body = body::read_value_body(&parts.headers, body, node.limits()).await?;
-    if body.is_empty() { Ok(()) } else { Err(invalid("body", usage)) }
+    // Generated clients send `null` for an optional body that is not set.
+    if matches!(body.trim_ascii(), b"" | b"null") { Ok(()) } else { Err(invalid("body", usage)) }
 }
 
 /// Builds the JSON response body for `operation` from the node's reply, `executed`. The caller adds

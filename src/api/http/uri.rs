@@ -313,6 +313,18 @@ pub(crate) fn is_quorum_check_requested(uri: &Uri) -> Result<bool> {
     }
 }
 
+/// Returns the name of a parameter in the OpenAPI document. Requests may use either name.
+///
+/// Generated clients name their variables after the parameters, and a single letter can collide
+/// with their own variables.
+pub(crate) fn long_param_name(name: &str) -> &str {
+    match name {
+        "r" => "read_quorum",
+        "w" => "write_quorum",
+        _ => name,
+    }
+}
+
 /// Calls `visit` for each query parameter. Rejects parameters that are not in `allowed`, and
 /// duplicates of any parameter except [`FIELD_PARAM`].
 fn for_each_param(
@@ -323,7 +335,8 @@ fn for_each_param(
 ) -> Result<()> {
     let mut seen: Vec<&'static str> = Vec::new();
     for (name, value) in query_pairs(uri)? {
-        let Some(known) = allowed.iter().find(|known| **known == name) else {
+        let long_name = long_param_name(&name);
+        let Some(known) = allowed.iter().find(|known| long_param_name(known) == long_name) else {
             let hint = format!("{request_name} accepts {}", allowed.join(", "));
             return Err(invalid("query", format!("unknown parameter {name:?}; {hint}")));
         };

@@ -12,7 +12,7 @@ import zlib
 import schemathesis
 
 KEYSPACES = ["default", "strong", "strong", "siblings", "record", "record"]
-QUORUM_ONLY = {"level", "r", "w", "sloppy"}
+QUORUM_ONLY = {"level", "read_quorum", "write_quorum", "sloppy"}
 FREE_FORM = {
     "consistency", "context", "cursor", "max_staleness", "timeout", "ttl",
     "Coterie-Session", "If-Match", "If-None-Match", "X-Coterie-Context",

@@ -2,11 +2,9 @@
 
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::{
-    ArrayBuilder, KnownFormat, ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type,
-};
+use utoipa::openapi::{ArrayBuilder, ObjectBuilder, RefOr, Required, Schema, Type};
 
-use crate::http::uri::FIELD_PARAM;
+use crate::http::uri::{FIELD_PARAM, long_param_name};
 
 /// Defines a type for the `params(...)` of a handler's annotation.
 ///
@@ -50,7 +48,8 @@ pub(crate) fn add_optional_parameters(
     let query = query.iter().copied().flatten().map(|name| (name, ParameterIn::Query));
     let headers = headers.iter().map(|name| (name, ParameterIn::Header));
     for (name, location) in query.chain(headers) {
-        if parameters.iter().all(|parameter| parameter.name != *name) {
+        let name = long_param_name(name);
+        if parameters.iter().all(|parameter| parameter.name != name) {
             parameters.push(parameter(name, location, Required::False));
         }
     }
@@ -92,7 +91,6 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
     let one_of = |values: &[&str]| string().enum_values(Some(values.iter().copied()));
     let boolean = || ObjectBuilder::new().schema_type(Type::Boolean);
     let integer = || ObjectBuilder::new().schema_type(Type::Integer);
-    let int64 = || integer().format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
     let positive = || integer().minimum(Some(1));
     Some(match name {
         "keyspace" => (example("default").min_length(Some(1)), "The name of the keyspace."),
@@ -106,8 +104,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             "The replicas that must respond. The local levels count only those in the region of \
              the node that receives the request. Quorum keyspaces only.",
         ),
-        "r" => (positive(), "The read quorum (R). Overrides `level`. Quorum keyspaces only."),
-        "w" => (positive(), "The write quorum (W). Overrides `level`. Quorum keyspaces only."),
+        "read_quorum" => (
+            positive(),
+            "The read quorum, or `r` for short. Overrides `level`. Quorum keyspaces only.",
+        ),
+        "write_quorum" => (
+            positive(),
+            "The write quorum, or `w` for short. Overrides `level`. Quorum keyspaces only.",
+        ),
         "sloppy" => (
             boolean(),
             "Whether fallback nodes count toward the write quorum. Quorum keyspaces only.",
@@ -133,14 +137,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         ),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
         "one" => (boolean(), "Fail with `several_siblings` instead of returning several values."),
-        "by" => (int64(), "The amount to add with `op=increment`. Defaults to 1."),
+        "by" => (integer(), "The amount to add with `op=increment`. Defaults to 1."),
         "min" => (
-            int64(),
+            integer(),
             "With `op=increment`, change nothing and fail with 412 if the result would be lower. \
              Strong keyspaces only.",
         ),
         "max" => (
-            int64(),
+            integer(),
             "With `op=increment`, change nothing and fail with 412 if the result would be higher. \
              Strong keyspaces only.",
         ),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use coterie_proto::json::{KEY_HEX, NULL_IF_EMPTY, OMITTED_IF_EMPTY, SKIPPED};
+use coterie_proto::json::{AS_STRING, KEY_HEX, NULL_IF_EMPTY, OMITTED_IF_EMPTY, SKIPPED};
 use coterie_proto::v1::DESCRIPTORS;
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type as FieldType};
@@ -98,7 +98,11 @@ fn message_schema(
         let is_omitted = is_in(OMITTED_IF_EMPTY);
         let is_nullable = is_in(NULL_IF_EMPTY) || (is_optional && !is_omitted);
         let description = comment(file, &[FILE_MESSAGE, index, MESSAGE_FIELD, number]);
-        let schema = annotate(field_schema(message, field), is_nullable, description);
+        let schema: RefOr<Schema> = match is_in(AS_STRING) {
+            true => ObjectBuilder::new().schema_type(Type::String).into(),
+            false => field_schema(message, field),
+        };
+        let schema = annotate(schema, is_nullable, description);
         object = object.property(field.name(), schema);
         if !is_omitted {
             object = object.required(field.name());

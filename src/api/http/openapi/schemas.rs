@@ -73,6 +73,23 @@ pub(super) fn simplify(document: &mut Value) {
     }
     let used = in_requests.union(&in_responses).map(|name| (name.clone(), schemas[name].clone()));
     document["components"]["schemas"] = used.collect();
+    visit_objects(document, &mut set_number_format);
+}
+
+/// Declares a number as 64 bits wide. Without a format, client generators assume 32 bits.
+///
+/// They have no portable unsigned types, so even a `u32` needs `int64`. A number that can exceed
+/// `i64::MAX` must be serialized as a string.
+fn set_number_format(schema: &mut Map<String, Value>) {
+    for (kind, format) in [("integer", "int64"), ("number", "double")] {
+        let has_type = match schema.get("type") {
+            Some(Value::Array(types)) => types.iter().any(|other| other == kind),
+            other => other.and_then(Value::as_str) == Some(kind),
+        };
+        if has_type {
+            schema.insert("format".to_owned(), json!(format));
+        }
+    }
 }
 
 /// Calls `visit` for each JSON object in `value`, parents first.
