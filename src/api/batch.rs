@@ -89,7 +89,12 @@ impl BatchEncoder for BatchGetEncoder {
 
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::EncodedResults;
 
-    fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> v1::BatchGetResult {
+    fn encode_reply(
+        _keyspace: Option<&str>,
+        key: &Key,
+        _: &Operation,
+        reply: Reply,
+    ) -> v1::BatchGetResult {
         let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let value = reply.reported_value();
         v1::BatchGetResult {
@@ -124,7 +129,12 @@ impl BatchEncoder for BatchPutEncoder {
 
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::EncodedResults;
 
-    fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> v1::BatchPutResult {
+    fn encode_reply(
+        _keyspace: Option<&str>,
+        key: &Key,
+        _: &Operation,
+        reply: Reply,
+    ) -> v1::BatchPutResult {
         let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let receipt = Some(reply.receipt.to_proto());
         v1::BatchPutResult { key, key_bytes, receipt, error: None }
@@ -151,7 +161,7 @@ mod tests {
 
     fn encode_read(key: &str, value: Option<Bytes>) -> v1::BatchGetResult {
         let reply = Reply { value, ..Reply::default() };
-        BatchGetEncoder::encode_reply(&Key::from(key), &Operation::Get { one: false }, reply)
+        BatchGetEncoder::encode_reply(None, &Key::from(key), &Operation::Get { one: false }, reply)
     }
 
     #[test]
@@ -179,7 +189,7 @@ mod tests {
         assert_eq!(proto.outcome, "not-attempted");
         assert!(failed.receipt.is_none() && !failed.found && failed.data.is_none());
         let put = Operation::Put { value: Bytes::new(), ttl: None };
-        let written = BatchPutEncoder::encode_reply(&key, &put, Reply::default());
+        let written = BatchPutEncoder::encode_reply(None, &key, &put, Reply::default());
         assert!(written.receipt.is_some() && written.error.is_none());
     }
 
@@ -189,7 +199,7 @@ mod tests {
             Some(encode_fields(&Fields::from([(Bytes::from("n"), FieldValue::Counter(2))])));
         let reply = Reply { value, kind: ValueKind::Fields, ..Reply::default() };
         let get = Operation::Get { one: false };
-        let result = BatchGetEncoder::encode_reply(&Key::from("k"), &get, reply);
+        let result = BatchGetEncoder::encode_reply(None, &Key::from("k"), &get, reply);
         assert!(result.found && result.data.is_none());
         assert_eq!(result.fields["n"].kind, Some(v1::field::Kind::Counter(2)));
     }

@@ -32,8 +32,12 @@ pub(crate) trait KeyCall {
     /// Validates the message and converts it.
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall>;
 
-    /// Builds the response from the key of the call and the node's reply.
-    fn respond(key: KeyFields, reply: Reply) -> Result<Self::Response, Status>;
+    /// Builds the response from the keyspace and key of the call, and the node's reply.
+    fn respond(
+        keyspace: Option<&str>,
+        key: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status>;
 }
 
 /// A valid call.
@@ -88,7 +92,7 @@ impl ParsedCall {
     pub(crate) async fn execute<T>(
         self,
         node: &Node,
-        respond: fn(KeyFields, Reply) -> Result<T, Status>,
+        respond: fn(Option<&str>, KeyFields, Reply) -> Result<T, Status>,
     ) -> Result<CallReply<T>, Status> {
         codec::check_expiry_times(&self.request, || node.local.env.wall_ms())
             .map_err(error_to_status)?;
@@ -97,7 +101,7 @@ impl ParsedCall {
         let (response, leader) = match node.kv().call(self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
-                (respond(self.key, reply), leader)
+                (respond(keyspace.as_deref(), self.key, reply), leader)
             }
             Err(error) => {
                 let leader = leader_for_error(node, keyspace.as_deref(), &key, &error);
@@ -190,6 +194,7 @@ impl KeyCall for v1::PutRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -209,6 +214,7 @@ impl KeyCall for v1::GetRequest {
     }
 
     fn respond(
+        keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -216,7 +222,8 @@ impl KeyCall for v1::GetRequest {
         let value = reply.reported_value();
         let Reply { siblings, receipt, .. } = reply;
         if !value.exists() {
-            return Err(key_not_found_status(&Key::new(select_key(&key, &key_bytes)), &receipt));
+            let key = Key::new(select_key(&key, &key_bytes));
+            return Err(key_not_found_status(keyspace, &key, &receipt));
         }
         let data = value.bytes.map(Into::into);
         let siblings = siblings.into_iter().map(Into::into).collect();
@@ -244,6 +251,7 @@ impl KeyCall for v1::ExistsRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -263,6 +271,7 @@ impl KeyCall for v1::DeleteRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -284,6 +293,7 @@ impl KeyCall for v1::IncrementRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -305,6 +315,7 @@ impl KeyCall for v1::UpdateSetRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -325,6 +336,7 @@ impl KeyCall for v1::UpdateRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -350,6 +362,7 @@ impl KeyCall for v1::ExpireRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -373,6 +386,7 @@ impl KeyCall for v1::AppendRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -405,6 +419,7 @@ impl KeyCall for v1::CompareAndSetRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -427,6 +442,7 @@ impl KeyCall for v1::GetAndSetRequest {
     }
 
     fn respond(
+        _keyspace: Option<&str>,
         KeyFields { key, key_bytes }: KeyFields,
         mut reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -454,7 +470,11 @@ impl KeyCall for v1::WriteBatchRequest {
         Ok(ParsedCall { key: KeyFields::default(), request })
     }
 
-    fn respond(_key: KeyFields, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        _keyspace: Option<&str>,
+        _key: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         Ok(v1::WriteBatchResponse { receipt: Some(reply.receipt.to_proto()) })
     }
 }
@@ -470,7 +490,11 @@ impl KeyCall for v1::TransactRequest {
         Ok(ParsedCall { key: KeyFields::default(), request })
     }
 
-    fn respond(_key: KeyFields, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        _keyspace: Option<&str>,
+        _key: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let results = reply.results.into_iter().map(ToProto::to_proto).collect();
         Ok(v1::TransactResponse { results, receipt: Some(reply.receipt.to_proto()) })
     }

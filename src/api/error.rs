@@ -20,6 +20,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::{Receipt, RequestError};
 use coterie_core::types::Key;
 use coterie_proto::CODE_TRAILER;
@@ -111,18 +112,20 @@ pub(crate) fn retry_delay_ms(delay: Duration) -> u64 {
 
 /// Returns the `NOT_FOUND` status for a key that has no value. If `receipt` has a causal context,
 /// such as the version of a tombstone, the context is attached as a trailer.
-pub(crate) fn key_not_found_status(key: &Key, receipt: &Receipt) -> Status {
+pub(crate) fn key_not_found_status(keyspace: Option<&str>, key: &Key, receipt: &Receipt) -> Status {
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(NOT_FOUND));
     let context = receipt.causal_token().and_then(|seen| AsciiMetadataValue::try_from(seen).ok());
     if let Some(context) = context {
         trailers.insert(CONTEXT_TRAILER, context);
     }
-    Status::with_metadata(Code::NotFound, not_found_message(key), trailers)
+    Status::with_metadata(Code::NotFound, not_found_message(keyspace, key), trailers)
 }
 
-pub(crate) fn not_found_message(key: &Key) -> String {
-    format!("key {} not found", key.quoted())
+/// Describes a key that has no value. `keyspace` is `None` if the request named no keyspace.
+pub(crate) fn not_found_message(keyspace: Option<&str>, key: &Key) -> String {
+    let keyspace = keyspace.unwrap_or(DEFAULT_KEYSPACE_NAME);
+    format!("key {} not found in keyspace {keyspace:?}", key.quoted())
 }
 
 /// Converts an error to the per-item error of a batch response.
@@ -422,16 +425,16 @@ mod tests {
 
     #[test]
     fn not_found_status_includes_key_and_context() {
-        let status = key_not_found_status(&Key::from("a/b"), &Receipt::default());
+        let status = key_not_found_status(None, &Key::from("a/b"), &Receipt::default());
         assert_eq!(status.code(), Code::NotFound);
-        assert_eq!(status.message(), "key \"a/b\" not found");
+        assert_eq!(status.message(), "key \"a/b\" not found in keyspace \"default\"");
         assert!(status.metadata().get(CONTEXT_TRAILER).is_none());
         let receipt = Receipt { version: Some(Revision(7).into()), ..Receipt::default() };
-        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
+        let deleted = key_not_found_status(None, &Key::from("a/b"), &receipt);
         let context = deleted.metadata().get(CONTEXT_TRAILER).expect("a context");
         assert_eq!(context, "0000000000000007-0000000000000000");
         let receipt = Receipt { siblings: Some(0), context: Some("seen".to_owned()), ..receipt };
-        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
+        let deleted = key_not_found_status(None, &Key::from("a/b"), &receipt);
         assert_eq!(deleted.metadata().get(CONTEXT_TRAILER).expect("a context"), "seen");
     }
 }

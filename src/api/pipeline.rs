@@ -81,7 +81,7 @@ const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Builds the response to a call from its key and the node's reply.
-type RespondFn = fn(KeyFields, Reply) -> Result<CallResponse, Status>;
+type RespondFn = fn(Option<&str>, KeyFields, Reply) -> Result<CallResponse, Status>;
 
 /// A key in a keyspace. Calls that share one run in order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -506,8 +506,9 @@ fn parse_call(
                 $(CallRequest::$kind(message) => {
                     *method = stringify!($kind);
                     note_keyspace(&message.keyspace);
-                    let respond: RespondFn =
-                        |key, reply| v1::$message::respond(key, reply).map(CallResponse::$kind);
+                    let respond: RespondFn = |keyspace, key, reply| {
+                        v1::$message::respond(keyspace, key, reply).map(CallResponse::$kind)
+                    };
                     Ok((message.parse(origin, node.limits()).map_err(error_to_status)?, respond))
                 })*
             }

@@ -10,6 +10,7 @@ use coterie_client::{
     ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Ttl, Value as Found,
 };
 use coterie_core::types::Key;
+use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -366,10 +367,10 @@ async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs, out: OutputFormat)
 
 async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs, out: OutputFormat) -> Result<()> {
     let key = args.target.key.decode()?;
-    let request = cluster.client()?.keyspace(args.target.keyspace.name).expire(&key, args.ttl);
+    let request = cluster.client()?.keyspace(&args.target.keyspace.name).expire(&key, args.ttl);
     let result = request.level(args.level).w(args.w).await.map_err(write_error_to_failure)?;
     if !result.existed {
-        return Err(key_not_found_failure(&key));
+        return Err(key_not_found_failure(&args.target.keyspace, &key));
     }
     let summary = if args.ttl == Ttl::Never { "TTL removed" } else { "TTL changed" };
     let receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
@@ -422,12 +423,15 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Re
             }
             print_value(&args, &key, out, &found)
         }
-        None => Err(key_not_found_failure(&key)),
+        None => Err(key_not_found_failure(&args.target.keyspace, &key)),
     }
 }
 
-pub(super) fn key_not_found_failure(key: &Key) -> Failure {
-    Failure::new(CliExitCode::NotFound, format!("key {} not found", key.quoted()))
+pub(super) fn key_not_found_failure(keyspace: &KeyspaceArg, key: &Key) -> Failure {
+    let name =
+        if keyspace.name.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace.name.as_str() };
+    let message = format!("key {} not found in keyspace {name:?}", key.quoted());
+    Failure::new(CliExitCode::NotFound, message)
 }
 
 async fn check_exists(
@@ -437,7 +441,7 @@ async fn check_exists(
     out: OutputFormat,
 ) -> Result<()> {
     let key = target.key.decode()?;
-    let request = cluster.client()?.keyspace(target.keyspace.name).exists(&key);
+    let request = cluster.client()?.keyspace(&target.keyspace.name).exists(&key);
     let request = request.level(read.level).r(read.r).context(&read.context);
     let exists = request.consistency(read.consistency()).await;
     match exists.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
@@ -445,7 +449,7 @@ async fn check_exists(
             let (name, text) = key_json_field(key.as_bytes());
             out.print_result(|| json!({ name: text, "exists": true }), || format!("{key} exists"))
         }
-        false => Err(key_not_found_failure(&key)),
+        false => Err(key_not_found_failure(&target.keyspace, &key)),
     }
 }
 

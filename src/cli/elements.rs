@@ -43,7 +43,7 @@ pub(crate) async fn run(
     out: OutputFormat,
 ) -> Result<()> {
     let key = args.key.decode()?;
-    let list = cluster.client()?.keyspace(args.keyspace.name).list_elements(&key);
+    let list = cluster.client()?.keyspace(&args.keyspace.name).list_elements(&key);
     let list = list.from_id(args.from_id).after_id(args.after_id).to_id(args.to_id);
     let list = list.reverse(args.reverse);
     let mut remaining = args.limit.unwrap_or(u64::MAX);
@@ -52,7 +52,7 @@ pub(crate) async fn run(
         let page = list.clone().limit(remaining.min(PAGE_SIZE) as u32).cursor(cursor.clone()).await;
         let page = page.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
         let page = page.ok_or_else(|| match cursor {
-            None => key_not_found_failure(&key),
+            None => key_not_found_failure(&args.keyspace, &key),
             Some(_) => {
                 let message = "the collection was deleted or replaced while it was being printed";
                 Failure::new(CliExitCode::Failed, message)

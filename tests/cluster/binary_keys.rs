@@ -62,7 +62,10 @@ fn check_grpc(node: &NodeProcess) {
     let found = get("", KEYS[0]).expect("found");
     assert_eq!((found.key.as_str(), &found.key_bytes[..]), ("", KEYS[0]));
     assert_eq!(get("k", KEYS[0]).expect_err("two keys").code(), Code::InvalidArgument);
-    assert_eq!(get("", b"\xfd").expect_err("missing").message(), "key 0xfd not found");
+    assert_eq!(
+        get("", b"\xfd").expect_err("missing").message(),
+        "key 0xfd not found in keyspace \"default\""
+    );
 
     let keys_bytes = vec![Bytes::from_static(b"\x80"), Bytes::from("text")];
     let item = |key: &Bytes| v1::BatchPutItem {

@@ -6,6 +6,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::{env, io, ptr};
 
+use coterie_proto::v1;
 use coterie_test_support::binary::{coterie_command, isolated_command};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for,
@@ -67,6 +68,28 @@ fn serve_help_shows_common_settings_and_the_manual_shows_all() {
     run_to_completion(coterie_command().arg("man").arg(directory.path()), b"");
     let manual = std::fs::read_to_string(directory.path().join("coterie-serve.1")).expect("a page");
     assert!(manual.contains("COTERIE_HINT_WINDOW") && !help.contains("COTERIE_HINT_WINDOW"));
+}
+
+#[test]
+fn missing_key_error_names_the_keyspace_in_every_interface() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(run(node, "keyspace create s --mode strong --shards 1 --timeout 60s").0, 0);
+    let expected = r#"key "k" not found in keyspace "s""#;
+    for line in ["get k", "get k --exists", "expire k 1h", "elements k"] {
+        let (code, _, err) = run(node, &format!("{line} -k s --timeout 20s"));
+        assert!(code == 3 && err.contains(expected), "{line}: {code} {err}");
+    }
+    for path in ["/v1/s/k", "/v1/s/k?elements=true"] {
+        assert_eq!(node.get(path).json()["error"], expected, "{path}");
+    }
+    let batch = br#"{"operations":[{"op":"get","key":"k"}]}"#;
+    let headers = [("content-type", "application/json")];
+    let reply = node.http_request("POST", "/v1/s?op=batch", &headers, batch);
+    assert_eq!(reply.json()["results"][0]["error"], expected);
+    let grpc = node.grpc_clients();
+    let request = v1::GetRequest { key: "k".into(), keyspace: "s".into(), ..Default::default() };
+    assert_eq!(grpc.block_on(grpc.kv().get(request)).expect_err("missing").message(), expected);
 }
 
 #[test]

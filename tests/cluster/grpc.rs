@@ -80,9 +80,10 @@ pub(crate) fn key_exists_via_grpc_and_cli(node: &NodeProcess, keyspace: &str, ke
         grpc.block_on(grpc.kv().exists(request)).expect("the request succeeds").into_inner();
     assert!(response.receipt.is_some_and(|receipt| receipt.required > 0), "no receipt");
     let (code, text, stderr) = run_coterie_cli(node, &["get", "--exists", &key, "-k", keyspace]);
+    let name = if keyspace.is_empty() { "default" } else { keyspace };
     let expected = match response.exists {
         true => (0, format!("{key} exists\n"), String::new()),
-        false => (3, String::new(), format!("error: key {key:?} not found\n")),
+        false => (3, String::new(), format!("error: key {key:?} not found in keyspace {name:?}\n")),
     };
     assert_eq!((code, text, stderr), expected);
     response.exists

@@ -119,13 +119,14 @@ pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> Result<Response
     condition::reject_single_key_headers(&parts.headers, unsupported, uri::ELEMENTS_QUERY.name)?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace: path.keyspace.map(Arc::from), caller, ..options };
+    let keyspace = options.keyspace.clone();
     let cursor = listing.cursor.as_deref();
     let range = ids.parse(listing.reverse)?;
     let page =
         node.elements().list_elements(path.key.clone(), cursor, listing.limit, range, options);
     let Some(page) = page.await?.map(page_to_proto) else {
         let message = match cursor {
-            None => error::not_found_message(&path.key),
+            None => error::not_found_message(keyspace.as_deref(), &path.key),
             Some(_) => {
                 "the collection was deleted or replaced; start again without a cursor".into()
             }

@@ -213,9 +213,11 @@ async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let names = take(&mut request.query.fields);
     let operation =
         record::read_operation(request.query.require_single_value, names, node.limits())?;
+    let keyspace = request.query.options.keyspace.clone();
     let (key, reply) = request.execute(node, operation).await?;
     let leader = leader_address(node, reply.receipt.leader);
-    Ok(reply::with_leader_header(build_read_response(&key, reply, &parts.headers)?, leader))
+    let response = build_read_response(keyspace.as_deref(), &key, reply, &parts.headers)?;
+    Ok(reply::with_leader_header(response, leader))
 }
 
 async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
@@ -317,6 +319,7 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
         }
     };
     let requested = operation.clone();
+    let keyspace = request.query.options.keyspace.clone();
     let (key, mut executed) = request.execute(node, operation).await?;
     if post == PostOperation::GetAndSet {
         let result = executed.results.pop().unwrap_or_default();
@@ -326,7 +329,7 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
             build_get_and_set_response(&key, result, &executed.receipt, &parts.headers),
         ));
     }
-    let body = build_response_body(&requested, &key, &mut executed);
+    let body = build_response_body(&requested, keyspace.as_deref(), &key, &mut executed);
     Ok(json_response_with_leader(node, &executed, body))
 }
 
@@ -341,6 +344,7 @@ async fn require_empty_body(node: &Node, parts: &Parts, body: Body, usage: &str)
 /// the receipt (the metadata about how the request was served).
 pub(crate) fn build_response_body<'a>(
     operation: &Operation,
+    keyspace: Option<&str>,
     key: &'a Key,
     executed: &mut Reply,
 ) -> reply::KeyResponse<'a> {
@@ -356,7 +360,7 @@ pub(crate) fn build_response_body<'a>(
         }
         (Operation::Exists, _) if fields.is_some() => body,
         (Operation::Get { .. } | Operation::Exists, None) | (Operation::GetFields(_), _) => {
-            reply::KeyResponse::not_found(key)
+            reply::KeyResponse::not_found(keyspace, key)
         }
         (Operation::Get { .. }, Some(value)) => {
             let siblings = take(&mut executed.siblings);
@@ -444,12 +448,17 @@ fn json_response_with_leader(
 }
 
 /// Builds the response to a read in the format that the client accepts.
-fn build_read_response(key: &Key, read: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
+fn build_read_response(
+    keyspace: Option<&str>,
+    key: &Key,
+    read: Reply,
+    headers: &HeaderMap,
+) -> Result<Response, HttpError> {
     let elements = read.elements();
     let value = read.reported_value();
     let Reply { siblings, receipt, .. } = read;
     if !value.exists() {
-        return Ok(reply::not_found_response(key, &receipt));
+        return Ok(reply::not_found_response(keyspace, key, &receipt));
     }
     if receipt.version.is_some_and(|version| matches_if_none_match(version, headers)) {
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());

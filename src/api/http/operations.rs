@@ -336,8 +336,13 @@ impl BatchEncoder for JsonEncoder {
     // Escapes and hexadecimal digits can make a value several times larger in JSON.
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
 
-    fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
-        let body = kv::build_response_body(operation, key, &mut reply);
+    fn encode_reply(
+        keyspace: Option<&str>,
+        key: &Key,
+        operation: &Operation,
+        mut reply: Reply,
+    ) -> String {
+        let body = kv::build_response_body(operation, keyspace, key, &mut reply);
         let status = body.status().as_u16();
         encode_result(&BatchSuccess { status, body: body.with_receipt(&reply.receipt).0 })
     }

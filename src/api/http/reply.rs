@@ -249,8 +249,8 @@ impl<'a> KeyResponse<'a> {
     }
 
     /// Creates the not-found body for a key.
-    pub(crate) fn not_found(key: &'a Key) -> KeyResponse<'a> {
-        let error = Some(error::not_found_message(key));
+    pub(crate) fn not_found(keyspace: Option<&str>, key: &'a Key) -> KeyResponse<'a> {
+        let error = Some(error::not_found_message(keyspace, key));
         let code = Some(coterie_proto::NOT_FOUND);
         KeyResponse { error, code, ..KeyResponse::new(key) }
     }
@@ -411,10 +411,10 @@ pub(crate) fn format_etag(version: Version) -> String {
 
 /// Builds the 404 response for a key without a value. The body includes `receipt`, which lists the
 /// replicas that were read.
-pub(crate) fn not_found_response(key: &Key, receipt: &Receipt) -> Response {
+pub(crate) fn not_found_response(keyspace: Option<&str>, key: &Key, receipt: &Receipt) -> Response {
     // A deleted or expired key still has a causal context. Return it in a header, so that the
     // client can pass it in later requests for the key.
     let headers: HeaderMap = causal_context_header(receipt).into_iter().collect();
-    (StatusCode::NOT_FOUND, headers, KeyResponse::not_found(key).with_receipt(receipt))
+    (StatusCode::NOT_FOUND, headers, KeyResponse::not_found(keyspace, key).with_receipt(receipt))
         .into_response()
 }

@@ -52,8 +52,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
-use crate::config::Limits;
-use crate::config::MAX_CLOCK_OFFSET;
+use crate::config::{Limits, MAX_CLOCK_OFFSET};
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;

@@ -108,8 +108,13 @@ pub trait BatchEncoder {
     /// The part of the response that counts toward the batch size limit.
     const SIZE_LIMIT_SCOPE: SizeLimitScope;
 
-    /// Encodes the result of an item that succeeded.
-    fn encode_reply(key: &Key, operation: &Operation, reply: Reply) -> Self::Encoded;
+    /// Encodes the result of an item that succeeded. `keyspace` is the one that the batch names.
+    fn encode_reply(
+        keyspace: Option<&str>,
+        key: &Key,
+        operation: &Operation,
+        reply: Reply,
+    ) -> Self::Encoded;
 
     /// Encodes the result of an item that failed.
     fn encode_error(key: &Key, error: &BatchItemError) -> Self::Encoded;
@@ -238,7 +243,7 @@ async fn execute_item<E: BatchEncoder>(
             Err(error)
         }
     };
-    budget.encode_result::<E>(item, outcome)
+    budget.encode_result::<E>(options.keyspace.as_deref(), item, outcome)
 }
 
 fn is_read(operation: &Operation) -> bool {
@@ -312,10 +317,11 @@ impl ResponseBudget {
     /// is encoded as an error that names the limit.
     fn encode_result<E: BatchEncoder>(
         &self,
+        keyspace: Option<&str>,
         item: &BatchItem,
         outcome: Result<Reply, RequestError>,
     ) -> E::Encoded {
-        let error = match outcome.and_then(|reply| self.encode_reply::<E>(item, reply)) {
+        let error = match outcome.and_then(|reply| self.encode_reply::<E>(keyspace, item, reply)) {
             Ok(result) => return result,
             Err(error) => error,
         };
@@ -329,11 +335,12 @@ impl ResponseBudget {
 
     fn encode_reply<E: BatchEncoder>(
         &self,
+        keyspace: Option<&str>,
         item: &BatchItem,
         reply: Reply,
     ) -> Result<E::Encoded, RequestError> {
         if !returns_value(&item.operation) {
-            return Ok(E::encode_reply(&item.key, &item.operation, reply));
+            return Ok(E::encode_reply(keyspace, &item.key, &item.operation, reply));
         }
         // Only a read fails if its value does not fit. A write has already been applied, so its
         // result must be returned.
@@ -345,7 +352,7 @@ impl ResponseBudget {
         if E::SIZE_LIMIT_SCOPE == SizeLimitScope::Values {
             count(returned_value_bytes(&reply))?;
         }
-        let result = E::encode_reply(&item.key, &item.operation, reply);
+        let result = E::encode_reply(keyspace, &item.key, &item.operation, reply);
         let bytes = E::encoded_len(&result);
         if E::SIZE_LIMIT_SCOPE == SizeLimitScope::EncodedResults {
             count(bytes)?;

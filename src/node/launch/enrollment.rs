@@ -61,8 +61,7 @@ enum EnrollmentError {
     #[error(
         "joining with --seeds={} would send plaintext over the network; use --join-token \
          instead (run `coterie token create --join` on a member to create one), pass \
-         --tls-cert if \
-         the cluster uses your own certificates, or add --insecure",
+         --tls-cert if the cluster uses your own certificates, or add --insecure",
         .seeds.join(",")
     )]
     PlaintextJoin { seeds: Vec<String> },

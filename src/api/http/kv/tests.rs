@@ -33,6 +33,7 @@ fn sample_read_reply_with_expiry(value: Option<&'static [u8]>) -> Reply {
 async fn read_reports_expiry_in_every_response_format() {
     let read = |value, request_headers: &[_]| {
         build_read_response(
+            None,
             &Key::from("k"),
             sample_read_reply_with_expiry(value),
             &header_map(request_headers),
@@ -59,8 +60,13 @@ fn build_test_read_response(
     value: Option<&'static [u8]>,
     request_headers: &[(header::HeaderName, &'static str)],
 ) -> Response {
-    build_read_response(&Key::from("k"), sample_read_reply(value), &header_map(request_headers))
-        .unwrap_or_else(IntoResponse::into_response)
+    build_read_response(
+        None,
+        &Key::from("k"),
+        sample_read_reply(value),
+        &header_map(request_headers),
+    )
+    .unwrap_or_else(IntoResponse::into_response)
 }
 
 async fn body_bytes(response: Response) -> Bytes {
@@ -134,12 +140,13 @@ async fn record_is_returned_as_json_fields_in_every_format() {
     let expected = json!({"key": "k", "fields": fields});
     for accept in ["application/json", OCTET_STREAM] {
         let headers = header_map(&[(header::ACCEPT, accept)]);
-        let response = build_read_response(&key, read.clone(), &headers).expect("a response");
+        let response = build_read_response(None, &key, read.clone(), &headers).expect("a response");
         let expected = merge_json_objects(expected.clone(), expected_receipt_json());
         assert_eq!(parse_json_body(response).await, expected, "{accept}");
     }
-    let in_batch =
-        |operation: Operation| json!(build_response_body(&operation, &key, &mut read.clone()));
+    let in_batch = |operation: Operation| {
+        json!(build_response_body(&operation, None, &key, &mut read.clone()))
+    };
     assert_eq!(in_batch(Operation::Get { one: false }), expected);
     assert_eq!(in_batch(Operation::GetFields(BTreeSet::new())), expected);
     assert_eq!(in_batch(Operation::Exists), json!({"key": "k"}));
@@ -149,7 +156,7 @@ async fn record_is_returned_as_json_fields_in_every_format() {
 async fn not_found_response_includes_receipt() {
     let response = build_test_read_response(None, &[]);
     assert_eq!(response.status(), 404);
-    let error = "key \"k\" not found";
+    let error = "key \"k\" not found in keyspace \"default\"";
     let expected = json!({"error": error, "code": "not_found", "key": "k"});
     assert_eq!(
         parse_json_body(response).await,

@@ -206,7 +206,7 @@ function recordViewer(fields) {
   ];
 }
 
-function valueSection({ values, elements, fields, collection, path }) {
+function valueSection(keyspace, { values, elements, fields, collection, path }) {
   if (collection) return collectionViewer(path, collection);
   if (fields) return recordViewer(fields);
   if (elements) {
@@ -216,7 +216,7 @@ function valueSection({ values, elements, fields, collection, path }) {
       h("pre", { tabindex: 0 }, elements.slice(0, MAX_ELEMENTS).map(formatKey).join("\n")),
     ];
   }
-  if (!values.length) return placeholder("This key has no value.");
+  if (!values.length) return placeholder(`This key has no value in keyspace "${keyspace}".`);
   const label = (index) => (values.length > 1 ? `Sibling ${index + 1} of ${values.length} · ` : "");
   return values.slice(0, MAX_SIBLINGS).map((bytes, index) => valueViewer(bytes, label(index)));
 }
@@ -262,7 +262,7 @@ export async function loadKeyDetails(keyspace, key) {
   const [read] = await Promise.allSettled([readKey(keyspace, key)]);
   return [
     metadata(read.value?.receipt ?? {}, inspection.value),
-    h("div", { id: "value" }, read.value ? valueSection(read.value) : errorMessage(read.reason)),
+    h("div", { id: "value" }, read.value ? valueSection(keyspace, read.value) : errorMessage(read.reason)),
     h("h3", {}, "Replicas"),
     h("div", { id: "replicas" }, inspection.value ? replicaSection(inspection.value) : errorMessage(inspection.reason)),
   ];

@@ -113,7 +113,12 @@ impl<const IS_HEX: bool> BatchEncoder for SizeEncoder<IS_HEX> {
     const SIZE_LIMIT_SCOPE: SizeLimitScope =
         if IS_HEX { SizeLimitScope::Values } else { SizeLimitScope::EncodedResults };
 
-    fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> Self::Encoded {
+    fn encode_reply(
+        _keyspace: Option<&str>,
+        key: &Key,
+        _: &Operation,
+        reply: Reply,
+    ) -> Self::Encoded {
         Ok(key.as_bytes().len() + returned_value_bytes(&reply) * if IS_HEX { 2 } else { 1 })
     }
 
@@ -130,7 +135,7 @@ impl<const IS_HEX: bool> BatchEncoder for SizeEncoder<IS_HEX> {
 /// Charges a read of a value of `bytes` bytes to `budget`.
 fn read<E: BatchEncoder>(budget: &ResponseBudget, bytes: usize) -> E::Encoded {
     let reply = Reply { value: Some(vec![0xff; bytes].into()), ..Reply::default() };
-    budget.encode_result::<E>(&item("k", GET), Ok(reply))
+    budget.encode_result::<E>(None, &item("k", GET), Ok(reply))
 }
 
 fn budget_for_max_value_size(max_value_bytes: usize) -> ResponseBudget {
@@ -185,6 +190,6 @@ fn applied_write_returns_its_value_beyond_both_limits() {
     let get_and_set = Operation::Transact(vec![(Key::from("k"), Action::GetAndSet(Bytes::new()))]);
     let result = TxnOpResult { previous: Some(vec![0; 5 << 20].into()), ..TxnOpResult::default() };
     let reply = Reply { results: vec![result], ..Reply::default() };
-    assert!(budget.encode_result::<HexEncoder>(&item("k", get_and_set), Ok(reply)).is_ok());
+    assert!(budget.encode_result::<HexEncoder>(None, &item("k", get_and_set), Ok(reply)).is_ok());
     assert!(budget.check_not_exhausted().is_err());
 }
