@@ -1,16 +1,15 @@
 //! Draws the results of a part as an SVG chart: bars for a closed loop, and lines for an open loop
 //! or a sustained run.
-//!
-//! A chart has its own background, because an embedded image cannot know the theme of the page.
 
 use std::collections::BTreeSet;
 
 use crate::compare::plan::{Case, Engine, Part, Product, System, format_number};
 use crate::compare::results::{Metric, Results, Series};
 use crate::compare::sustained::{Second, SustainedRun};
+use crate::compare::svg::{
+    BOLD, CENTERED, GRID_STYLE, LogScale, MARGIN, Point, RIGHT_ALIGNED, Svg, WIDTH, linear_ticks,
+};
 
-const WIDTH: f64 = 800.0;
-const MARGIN: f64 = 20.0;
 /// A chart is a grid of panels, with two in each row.
 const PANEL_WIDTH: f64 = (WIDTH - 2.0 * MARGIN) / 2.0;
 /// The height of the title and the subtitle.
@@ -21,11 +20,6 @@ const LINE_PANEL_HEIGHT: f64 = 250.0;
 const TIME_LEFT: f64 = MARGIN + 58.0;
 const TIME_RIGHT: f64 = WIDTH - 2.0 * MARGIN;
 const TIME_PLOT_HEIGHT: f64 = 160.0;
-
-const GRID_STYLE: &str = r##"stroke="#d8dee4""##;
-const BOLD: &str = r#"font-weight="bold""#;
-const CENTERED: &str = r#"text-anchor="middle""#;
-const RIGHT_ALIGNED: &str = r#"text-anchor="end""#;
 
 /// Returns the SVG document of a part that has results.
 pub(super) fn draw(results: &Results, part: Part) -> String {
@@ -169,7 +163,7 @@ fn draw_latency_panel(
             let shift = 9.0 * (f64::from(index) - (systems.len() - 1) as f64 / 2.0);
             let overload = (x.at(rate(series)) + shift, overload_y);
             if let Some(point) = point.or(series.is_overloaded().then_some(overload)) {
-                svg.marker(point, system);
+                svg.dot(point, &marker_style(system));
             }
         }
     }
@@ -233,14 +227,6 @@ fn time_to_x(seconds: f64, duration: f64) -> f64 {
     TIME_LEFT + seconds / duration * (TIME_RIGHT - TIME_LEFT)
 }
 
-/// Returns at most seven round numbers from zero to `max`, which must be at least 1.
-fn linear_ticks(max: f64) -> Vec<f64> {
-    let unit = 10_f64.powf((max / 6.0).log10().floor()).max(1.0);
-    let steps = [unit, 2.0 * unit, 5.0 * unit];
-    let step = steps.into_iter().find(|step| max <= 6.0 * step).unwrap_or(10.0 * unit);
-    (0..=(max / step) as u32).map(|index| f64::from(index) * step).collect()
-}
-
 fn engine_style(engine: Engine) -> String {
     let color = match engine {
         Engine::Sled => "#0072b2",
@@ -254,98 +240,9 @@ fn line_style(system: System) -> String {
     format!(r#"stroke="{}" stroke-width="2" stroke-dasharray="{dashes}""#, color(system))
 }
 
-/// Maps a range of values logarithmically to a range of coordinates.
-struct LogScale {
-    /// The decimal logarithms of the smallest and the largest value.
-    min: f64,
-    max: f64,
-    start: f64,
-    end: f64,
-}
-
-impl LogScale {
-    fn new(values: impl Iterator<Item = f64>, start: f64, end: f64) -> LogScale {
-        let logarithms: Vec<f64> = values.map(f64::log10).collect();
-        let min = logarithms.iter().copied().reduce(f64::min).unwrap_or_default();
-        let max = logarithms.into_iter().fold(min, f64::max);
-        LogScale { min, max: if max > min { max } else { min + 1.0 }, start, end }
-    }
-
-    /// Creates a scale that extends to the powers of ten around `values`.
-    fn with_whole_powers(values: impl Iterator<Item = f64>, start: f64, end: f64) -> LogScale {
-        let exponents = values.map(|value| value.log10().floor());
-        let powers = exponents.flat_map(|exponent| [exponent, exponent + 1.0]);
-        LogScale::new(powers.map(|exponent| 10_f64.powf(exponent)), start, end)
-    }
-
-    /// Returns the powers of ten on the scale.
-    fn ticks(&self) -> Vec<f64> {
-        let exponents = self.min.round() as i32..=self.max.round() as i32;
-        exponents.map(|exponent| 10_f64.powi(exponent)).collect()
-    }
-
-    fn at(&self, value: f64) -> f64 {
-        self.start + (value.log10() - self.min) / (self.max - self.min) * (self.end - self.start)
-    }
-}
-
-/// Coordinates from the top left corner.
-type Point = (f64, f64);
-
-/// The elements of an SVG document.
-#[derive(Default)]
-struct Svg(Vec<String>);
-
-impl Svg {
-    fn text(&mut self, x: f64, y: f64, style: &str, text: &str) {
-        let text = text.replace('&', "&amp;").replace('<', "&lt;");
-        self.0.push(format!(r#"<text x="{x:.1}" y="{y:.1}" {style}>{text}</text>"#));
-    }
-
-    fn line(&mut self, (x1, y1): Point, (x2, y2): Point, style: &str) {
-        self.0.push(format!(r#"<path d="M{x1:.1} {y1:.1}L{x2:.1} {y2:.1}" {style}/>"#));
-    }
-
-    /// Draws a horizontal line with a label to its left.
-    fn grid_line(&mut self, left: f64, right: f64, y: f64, label: &str) {
-        self.line((left, y), (right, y), GRID_STYLE);
-        self.text(left - 6.0, y + 4.0, RIGHT_ALIGNED, label);
-    }
-
-    /// Connects the points, with a gap for each `None`.
-    fn polyline(&mut self, points: &[Option<Point>], style: &str) {
-        let mut path = String::new();
-        for segment in points.split(Option::is_none) {
-            for (index, (x, y)) in segment.iter().flatten().enumerate() {
-                // A line of length zero makes an isolated point visible.
-                path += &match index {
-                    0 => format!("M{x:.1} {y:.1}h0"),
-                    _ => format!("L{x:.1} {y:.1}"),
-                };
-            }
-        }
-        self.0.push(format!(r#"<path d="{path}" {style}/>"#));
-    }
-
-    /// Draws a dot in the color of a system. It is hollow for the baseline.
-    fn marker(&mut self, (x, y): Point, system: System) {
-        let color = color(system);
-        let fill = if system.product == Product::Baseline { "#fff" } else { color };
-        let style = format!(r#"fill="{fill}" stroke="{color}" stroke-width="1.5""#);
-        self.0.push(format!(r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" {style}/>"#));
-    }
-
-    fn finish(self, height: f64, title: &str) -> String {
-        let elements = self.0.join("\n");
-        format!(
-            r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"
- viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="12.5"
- fill="#1f2328" role="img">
-<title>{title}</title>
-<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff" {GRID_STYLE}/>
-{elements}
-</svg>
-"##
-        )
-    }
+/// Returns the style of a dot in the color of a system. It is hollow for the baseline.
+fn marker_style(system: System) -> String {
+    let color = color(system);
+    let fill = if system.product == Product::Baseline { "#fff" } else { color };
+    format!(r#"fill="{fill}" stroke="{color}" stroke-width="1.5""#)
 }

@@ -16,6 +16,7 @@ pub(crate) mod resp;
 mod results;
 mod setup;
 mod sustained;
+mod svg;
 mod target;
 mod testbed;
 
