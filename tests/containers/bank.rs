@@ -15,17 +15,13 @@ use coterie_test_support::rng::SimRng;
 use tokio::runtime::Runtime;
 use tokio::time::MissedTickBehavior;
 
+use crate::accounts::{OPENING_TOTAL, Statement, TELLERS, open_accounts, random_transfer};
 use crate::chaos::{number_from_env, random_seed};
 use crate::compose::{BACKUP_PATH, ComposeProject, NODES};
 use crate::docker::assert_success_and_get_stdout;
 use crate::faults::Fault;
 
 const KEYSPACE: &str = "bank";
-const ACCOUNTS: usize = 16;
-/// Low enough that some transfers are rejected for lack of money.
-const OPENING_BALANCE: i64 = 50;
-const MAX_AMOUNT: u64 = 40;
-const TELLERS: usize = 4;
 /// The number of transfers that must commit before, during and after each fault.
 const TRANSFERS_PER_PHASE: u64 = 50;
 /// The time between two audits. An audit locks all accounts, so it delays the transfers.
@@ -121,33 +117,9 @@ fn connect(compose: &ComposeProject, first: usize) -> Client {
     Client::builder().nodes(addresses).without_discovery().connect().expect("a client")
 }
 
-fn account_key(account: usize) -> String {
-    format!("account-{account}")
-}
-
-fn counter_key(teller: usize) -> String {
-    format!("transfers-{teller}")
-}
-
-async fn open_accounts(bank: &Keyspace) -> Result<(), ClientError> {
-    let mut transaction = bank.transact();
-    for account in 0..ACCOUNTS {
-        transaction = transaction.put(account_key(account), OPENING_BALANCE.to_string());
-    }
-    transaction.await.map(drop)
-}
-
 async fn run_teller(bank: Keyspace, teller: usize, progress: Arc<Progress>, mut rng: SimRng) {
     while !progress.stop.load(Ordering::SeqCst) {
-        let from = rng.random_index(ACCOUNTS);
-        let to = (from + 1 + rng.random_index(ACCOUNTS - 1)) % ACCOUNTS;
-        let amount = rng.between(1, MAX_AMOUNT).cast_signed();
-        let transfer = bank
-            .transact()
-            .increment(account_key(to), amount)
-            .bounded_increment(account_key(from), -amount, 0, None)
-            .increment(counter_key(teller), 1);
-        match transfer.await {
+        match random_transfer(&bank, teller, &mut rng).await {
             Ok(_) => progress.committed.fetch_add(1, Ordering::SeqCst),
             Err(error) if error.outcome() == Outcome::Unknown => {
                 progress.in_doubt.fetch_add(1, Ordering::SeqCst)
@@ -170,15 +142,9 @@ async fn run_auditor(bank: Keyspace, progress: Arc<Progress>) {
 
 /// Reads all keys in one transaction and checks the balances. Returns the number of transfers.
 async fn audit(bank: &Keyspace) -> Result<u64, ClientError> {
-    let keys = (0..ACCOUNTS).map(account_key).chain((0..TELLERS).map(counter_key));
-    let read = keys.fold(bank.transact(), |transaction, key| transaction.read(key)).await?;
-    let parse = |value: &[u8]| String::from_utf8_lossy(value).parse().expect("an integer");
-    let numbers: Vec<i64> =
-        read.results.iter().map(|result| result.previous.as_deref().map_or(0, parse)).collect();
-    let (balances, counters) = numbers.split_at(ACCOUNTS);
-    assert_eq!(balances.iter().sum::<i64>(), OPENING_BALANCE * ACCOUNTS as i64, "{balances:?}");
-    assert!(balances.iter().all(|balance| *balance >= 0), "{balances:?}");
-    Ok(counters.iter().sum::<i64>().cast_unsigned())
+    let statement = Statement::read(bank).await?;
+    assert_eq!(statement.check(OPENING_TOTAL), Ok(()));
+    Ok(statement.transfers)
 }
 
 struct Backup {

@@ -11,6 +11,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]
 
+mod accounts;
 mod bank;
 mod chaos;
 mod checker;
