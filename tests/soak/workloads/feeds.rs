@@ -1,0 +1,230 @@
+//! A writer and a consumer of a change feed.
+//!
+//! The consumer must receive every acknowledged write, and its watch may be lost only in a rollback.
+//! It regularly resumes from its token through another client. In a strong keyspace, the writes are
+//! increments, so an event that is missing, repeated or out of order breaks the sequence of totals. In
+//! a quorum keyspace, they are puts and deletes, and the consumer keeps the highest version of each key.
+//!
+//! A successful operation lasts from the start of a write until its event has arrived.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_client::{Bytes, ChangeBatch, ClientError, Watch, WatchEvent};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::context::{Context, describe};
+use super::values::{decode, encode};
+use super::{Failure, Workload};
+use crate::access::Access;
+use crate::timeline::Rollback;
+
+const PREFIX: &str = "feed/";
+const KEYS: usize = 32;
+const MAX_QUEUED_BATCHES: usize = 64;
+/// How long a step waits for events.
+const DELIVERY_WAIT: Duration = Duration::from_secs(2);
+
+/// A task that forwards the batches of a watch, until the first error that the client returns.
+struct Consumer {
+    access: Access,
+    batches: mpsc::Receiver<Result<ChangeBatch, ClientError>>,
+    task: JoinHandle<()>,
+}
+
+impl Consumer {
+    fn start(context: &Context, watch: Watch) -> Consumer {
+        let (sender, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
+        let timeline = Arc::clone(context.timeline());
+        let name = context.name;
+        let task = context.runtime().spawn(async move {
+            let mut started = timeline.now();
+            let forward = async {
+                let mut stream = watch.await?;
+                while sender.send(Ok(stream.next().await?)).await.is_ok() {
+                    started = timeline.now();
+                }
+                Ok(())
+            };
+            if let Err(error) = forward.await {
+                if !matches!(error, ClientError::WatchLost { .. }) {
+                    timeline.record_operation(name, started, Some(describe(&error)));
+                }
+                let _closed = sender.send(Err(error)).await;
+            }
+        });
+        Consumer { access: context.access().clone(), batches, task }
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// An acknowledged write whose event has not arrived.
+struct Undelivered {
+    started: Duration,
+    version: String,
+    value: Option<Bytes>,
+}
+
+/// The state of one watch, from its snapshot until it is lost.
+#[derive(Default)]
+pub(super) struct Feed {
+    is_strong: bool,
+    started: Duration,
+    consumer: Option<Consumer>,
+    token: String,
+    has_snapshot: bool,
+    /// The event with the highest version for each key.
+    latest: BTreeMap<String, WatchEvent>,
+    undelivered: BTreeMap<String, Undelivered>,
+}
+
+impl Feed {
+    pub(super) fn quorum() -> Feed {
+        Feed::default()
+    }
+
+    pub(super) fn strong() -> Feed {
+        Feed { is_strong: true, ..Feed::default() }
+    }
+
+    async fn write(&self, context: &mut Context, key: &str) -> Result<Undelivered, ClientError> {
+        let keyspace = context.keyspace();
+        let started = context.now();
+        let (receipt, value) = if self.is_strong {
+            let result = keyspace.increment(key, 1).await?;
+            (result.receipt, Some(result.total.to_string().into()))
+        } else if context.rng.chance(200) {
+            (keyspace.delete(key).await?, None)
+        } else {
+            let value = Bytes::from(encode(key, context.rng.next()));
+            (keyspace.put(key, value.clone()).await?, Some(value))
+        };
+        Ok(Undelivered { started, version: receipt.version, value })
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.has_snapshot && self.undelivered.is_empty()
+    }
+
+    /// Processes batches until the consumer has caught up, or [`DELIVERY_WAIT`] has passed.
+    fn consume(&mut self, context: &mut Context) -> Result<(), Failure> {
+        self.consumer.take_if(|consumer| consumer.access != *context.access());
+        let deadline = context.now() + DELIVERY_WAIT;
+        while !self.is_caught_up() {
+            let consumer = self.consumer.get_or_insert_with(|| {
+                let watch = context.keyspace().watch().prefix(PREFIX).snapshot();
+                Consumer::start(context, watch.resume_from(self.token.clone()))
+            });
+            let wait = deadline.saturating_sub(context.now());
+            let next = async { timeout(wait, consumer.batches.recv()).await };
+            let Ok(Some(result)) = context.runtime().block_on(next) else { break };
+            let batch = result.map_err(|error| self.handle_error(context, error))?;
+            for event in batch.events {
+                self.apply(context, event)?;
+            }
+            self.token = batch.token;
+            self.has_snapshot |= batch.completes_snapshot;
+        }
+        Ok(())
+    }
+
+    fn handle_error(&mut self, context: &Context, error: ClientError) -> Failure {
+        self.consumer = None;
+        if matches!(error, ClientError::WatchLost { .. }) {
+            if context.rollbacks().iter().all(|rollback| rollback.period.end < self.started) {
+                return Failure::Violation(format!("lost without a rollback: {error}"));
+            }
+            context.timeline().log(format_args!("{} starts again: {error}", context.name));
+            *self = Feed { is_strong: self.is_strong, started: context.now(), ..Feed::default() };
+        }
+        error.into()
+    }
+
+    fn apply(&mut self, context: &Context, event: WatchEvent) -> Result<(), Failure> {
+        let previous = self.latest.get(&event.key);
+        let is_newer = previous.is_none_or(|previous| previous.version < event.version);
+        if self.is_strong {
+            let expected = previous.map_or(Some(0), total).map(|total| total + 1);
+            let is_initial = previous.is_none() && !self.has_snapshot;
+            if !is_newer || !(is_initial || total(&event) == expected) {
+                return Err(Failure::Violation(format!("{event:?} followed {previous:?}")));
+            }
+        } else if let Some(value) = &event.value {
+            decode(&event.key, value)?;
+        }
+        if let Some(write) = self.undelivered.get(&event.key)
+            && write.version <= event.version
+        {
+            if write.version == event.version && write.value != event.value {
+                return Err(Failure::Violation(format!("{event:?} should have {:?}", write.value)));
+            }
+            context.record(write.started, None);
+            self.undelivered.remove(&event.key);
+        }
+        if is_newer {
+            self.latest.insert(event.key.clone(), event);
+        }
+        Ok(())
+    }
+
+    /// Describes what the consumer has been waiting for the longest, and returns since when.
+    fn longest_wait(&self) -> Option<(String, Duration)> {
+        if !self.has_snapshot {
+            return Some(("the snapshot is incomplete".to_owned(), self.started));
+        }
+        let (key, write) = self.undelivered.iter().min_by_key(|(_, write)| write.started)?;
+        let Undelivered { started, version, .. } = write;
+        Some((format!("no event for version {version} of {key}, from {started:.2?}"), *started))
+    }
+}
+
+fn total(event: &WatchEvent) -> Option<u64> {
+    str::from_utf8(event.value.as_deref()?).ok()?.parse().ok()
+}
+
+impl Workload for Feed {
+    fn pause(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn step(&mut self, context: &mut Context) -> Result<(), Failure> {
+        if self.is_caught_up() && context.rng.chance(10) {
+            self.consumer = None;
+        }
+        // A key is not written again before its event has arrived, which would hide a missing one.
+        let key = format!("{PREFIX}{}", context.rng.random_index(KEYS));
+        if self.has_snapshot && !self.undelivered.contains_key(&key) {
+            let started = context.now();
+            let runtime = context.runtime().handle().clone();
+            match runtime.block_on(self.write(context, &key)) {
+                Ok(write) => drop(self.undelivered.insert(key, write)),
+                Err(error) => context.record(started, Some(describe(&error))),
+            }
+        }
+        self.consume(context)?;
+        match self.longest_wait() {
+            Some((problem, since)) if context.is_overdue(since) && !context.is_rolling_back() => {
+                Err(Failure::Violation(problem))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Keeps the watch, which must either report that it is lost or continue without a gap.
+    fn roll_back(&mut self, _context: &Context, _rollback: &Rollback) {
+        self.undelivered.clear();
+    }
+
+    fn drain(&mut self, context: &mut Context) -> Result<(), Failure> {
+        self.consume(context)?;
+        self.longest_wait().map_or(Ok(()), |(problem, _)| Err(Failure::Transient(problem)))
+    }
+}
