@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
 use bytes::Bytes;
 use coterie_core::cluster::access::Caller;
+use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
@@ -189,11 +191,22 @@ pub(crate) fn parse_value(data: Option<impl Into<Bytes>>) -> Result<Bytes> {
     data.map(Into::into).ok_or_else(missing)
 }
 
-/// The authenticated caller of a request and the timeout that the client specified, if any.
+/// Parses the idempotency key in the headers of an HTTP or gRPC request, if there is one.
+pub(crate) fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>> {
+    let mut values = headers.get_all(IDEMPOTENCY_KEY_HEADER).into_iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(invalid(IDEMPOTENCY_KEY_HEADER, "specified twice; send this header only once"));
+    }
+    String::from_utf8_lossy(value.as_bytes()).trim().parse::<IdempotencyKey>().map(Some)
+}
+
+/// The authenticated caller of a request, and the options in its metadata.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestOrigin {
     pub(crate) caller: Option<Arc<Caller>>,
     pub(crate) timeout: Option<Duration>,
+    pub(crate) idempotency_key: Option<IdempotencyKey>,
 }
 
 /// Builds the options of a request.
@@ -203,11 +216,11 @@ pub(crate) fn request_options(
     keyspace: String,
     guarantee: Guarantee,
     context: &str,
-    RequestOrigin { caller, timeout }: RequestOrigin,
+    RequestOrigin { caller, timeout, idempotency_key }: RequestOrigin,
 ) -> Result<RequestOptions> {
     let keyspace = (!keyspace.is_empty()).then(|| Arc::from(keyspace));
     let causal_token = if context.is_empty() { None } else { Some(parse_context(context)?) };
-    Ok(RequestOptions { keyspace, guarantee, causal_token, timeout, caller })
+    Ok(RequestOptions { keyspace, guarantee, causal_token, timeout, caller, idempotency_key })
 }
 
 /// Parses a causal context that a client copied from an earlier receipt.

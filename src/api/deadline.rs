@@ -1,4 +1,4 @@
-//! Extracts the caller and the timeout from a gRPC request.
+//! Extracts the caller, the timeout and the idempotency key from a gRPC request.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 
 use crate::auth;
-use crate::codec::{RequestOrigin, Result, invalid};
+use crate::codec::{RequestOrigin, Result, invalid, parse_idempotency_key};
 
 /// Request header that carries the client's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
@@ -30,15 +30,16 @@ pub(crate) fn capped_timeout(requested: Duration, limits: &Limits) -> Duration {
     server_timeout(requested).min(limits.max_request_timeout)
 }
 
-/// Splits a gRPC request into its message and a `RequestOrigin`, which holds the caller and the
-/// timeout.
+/// Splits a gRPC request into its message and a `RequestOrigin`.
 pub(crate) fn split_into_message_and_origin<T>(
     request: Request<T>,
     limits: &Limits,
 ) -> Result<(T, RequestOrigin)> {
     let timeout = timeout_from_metadata(request.metadata(), limits)?;
     let caller = auth::caller_from_extensions(request.extensions());
-    Ok((request.into_inner(), RequestOrigin { caller, timeout }))
+    let (metadata, _, message) = request.into_parts();
+    let idempotency_key = parse_idempotency_key(&metadata.into_headers())?;
+    Ok((message, RequestOrigin { caller, timeout, idempotency_key }))
 }
 
 /// Generates the implementation of a tonic service trait from a list of simplified handlers.

@@ -7,7 +7,8 @@
 //!   node.
 //! * 504 means that the request timed out or that its outcome is unknown. In gRPC, a timeout is
 //!   `DEADLINE_EXCEEDED`, and a failed quorum with an unknown outcome is `UNKNOWN`, which client
-//!   libraries do not retry automatically.
+//!   libraries do not retry automatically. The exception is an expired idempotency key. It is 409
+//!   despite its unknown outcome, because no retry can succeed.
 //! * `RESOURCE_EXHAUSTED` always comes with a retry delay, in the trailers [`RETRY_AFTER_TRAILER`]
 //!   and [`PUSHBACK_TRAILER`] or in the `Retry-After` header.
 //! * `FAILED_PRECONDITION` means that the request is valid but conflicts with the current state.
@@ -241,6 +242,8 @@ mod tests {
         let acknowledged = SessionError::Acknowledged { sequence: 1, acknowledged: 1 };
         let exceeded = SessionError::WindowExceeded { sequence: 99, acknowledged: 1 };
         let reused = SessionError::Reused { sequence: 1 };
+        let expired_key = RequestError::IdempotencyKeyExpired { created_ms: 1 };
+        let reused_key = RequestError::IdempotencyKeyReused;
         let session = |error, error_code| {
             (RequestError::Session(error), Code::FailedPrecondition, 409, error_code)
         };
@@ -254,6 +257,8 @@ mod tests {
             session(acknowledged, "session_acknowledged"),
             session(exceeded, "session_window_exceeded"),
             session(reused, "session_reused"),
+            (expired_key, Code::FailedPrecondition, 409, "idempotency_key_expired"),
+            (reused_key, Code::FailedPrecondition, 409, "idempotency_key_reused"),
             (outcome_unknown, Code::DeadlineExceeded, 504, "timeout"),
         ]
     }
@@ -278,6 +283,7 @@ mod tests {
         let at_quota = RequestError::QuotaExceeded { keyspace: "orders".to_owned() };
         vec![
             (busy, Code::ResourceExhausted, 429, "overloaded"),
+            (RequestError::ShardTimeBehind, Code::Unavailable, 503, "not_serving"),
             (full, Code::ResourceExhausted, 507, "disk_full"),
             (at_quota, Code::ResourceExhausted, 507, "quota_exceeded"),
             (several, Code::FailedPrecondition, 409, "several_siblings"),
@@ -366,7 +372,7 @@ mod tests {
             if code == Code::Unavailable || http == 503 {
                 assert_eq!(error.outcome(), Outcome::NotAttempted, "{error:?}");
             }
-            if error.outcome() == Outcome::Unknown {
+            if error.outcome() == Outcome::Unknown && error.code() != "idempotency_key_expired" {
                 assert_eq!(http, 504, "{error:?}");
             }
         }
@@ -381,7 +387,7 @@ mod tests {
         assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 8]);
         assert_eq!(
             outcomes(raft_group_errors()),
-            [Failed, Failed, Failed, Failed, Failed, Failed, Unknown]
+            [Failed, Failed, Failed, Failed, Failed, Failed, Unknown, Failed, Unknown]
         );
     }
 

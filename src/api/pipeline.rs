@@ -499,7 +499,7 @@ fn parse_call(
              the node, upgrade the node",
         ));
     };
-    let origin = RequestOrigin { caller, timeout: Some(timeout - waited) };
+    let origin = RequestOrigin { caller, timeout: Some(timeout - waited), idempotency_key: None };
     macro_rules! by_type {
         ($($kind:ident $message:ident)*) => {
             match request {

@@ -23,6 +23,7 @@ use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use coterie_core::kv::RequestError;
+use coterie_core::kv::idempotency::IDEMPOTENCY_KEY_HEADER;
 use coterie_core::types::trace::TraceParent;
 use coterie_net::bodies::{
     BodyLimits, DroppedResponse, LimitExceeded, LimitedBody, MessageConsumedSignal, ReadOnlyMarker,
@@ -360,6 +361,10 @@ impl ConnectionHandler for RequestRouter {
             error_reply(rejection, &request)
         } else if is_data && let Err(rejection) = check_connection_limit(&self.node, connection) {
             error_reply(rejection, &request)
+        } else if is_pipeline && request.headers().contains_key(IDEMPOTENCY_KEY_HEADER) {
+            let problem = "identifies one write, but a pipeline carries many; use unary calls, or \
+                           set session in each call";
+            error_reply(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem), &request)
         } else if is_pipeline {
             let read = |body| MessageReader::new(body, &self.message_limits[pipeline::PATH]);
             let calls = LimitedBody::wrap(request, limits, None).map(read);

@@ -293,6 +293,9 @@ pub enum PlantedBug {
     DedupeOnlyBeforePropose,
     /// Bug: a retry opens its session again after the group has forgotten the session.
     SessionWatermarkIgnored,
+    /// Bug: only the shard that a request writes records its idempotency key, so the key can be
+    /// used again in another shard.
+    IdempotencyKeyNotClaimed,
     /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
     /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
     ReusedReplicaId,

@@ -16,6 +16,7 @@ mod fairness;
 mod feed;
 mod floors;
 mod health;
+mod idempotency;
 mod leader_regions;
 mod levels;
 mod links;

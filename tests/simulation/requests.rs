@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::idempotency::IdempotencyKey;
 use coterie_core::kv::{CausalToken, Guarantee, Operation, QuorumSize, Request};
 pub(crate) use coterie_core::kv::{
     Outcome, Receipt, Reply as ReadResponse, RequestError, SetUpdate,
@@ -35,6 +36,7 @@ pub(crate) struct RequestOptions {
     pub(crate) consistency: Option<Consistency>,
     pub(crate) expect: Option<Precondition>,
     pub(crate) session: Option<SessionTag>,
+    pub(crate) idempotency_key: Option<IdempotencyKey>,
 }
 
 impl From<RequestOptions> for coterie_core::kv::RequestOptions {
@@ -54,6 +56,7 @@ impl From<RequestOptions> for coterie_core::kv::RequestOptions {
             causal_token,
             timeout,
             caller: Some(Arc::new(current_caller())),
+            idempotency_key: options.idempotency_key,
         }
     }
 }

@@ -54,14 +54,15 @@ pub(crate) fn reject_single_key_headers(
     }
 }
 
-/// Adds a write's condition and session headers to `options`.
+/// Adds a write's condition, session and idempotency key to `options`.
 pub(crate) fn apply_write_headers(
     headers: &HeaderMap,
     options: RequestOptions,
 ) -> Result<RequestOptions> {
+    let idempotency_key = codec::parse_idempotency_key(headers)?;
     add_guarantee(
         Guarantee::for_strong_write(parse_precondition(headers)?, parse_session_header(headers)?),
-        options,
+        RequestOptions { idempotency_key, ..options },
     )
 }
 

@@ -172,7 +172,11 @@ fn key_page_to_body(listing: KeyPage) -> PageBody {
     PageBody { rows: rows.into_iter().map(row).collect(), count, cursor }
 }
 
-parameter_set!(DeleteRangeParameters, query: [uri::DELETE_RANGE_QUERY.allowed], headers: []);
+parameter_set!(
+    DeleteRangeParameters,
+    query: [uri::DELETE_RANGE_QUERY.allowed],
+    headers: ["Idempotency-Key"],
+);
 
 /// Deletes a range of keys.
 ///
@@ -192,6 +196,7 @@ async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError>
         uri::parse_query(uri::DELETE_RANGE_QUERY, &parts.uri, node.limits())?;
     let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, "a range delete")?;
+    let options = condition::apply_write_headers(&parts.headers, options)?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let request =
@@ -220,7 +225,7 @@ parameter_set!(
         operations::BATCH_QUERY.allowed,
         operations::WRITE_BATCH_QUERY.allowed,
     ],
-    headers: ["X-Coterie-Context", "Coterie-Session"],
+    headers: ["X-Coterie-Context", "Coterie-Session", "Idempotency-Key"],
 );
 schema_union!(
     Operations = TransactionBody | BatchBody,

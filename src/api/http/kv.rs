@@ -146,8 +146,8 @@ impl KeyRequest {
 }
 
 /// The request headers that a write to a key accepts.
-const WRITE_HEADERS: [&str; 4] =
-    ["X-Coterie-Context", "If-Match", "If-None-Match", "Coterie-Session"];
+const WRITE_HEADERS: [&str; 5] =
+    ["X-Coterie-Context", "If-Match", "If-None-Match", "Coterie-Session", "Idempotency-Key"];
 
 parameter_set!(
     GetParameters,

@@ -378,8 +378,10 @@ async fn handle_inspect_request(
     request: Request,
 ) -> Result<Response, HttpError> {
     let inspect_request = uri::parse_inspect_query(request.uri())?;
-    let origin =
-        RequestOrigin { caller: auth::caller_from_extensions(request.extensions()), timeout: None };
+    let origin = RequestOrigin {
+        caller: auth::caller_from_extensions(request.extensions()),
+        ..RequestOrigin::default()
+    };
     Ok(Json(inspect::inspect(&node, inspect_request, origin).await?).into_response())
 }
 

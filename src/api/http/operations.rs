@@ -317,6 +317,7 @@ async fn run_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, H
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let options = uri::parse_query(BATCH_QUERY, &parts.uri, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
+    let options = condition::apply_write_headers(&parts.headers, options)?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;

@@ -299,6 +299,29 @@ pub enum RequestError {
     /// number. This attempt had no effect.
     #[error("session: {0}")]
     Session(SessionError),
+    /// The keyspace may have forgotten the write's idempotency key. This attempt was not executed,
+    /// but an earlier one may have been.
+    #[error(
+        "the idempotency key was created at {created_ms} (Unix milliseconds) and has expired, \
+         because of --session-timeout, --max-session-memory or a restore; check whether an earlier \
+         attempt was applied before you use a new key, and check the client's clock"
+    )]
+    IdempotencyKeyExpired {
+        /// The creation time in the key, in Unix milliseconds.
+        created_ms: u64,
+    },
+    /// The write's idempotency key belongs to a different request.
+    #[error(
+        "this request was not executed, because its idempotency key was already used for a \
+         different request; generate a new key for each write, and send retries unchanged"
+    )]
+    IdempotencyKeyReused,
+    /// A shard cannot accept a new idempotency key until its time has advanced.
+    #[error(
+        "the shard's time is behind the creation time of the idempotency key; retry with the same \
+         key, and if this persists, reconnect or remove the members that are down"
+    )]
+    ShardTimeBehind,
     /// No leader of the Raft group could be reached before the deadline. The request
     /// was not started.
     #[error("{} has no leader: {reason}; safe to retry", format_group(group))]
@@ -783,7 +806,7 @@ kinds! {
     E::NotAvailable { .. } => NOT_AVAILABLE, NOT_ATTEMPTED, FailedPrecondition, 400, EXIT_USAGE;
     E::Rejected { .. } => "rejected", NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
     E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_ATTEMPTED, Unavailable, 503, None;
-    E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
+    E::NotServing { .. } | E::ShardTimeBehind => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
     E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
@@ -803,6 +826,10 @@ kinds! {
         SESSION_WINDOW_EXCEEDED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Reused { .. } | SessionError::StartChanged { .. }) =>
         SESSION_REUSED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::IdempotencyKeyExpired { .. } =>
+        "idempotency_key_expired", UNKNOWN, FailedPrecondition, 409, None;
+    E::IdempotencyKeyReused =>
+        "idempotency_key_reused", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::RecordTooLarge => "record_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::OutOfRange => "out_of_range", FAILED, FailedPrecondition, 409, EXIT_FAILED;

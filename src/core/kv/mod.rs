@@ -5,7 +5,9 @@
 //! the protocol. To add an operation, start with [`Operation`].
 
 pub mod batch;
+pub mod digest;
 pub mod error;
+pub mod idempotency;
 pub mod inspection;
 pub mod reply;
 pub mod request;

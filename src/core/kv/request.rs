@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::cluster::access::Caller;
 use crate::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
+use crate::kv::idempotency::IdempotencyKey;
 use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use crate::shard::integer::IntegerBounds;
 use crate::time::ttl::Ttl;
@@ -115,6 +116,8 @@ pub struct RequestOptions {
     pub timeout: Option<Duration>,
     /// The credentials of the caller. If absent, the request is unauthenticated.
     pub caller: Option<Arc<Caller>>,
+    /// The key that deduplicates retries of a write to a strong keyspace. Reads ignore it.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// The consistency options of a request. Quorum keyspaces and strong keyspaces offer different

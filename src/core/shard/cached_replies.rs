@@ -11,7 +11,7 @@ use crate::shard::reply::CommandReply;
 const FIELD: &str = "Session.replies";
 
 /// The limit on the unused capacity of the buffer. It is part of a session's estimated overhead.
-const MAX_SPARE_BYTES: usize = 384;
+pub(super) const MAX_SPARE_BYTES: usize = 384;
 
 /// The reply to an executed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +100,12 @@ impl CachedReplies {
         self.items[earlier.bytes..].rotate_right(item_len);
         self.count += 1;
         self.reply_bytes += reply_len;
+    }
+
+    /// Frees the capacity that was reserved for further replies.
+    pub(super) fn free_spare_capacity(&mut self) {
+        // An allocator may shrink a small buffer in place without freeing anything.
+        self.items = self.items.as_slice().to_vec();
     }
 
     /// Returns the size of the longest prefix of items whose sequence numbers satisfy `included`.

@@ -34,7 +34,7 @@ use std::num::NonZeroU64;
 use crate::codec::{Codec, DecodeError, Format, Reader};
 use crate::load::shares::{Shares, UserId};
 use crate::shard::apply_batch::EntryRows;
-use crate::shard::cached_replies::{CachedReplies, CachedReply};
+use crate::shard::cached_replies::{CachedReplies, CachedReply, MAX_SPARE_BYTES};
 use crate::shard::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
 use crate::shard::digest::StateDigest;
 use crate::shard::rejection::SessionError;
@@ -48,6 +48,10 @@ use crate::types::{ClientId, KeyspaceId, Record, Revision, Row, Timestamp};
 /// The estimated memory use of a session without its cached replies. It includes the session's
 /// entries in the table, and the spare capacity of its [`CachedReplies`].
 pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
+
+/// The highest sequence number. A session that has acknowledged all lower ones cannot grow, and
+/// needs less memory. The sessions of idempotency keys use only this number.
+pub(crate) const LAST_SEQUENCE: u64 = u64::MAX;
 
 /// Hard limits on the size of a Raft group's table of client sessions.
 ///
@@ -127,8 +131,13 @@ impl Session {
         UserId(self.id.user)
     }
 
+    fn can_grow(&self) -> bool {
+        self.acknowledged < LAST_SEQUENCE - 1
+    }
+
     fn estimated_bytes(&self) -> usize {
-        SESSION_OVERHEAD_BYTES + self.replies.reply_bytes()
+        let freed_bytes = if self.can_grow() { 0 } else { MAX_SPARE_BYTES };
+        SESSION_OVERHEAD_BYTES - freed_bytes + self.replies.reply_bytes()
     }
 
     fn digest(&self) -> StateDigest {
@@ -366,7 +375,10 @@ impl SessionTable {
         Some(build_session_row(id, Record::new(revision.into(), None)))
     }
 
-    fn insert(&mut self, session: Session) {
+    fn insert(&mut self, mut session: Session) {
+        if !session.can_grow() {
+            session.replies.free_spare_capacity();
+        }
         self.by_last_use.insert((session.user(), session.last_used, session.id.client));
         self.shares.add(session.user(), session.estimated_bytes());
         self.replies_bytes += session.replies.reply_bytes();

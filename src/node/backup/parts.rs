@@ -588,6 +588,11 @@ impl BackupWorker {
     ) -> Result<(), BackupJobError> {
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(keyspace).ok_or(BackupJobError::TargetDropped)?;
+        // The idempotency keys that were used since the backup are lost too, so the watermarks must
+        // reach the current time.
+        let reached_ms = self.ownership.replica.clock.confirmed_reached_ms();
+        let recent = Timestamp::from_wall_ms(reached_ms.saturating_sub(MAX_START_LEAD_MS));
+        let floor = floor.max(Revision(recent.0));
         let raise = |group| {
             self.with_retries(move || {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;

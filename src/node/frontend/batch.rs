@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::{Operation, Outcome, Reply, Request, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
@@ -23,6 +24,7 @@ use crate::frontend::admission::memory_budget_exhausted_error;
 use crate::frontend::callers::memory_share;
 use crate::frontend::executor::Executor;
 use crate::service::Node;
+use crate::service::kv::IdempotentBatch;
 use crate::service::requests::rejections::RejectedRequest;
 use crate::service::requests::with_arrival_time;
 use crate::telemetry::OperationKind;
@@ -131,7 +133,8 @@ pub trait BatchEncoder {
 /// # Errors
 /// [`RequestError::Denied`] if the caller may not perform one of the items, and
 /// [`RequestError::Overloaded`] if the items do not fit in the node's memory budget. No item is
-/// executed in either case. Every other error is reported in the result of its item.
+/// executed in either case. The batch also fails, without writing, if its idempotency key cannot be
+/// claimed. Every other error is reported in the result of its item.
 pub async fn execute_batch<E: BatchEncoder>(
     node: &Node,
     items: Vec<BatchItem>,
@@ -148,15 +151,25 @@ pub async fn execute_batch<E: BatchEncoder>(
     let budget = ResponseBudget::new(node.limits(), &memory);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
     let arrived_at = node.local.env.now();
+    let idempotent = options.idempotency_key.map(|key| IdempotentBatch::new(key, digest(&items)));
     let start = |index: usize| {
-        let item = execute_item::<E>(node, &items[index], options, &budget);
+        let item =
+            execute_item::<E>(node, &items[index], index, options, &budget, idempotent.as_ref());
         with_arrival_time(arrived_at, timeout, item)
     };
     let outputs = run_until_deadline(&items, timeout, start).await;
+    if let Some(batch) = &idempotent {
+        batch.check_claim()?;
+    }
     let results = items.iter().zip(outputs).map(|(item, output)| {
         output.unwrap_or_else(|timeout_error| E::encode_error(&item.key, &timeout_error))
     });
     Ok(results.collect())
+}
+
+fn digest(items: &[BatchItem]) -> RequestDigest {
+    let items: Vec<_> = items.iter().map(|item| (&item.key, &item.operation)).collect();
+    RequestDigest::of_batch(&items)
 }
 
 fn to_request(item: &BatchItem, options: &RequestOptions) -> Request {
@@ -217,8 +230,10 @@ async fn run_until_deadline<F: Future>(
 async fn execute_item<E: BatchEncoder>(
     node: &Node,
     item: &BatchItem,
+    index: usize,
     options: &RequestOptions,
     budget: &ResponseBudget,
+    idempotent: Option<&IdempotentBatch>,
 ) -> E::Encoded {
     let returns_value = returns_value(&item.operation);
     let _permit = match returns_value && !is_read(&item.operation) {
@@ -231,7 +246,12 @@ async fn execute_item<E: BatchEncoder>(
         None => Ok(()),
     };
     let outcome = match admitted {
-        Ok(()) => node.kv().call(to_request(item, options)).await,
+        Ok(()) => match idempotent {
+            Some(batch) if !is_read(&item.operation) => {
+                node.kv().call_in_batch(to_request(item, options), batch, index).await
+            }
+            _ => node.kv().call(to_request(item, options)).await,
+        },
         Err(error) => {
             let operation = OperationKind::from_request(&item.operation);
             let rejected = RejectedRequest {

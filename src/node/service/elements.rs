@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
@@ -21,6 +22,7 @@ use coterie_core::types::Key;
 
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
+use crate::service::requests::idempotency::{claim_key, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
@@ -179,10 +181,18 @@ async fn execute(
         let merge = admitted.keyspace.keyspace_id().merge_strategy();
         return Err(RequestError::feature_not_available(feature, name, merge));
     };
+    let idempotency_key = admitted.options().idempotency_key;
+    let mut timeout = admitted.timeout;
     // The fingerprint excludes the default TTL, which may change between two attempts.
-    let session = match admitted.options().guarantee {
+    let session = match (idempotency_key, &admitted.options().guarantee) {
         _ if matches!(request.operation, ElementOperation::List { .. }) => CallSession::None,
-        Guarantee::StrongWrite { session: Some(tag), .. } => {
+        (Some(key), _) => {
+            let digest = RequestDigest::of_elements(&input, applies_default_ttl);
+            Box::pin(claim_key(&admitted, key, digest)).await?;
+            timeout = admitted.deadline.since(admitted.now());
+            CallSession::Client(key.part_session(0).with_fingerprint(admitted.user, &digest.0))
+        }
+        (None, Guarantee::StrongWrite { session: Some(tag), .. }) => {
             CallSession::Client(tag.with_fingerprint(admitted.user, &input))
         }
         _ => CallSession::Pooled,
@@ -202,10 +212,14 @@ async fn execute(
         user: admitted.user,
         session,
         max_wait: Duration::ZERO,
-        timeout: admitted.timeout,
+        timeout,
         cancellation: None,
     };
-    match ElementReply::decode(&call_leader(&admitted, &call).await?) {
+    let reply = call_leader(&admitted, &call).await.map_err(|error| match idempotency_key {
+        Some(key) => to_key_error(error, key),
+        None => error,
+    })?;
+    match ElementReply::decode(&reply) {
         Some(ElementReply::NotACollection) => {
             let problem = ValueError::NotACollection;
             Err(RequestError::wrong_value(problem))

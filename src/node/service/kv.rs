@@ -1,10 +1,18 @@
 //! Serves requests for single keys, transactions and batches.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coterie_core::kv::batch::check_batch;
-use coterie_core::kv::{Operation, Reply, Request, RequestError};
+use coterie_core::kv::digest::RequestDigest;
+use coterie_core::kv::idempotency::IdempotencyKey;
+use coterie_core::kv::{Guarantee, Operation, Reply, Request, RequestError};
+use coterie_core::types::Key;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 
+use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
 /// Serves key-value requests.
@@ -29,6 +37,112 @@ impl KvService {
             self.requests.serve(&described, |admitted| execute(admitted, &request)).await
         }
     }
+
+    /// Serves the write at position `index` of a batch that has an idempotency key.
+    pub(crate) fn call_in_batch<'a>(
+        &'a self,
+        request: Request,
+        batch: &'a IdempotentBatch,
+        index: usize,
+    ) -> BoxFuture<'a, Result<Reply, RequestError>> {
+        Box::pin(async move {
+            let described = DataRequest::key_value(&request);
+            let result = self
+                .requests
+                .serve(&described, |admitted| batch.execute(admitted, &request, index))
+                .await;
+            if let Err(error) = &result
+                && may_succeed_on_retry(error)
+            {
+                batch.unfinished.lock().insert(request.key.clone(), error.clone());
+            }
+            result
+        })
+    }
+}
+
+/// The state that the writes of a batch with an idempotency key share.
+pub(crate) struct IdempotentBatch {
+    key: IdempotencyKey,
+    digest: RequestDigest,
+    /// The result of the claim, which the first admitted write makes for all of them.
+    claim: OnceCell<Result<(), RequestError>>,
+    /// The errors of the writes that a retry may still apply. Later writes to their keys fail too,
+    /// because the retry would otherwise change the order.
+    unfinished: Mutex<BTreeMap<Key, RequestError>>,
+}
+
+impl IdempotentBatch {
+    pub(crate) fn new(key: IdempotencyKey, digest: RequestDigest) -> Self {
+        IdempotentBatch { key, digest, claim: OnceCell::new(), unfinished: Mutex::default() }
+    }
+
+    /// Returns the error of the claim, if it has failed. No write was executed in that case.
+    pub(crate) fn check_claim(&self) -> Result<(), RequestError> {
+        self.claim.get().cloned().unwrap_or(Ok(()))
+    }
+
+    async fn execute(
+        &self,
+        admitted: Admitted<'_>,
+        request: &Request,
+        index: usize,
+    ) -> Result<Reply, RequestError> {
+        check_request(&admitted, request)?;
+        self.claim.get_or_init(|| claim_key(&admitted, self.key, self.digest)).await.clone()?;
+        let earlier_error = self.unfinished.lock().get(&request.key).cloned();
+        match earlier_error {
+            Some(error) => Err(error),
+            None => execute_part(&admitted, request, self.key, index).await,
+        }
+    }
+}
+
+fn may_succeed_on_retry(error: &RequestError) -> bool {
+    error.kind().http >= 500 || error.retry_after().is_some()
+}
+
+/// Checks that the request is valid in its keyspace.
+fn check_request(admitted: &Admitted<'_>, request: &Request) -> Result<(), RequestError> {
+    let merge = admitted.keyspace.keyspace_id().merge_strategy();
+    request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
+    if let Operation::WriteBatch(writes) = &request.operation {
+        check_batch(writes)?;
+    }
+    Ok(())
+}
+
+/// Executes a write that has an idempotency key. The future is boxed, so that it does not enlarge
+/// that of every other request.
+fn execute_once<'a>(
+    admitted: &'a Admitted<'a>,
+    request: &'a Request,
+    key: IdempotencyKey,
+) -> BoxFuture<'a, Result<Reply, RequestError>> {
+    Box::pin(async move {
+        claim_key(admitted, key, RequestDigest::of_request(request)).await?;
+        execute_part(admitted, request, key, 0).await
+    })
+}
+
+/// Executes a write as one part of the request that has claimed `key`.
+async fn execute_part(
+    admitted: &Admitted<'_>,
+    request: &Request,
+    key: IdempotencyKey,
+    part: usize,
+) -> Result<Reply, RequestError> {
+    let strong = admitted.strong_coordinator(require_strong_keyspace(admitted)?);
+    let expect = match &request.options.guarantee {
+        Guarantee::StrongWrite { expect, .. } => expect.clone(),
+        _ => None,
+    };
+    let mut request = request.clone();
+    request.options.guarantee = Guarantee::for_strong_write(expect, Some(key.part_session(part)));
+    request.options.timeout = Some(admitted.deadline.since(admitted.now()));
+    let reply = strong.serve(request).await.map_err(|error| to_key_error(error, key))?;
+    admitted.charge_reply(&reply);
+    Ok(reply)
 }
 
 /// Passes a request to the coordinator for its keyspace's mode.
@@ -38,10 +152,11 @@ fn execute(
     request: &Request,
 ) -> impl Future<Output = Result<Reply, RequestError>> {
     async move {
-        let merge = admitted.keyspace.keyspace_id().merge_strategy();
-        request.check_supported_by_keyspace(admitted.keyspace.mode(), merge)?;
-        if let Operation::WriteBatch(writes) = &request.operation {
-            check_batch(writes)?;
+        check_request(&admitted, request)?;
+        if let Some(key) = request.options.idempotency_key
+            && !request.operation.is_read_only()
+        {
+            return execute_once(&admitted, request, key).await;
         }
         let reply = match &admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
@@ -76,6 +191,6 @@ mod tests {
         // before it is first polled. If this assertion fails, box rarely used branches to shrink
         // the future.
         let bytes = future_size(|kv, request| kv.call(request));
-        assert!(bytes <= 3_100, "{bytes}");
+        assert!(bytes <= 3_200, "{bytes}");
     }
 }

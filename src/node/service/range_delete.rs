@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::kv::digest::RequestDigest;
+use coterie_core::kv::idempotency::IdempotencyKey;
 use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
@@ -20,6 +22,7 @@ use futures_util::future::join_all;
 
 use crate::service::audit::DataAccess;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
+use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 
@@ -124,17 +127,30 @@ impl RangeDeleteService {
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
         let remaining = remaining.map_err(|error| RequestError::invalid_field("cursor", error))?;
-        let DeleteProgress { deleted, resume_at } = match &context.admitted.keyspace {
-            ResolvedKeyspace::Strong(strong) if context.partitions.len() == 1 => {
-                self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
-            }
-            _ if request.atomic => {
-                let problem = "the range must be in one shard of a strong keyspace; use a prefix \
-                               with a complete hash tag, as in \"cart:{42}:\", or omit atomic";
-                return Err(RequestError::invalid_field("atomic", problem));
-            }
-            _ => self.delete_listed_keys(&context, remaining).await?,
-        };
+        let is_one_shard = matches!(context.admitted.keyspace, ResolvedKeyspace::Strong(_))
+            && context.partitions.len() == 1;
+        if request.atomic && !is_one_shard {
+            let problem = "the range must be in one shard of a strong keyspace; use a prefix with a \
+                           complete hash tag, as in \"cart:{42}:\", or omit atomic";
+            return Err(RequestError::invalid_field("atomic", problem));
+        }
+        let idempotency_key = context.admitted.options().idempotency_key;
+        let DeleteProgress { deleted, resume_at } =
+            match (idempotency_key, &context.admitted.keyspace) {
+                (Some(key), _) => delete_once(&context, remaining, request.atomic, key).await?,
+                (None, ResolvedKeyspace::Strong(strong)) if is_one_shard => {
+                    self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
+                }
+                (None, _) => self.delete_listed_keys(&context, remaining).await?,
+            };
+        if request.atomic && resume_at.is_some() {
+            let problem = format!(
+                "the range has more than {MAX_BATCH_KEYS} keys or {} MiB, so nothing was deleted; \
+                 narrow the range, or omit atomic to delete it in batches",
+                MAX_BATCH_BYTES >> 20
+            );
+            return Err(RequestError::invalid_field("atomic", problem));
+        }
         // Admission has already charged one operation.
         context.admitted.charge(deleted.saturating_sub(1), 0);
         let cursor = resume_at.map(|start| scope.encode(&KeyRange { start, end: None }));
@@ -155,15 +171,7 @@ impl RangeDeleteService {
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
-            strong.delete_range(shard, keys, atomic, context.admitted.deadline).await?;
-        if atomic && reached.is_some() {
-            let problem = format!(
-                "the range has more than {MAX_BATCH_KEYS} keys or {} MiB, so nothing was deleted; \
-                 narrow the range, or omit atomic to delete it in batches",
-                MAX_BATCH_BYTES >> 20
-            );
-            return Err(RequestError::invalid_field("atomic", problem));
-        }
+            strong.delete_range(shard, keys, atomic, None, context.admitted.deadline).await?;
         Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
     }
 
@@ -269,9 +277,60 @@ impl RangeDeleteService {
                     context.admitted.keyspace.partitioning(attached).partition_for_key(&row.key);
                 let strong = context.admitted.strong_coordinator(keyspace);
                 let (deleted, reached) =
-                    strong.delete_range(shard, listed.clone(), false, deadline).await?;
+                    strong.delete_range(shard, listed.clone(), false, None, deadline).await?;
                 Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
             }
         }
     }
+}
+
+/// Deletes one batch in every shard of the range, for a request with an idempotency key.
+///
+/// The keys are not listed first, because a retry would get another listing. Even a shard without
+/// keys must record the request, so that a retry does not delete keys that were written since.
+async fn delete_once(
+    context: &RangeContext<'_>,
+    keys: KeyRange,
+    atomic: bool,
+    key: IdempotencyKey,
+) -> Result<DeleteProgress, RequestError> {
+    let admitted = &context.admitted;
+    let digest = RequestDigest::of_range_delete(&keys, atomic);
+    claim_key(admitted, key, digest).await?;
+    let strong = admitted.strong_coordinator(require_strong_keyspace(admitted)?);
+    let mut progress = DeleteProgress::default();
+    for shards in context.partitions.chunks(MAX_CONCURRENT_DELETES) {
+        let mut deletes = Vec::new();
+        for shard in shards {
+            let session = key.part_session(usize::from(shard.0));
+            let session = Some(session.with_fingerprint(admitted.user, &digest.0));
+            deletes.push(strong.delete_range(
+                *shard,
+                keys.clone(),
+                atomic,
+                session,
+                admitted.deadline,
+            ));
+        }
+        for result in join_all(deletes).await {
+            match result.map_err(|error| to_key_error(error, key)) {
+                Ok((deleted, reached)) => {
+                    progress.merge(DeleteProgress::through(reached.as_ref(), deleted.into()));
+                }
+                Err(error)
+                    if context.partitions.len() == 1 || error.outcome() == Outcome::Unknown =>
+                {
+                    return Err(error);
+                }
+                Err(error) => {
+                    let reason = format!(
+                        "the range may have been deleted in only some shards ({error}); retry with \
+                         the same idempotency key"
+                    );
+                    return Err(RequestError::Unfinished { reason });
+                }
+            }
+        }
+    }
+    Ok(progress)
 }

@@ -29,6 +29,7 @@
 //! here. See decision 0102 in `docs/decisions`.
 
 mod description;
+pub(super) mod idempotency;
 mod keyspaces;
 mod pacing;
 pub mod rejections;

@@ -566,12 +566,14 @@ impl StrongKeyspaceCoordinator<'_> {
         shard: PartitionId,
         keys: KeyRange,
         atomic: bool,
+        session: Option<SessionTag>,
         deadline: Moment,
     ) -> Result<(u32, Option<Key>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
-        let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
-        // A duplicate of the command could delete keys that were written in between.
-        let mut proposal = self.new_proposal(group, &command, false);
+        let command =
+            Command { session, ..Command::new(DeleteRange { keys: Box::new(keys), atomic }) };
+        // Without a session, a duplicate could delete keys that were written in between.
+        let mut proposal = self.new_proposal(group, &command, session.is_some());
         let mut retries = RetryState::new(self.client, group, deadline);
         retries.limit_conflict_retries();
         let result = retries.run(&mut proposal).await;
@@ -614,6 +616,22 @@ impl StrongKeyspaceCoordinator<'_> {
         let mut proposal = Proposal::without_keys(group, &command);
         let result = propose_write(self.client, &mut proposal, deadline).await;
         Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
+    }
+
+    /// Commits an empty command of `session` in the shard of `key`. Fails if the shard has forgotten
+    /// the session, or knows the command with another fingerprint.
+    pub(crate) async fn open_session(
+        &self,
+        key: &Key,
+        session: SessionTag,
+        deadline: Moment,
+    ) -> Result<(), RequestError> {
+        let group = self.group_for_key(key);
+        let command = self.build_write_command(TxnOps::new(), Some(session));
+        let mut proposal = Proposal::without_keys(group, &command);
+        proposal.user = self.user;
+        let result = propose_write(self.client, &mut proposal, deadline).await;
+        result.map(drop).map_err(|error| self.explain_write_error(group, error))
     }
 
     /// Adjusts the error of a write to `group` if the keyspace has been dropped in the meantime. In

@@ -15,7 +15,7 @@ KEYSPACES = ["default", "strong", "strong", "siblings", "record", "record"]
 QUORUM_ONLY = {"level", "read_quorum", "write_quorum", "sloppy"}
 FREE_FORM = {
     "consistency", "context", "cursor", "max_staleness", "timeout", "ttl",
-    "Coterie-Session", "If-Match", "If-None-Match", "X-Coterie-Context",
+    "Coterie-Session", "Idempotency-Key", "If-Match", "If-None-Match", "X-Coterie-Context",
 }
 
 

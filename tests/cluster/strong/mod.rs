@@ -5,6 +5,7 @@ mod crash;
 mod feed;
 mod grpc;
 mod http;
+mod idempotency;
 mod lease;
 mod lock;
 mod placement;

@@ -12,7 +12,7 @@ use crate::strong::{NAME, key_path, start_strong_cluster_with_arguments, wait_un
 const KEY: &str = "log";
 
 #[allow(clippy::disallowed_methods, reason = "the test is a client, so it has no Env")]
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
 }
 

@@ -31,7 +31,7 @@ const SHORT_TIMEOUT: SessionPolicy =
     SessionPolicy { idle_timeout: Duration::from_secs(2), ..SessionPolicy::DEFAULT };
 
 /// Starts three nodes with Raft logs so short that a lagging replica soon needs a snapshot.
-async fn start_cluster(sessions: SessionPolicy) -> Arc<Cluster> {
+pub(super) async fn start_cluster(sessions: SessionPolicy) -> Arc<Cluster> {
     let base = crate::directed::SPEC;
     let groups =
         GroupOptions { sessions, max_log_entries: 8, retained_log_entries: 2, ..base.groups };

@@ -28,6 +28,7 @@ pub(crate) mod groups_serve_after_healing;
 pub(crate) mod healthy_regions_serve_local_levels;
 pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
+pub(crate) mod idempotency_keys_apply_once;
 pub(crate) mod increments_respect_bounds;
 pub(crate) mod keys_survive_operations;
 pub(crate) mod later_writes_supersede;

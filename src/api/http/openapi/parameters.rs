@@ -201,6 +201,12 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             "A read returns 304 if the key has this `ETag`. A write accepts only `*`, and succeeds \
              only if the key has no value; this requires a strong keyspace.",
         ),
+        "Idempotency-Key" => (
+            string(),
+            "A new UUIDv7 for each write. A retry with the same key, through any node, returns the \
+             first result instead of writing again. A key that has expired, or was used for a \
+             different request, is rejected with 409. Strong keyspaces only.",
+        ),
         "Coterie-Session" => (
             string(),
             "Applies a retried write at most once. The form is `client@start/sequence` or \

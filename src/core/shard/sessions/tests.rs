@@ -103,6 +103,18 @@ fn sequence_number_decides_if_command_is_executed_deduplicated_or_rejected() {
     }
 }
 
+#[test]
+fn session_at_the_last_sequence_number_is_small_and_survives_a_reload() {
+    let tag = session_tag(LAST_SEQUENCE, LAST_SEQUENCE - 1);
+    let mut table = empty_table(SessionLimits::default());
+    assert_eq!(table.check_command(tag), Ok(SessionDecision::Open));
+    let rows = table.record_reply(tag, &written_reply(10), Revision(10));
+    assert!(table.estimated_bytes() < 350);
+    let stored = Session::from_row(&rows[0]).unwrap();
+    assert_eq!(SessionTable::new(stored.into_iter(), SessionLimits::default()), table);
+    assert_eq!(table.check_command(tag), Ok(SessionDecision::Duplicate(written_reply(10))));
+}
+
 /// Returns the tag `session` with the fingerprint of a request in which `user` writes to `key`.
 fn tag_with_fingerprint(user: &str, key: &str, session: SessionTag) -> SessionTag {
     let action = Action::GetAndSet(Bytes::from_static(b"v"));

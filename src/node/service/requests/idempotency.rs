@@ -1,0 +1,103 @@
+//! Claims the idempotency key of an admitted write. [`coterie_core::kv::idempotency`] describes the
+//! protocol.
+
+use std::time::Duration;
+
+use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::kv::digest::RequestDigest;
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
+use coterie_core::kv::{Guarantee, RequestError};
+use coterie_core::plant;
+use coterie_core::shard::SessionError;
+use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
+
+use crate::service::requests::{Admitted, ResolvedKeyspace};
+
+/// Returns the keyspace of a write that has an idempotency key. Fails for a quorum keyspace, whose
+/// replicas cannot agree on whether a key has been used.
+pub(in crate::service) fn require_strong_keyspace<'a>(
+    admitted: &'a Admitted<'_>,
+) -> Result<&'a Keyspace, RequestError> {
+    match &admitted.keyspace {
+        ResolvedKeyspace::Strong(keyspace) => Ok(keyspace),
+        ResolvedKeyspace::Quorum(keyspace) => Err(RequestError::feature_not_available(
+            KeyspaceFeature::StrongOnly("an idempotency key"),
+            admitted.options().keyspace_name(),
+            keyspace.merge_strategy(),
+        )),
+    }
+}
+
+/// Binds `key` to the request with this digest. The request may be executed only if this succeeds.
+pub(in crate::service) async fn claim_key(
+    admitted: &Admitted<'_>,
+    key: IdempotencyKey,
+    digest: RequestDigest,
+) -> Result<(), RequestError> {
+    let keyspace = require_strong_keyspace(admitted)?;
+    if matches!(admitted.options().guarantee, Guarantee::StrongWrite { session: Some(_), .. }) {
+        let problem = "cannot be combined with a session; send only one of them";
+        return Err(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem));
+    }
+    let now_ms = admitted.service.local.clock.corrected_wall_ms();
+    let max_age = admitted.service.config.groups.sessions.idle_timeout;
+    check_creation_time(key.created_ms(), now_ms, max_age)?;
+    plant!(IdempotencyKeyNotClaimed, return Ok(()));
+    let session = key.claim_session().with_fingerprint(admitted.user, &digest.0);
+    let strong = admitted.strong_coordinator(keyspace);
+    let claimed = strong.open_session(&key.claim_location(), session, admitted.deadline).await;
+    claimed.map_err(|error| to_key_error(error, key))
+}
+
+/// Rejects a key that is too old or too new by this node's clock. This makes errors predictable,
+/// but safety rests on the shards' session watermarks.
+fn check_creation_time(
+    created_ms: u64,
+    now_ms: u64,
+    max_age: Duration,
+) -> Result<(), RequestError> {
+    let lead_ms = created_ms.saturating_sub(now_ms);
+    if lead_ms > MAX_START_LEAD_MS {
+        let problem = format!(
+            "the key's creation time is {lead_ms} ms ahead of the cluster's time, and the limit is \
+             {MAX_START_LEAD_MS} ms; synchronize the client's clock"
+        );
+        return Err(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem));
+    }
+    if Duration::from_millis(now_ms.saturating_sub(created_ms)) > max_age {
+        return Err(RequestError::IdempotencyKeyExpired { created_ms });
+    }
+    Ok(())
+}
+
+/// Converts the rejection of a session that was derived from `key`. Other errors are unchanged.
+pub(in crate::service) fn to_key_error(error: RequestError, key: IdempotencyKey) -> RequestError {
+    match error {
+        RequestError::Session(SessionError::Unknown { .. }) => {
+            RequestError::IdempotencyKeyExpired { created_ms: key.created_ms() }
+        }
+        // This node has accepted the key's time, so the shard's time is behind, for example because
+        // its leader has just restarted.
+        RequestError::Session(SessionError::StartInFuture { .. }) => RequestError::ShardTimeBehind,
+        RequestError::Session(_) => RequestError::IdempotencyKeyReused,
+        error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn creation_time_must_be_recent() {
+        let check = |created_ms| {
+            let checked = check_creation_time(created_ms, 10_000, Duration::from_secs(5));
+            checked.map_err(|error| error.code())
+        };
+        assert_eq!(check(4_999), Err("idempotency_key_expired"));
+        assert_eq!(check(5_000), Ok(()));
+        assert_eq!(check(12_000), Ok(()));
+        assert_eq!(check(12_001), Err("invalid_argument"));
+    }
+}

@@ -1,0 +1,175 @@
+//! Tests idempotency keys with every kind of write, over HTTP and gRPC.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use coterie_proto::v1;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use serde_json::{Value, json};
+
+use crate::backups::run_expecting_success;
+use crate::strong::sessions::now_ms;
+use crate::strong::{NAME, key_path, start_strong_cluster_with_arguments, wait_until_serving};
+
+const INCREMENT: &str = "POST /v1/lists/count?op=increment";
+
+fn key_created_at(ms: u64) -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("{:08x}-{:04x}-7000-8000-{number:012x}", ms >> 16, ms & 0xffff)
+}
+
+fn new_key() -> String {
+    key_created_at(now_ms())
+}
+
+/// Sends a request of the form `METHOD PATH [BODY]` until it gets a final response, and returns the
+/// response's body.
+fn send(node: &NodeProcess, key: &str, request: &str) -> Value {
+    let (method, rest) = request.split_once(' ').expect("a method and a path");
+    let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
+    let headers = [("content-type", "application/json"), ("idempotency-key", key)];
+    wait_for(request, WAIT_TIMEOUT, || {
+        let reply = node.http_request(method, path, &headers, body.as_bytes());
+        let text = reply.text();
+        // The items of a batch have their own statuses.
+        let is_transient = reply.status >= 429
+            || ["transaction_conflict", r#""status":5"#, r#""status":429"#]
+                .iter()
+                .any(|marker| text.contains(marker));
+        if is_transient { Err(text) } else { Ok(reply.json()) }
+    })
+}
+
+/// Reduces receipts to their versions. Their other fields describe one attempt.
+fn result_of(mut body: Value) -> Value {
+    if let Some(receipt) = body.get_mut("receipt") {
+        *receipt = receipt["version"].clone();
+    }
+    if let Some(Value::Array(results)) = body.get_mut("results") {
+        *results = std::mem::take(results).into_iter().map(result_of).collect();
+    }
+    body
+}
+
+/// Returns one request for each kind of write. The range deletes come first, so that their retries
+/// would delete the keys of the later writes.
+fn all_writes() -> Vec<String> {
+    let adds: Vec<Value> = (0..8).map(|n| json!({ "key": format!("t{n}"), "add": 1 })).collect();
+    let increment = |key: &str| json!({ "op": "increment", "key": key });
+    let batch = json!({ "operations": [increment("b1"), increment("b2"), increment("b1")] });
+    let atomic = json!({ "operations": [increment("{a}1"), increment("{a}2")] });
+    vec![
+        "DELETE /v1/lists?all=true".to_owned(),
+        "DELETE /v1/lists?prefix=%7Ba%7D&atomic=true".to_owned(),
+        "DELETE /v1/lists/k".to_owned(),
+        r#"PUT /v1/lists/k {"value":"a"}"#.to_owned(),
+        r#"POST /v1/lists/k?op=get-and-set {"value":"b"}"#.to_owned(),
+        r#"POST /v1/lists/k?op=append {"value":"c"}"#.to_owned(),
+        "POST /v1/lists/k?op=expire&ttl=1h".to_owned(),
+        INCREMENT.to_owned(),
+        r#"POST /v1/lists/set?op=update {"add":["x"]}"#.to_owned(),
+        r#"POST /v1/lists/s?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#.to_owned(),
+        format!("POST /v1/lists {}", json!({ "operations": adds })),
+        format!("POST /v1/lists?op=batch {batch}"),
+        format!("POST /v1/lists?op=write-batch {atomic}"),
+    ]
+}
+
+#[test]
+fn every_write_applies_once_through_any_node() {
+    let mut cluster = start_strong_cluster_with_arguments(&[]);
+    let writes = all_writes();
+    let keys: Vec<String> = writes.iter().map(|_| new_key()).collect();
+    send(&cluster.nodes[0], &new_key(), INCREMENT);
+    let mut results = Vec::new();
+    for (write, key) in writes.iter().zip(&keys) {
+        let result = result_of(send(&cluster.nodes[0], key, write));
+        assert!(!result.to_string().contains("error"), "{write}: {result}");
+        results.push(result);
+    }
+    assert_eq!(results[0]["deleted"], 1);
+    let before = send(&cluster.nodes[0], &new_key(), "GET /v1/lists?timeout=20s");
+    assert_eq!(before["count"], 16, "{before}");
+
+    cluster.nodes[0].kill();
+    for (index, write) in writes.iter().enumerate() {
+        let retried = result_of(send(&cluster.nodes[1], &keys[index], write));
+        assert_eq!(retried, results[index], "{write}");
+        let reused = send(&cluster.nodes[2], &keys[(index + 1) % keys.len()], write);
+        assert_eq!(reused["code"], "idempotency_key_reused", "{write}: {reused}");
+    }
+    assert_eq!(send(&cluster.nodes[1], &new_key(), "GET /v1/lists?timeout=20s"), before);
+}
+
+fn start_single_node() -> Cluster {
+    let cluster = Cluster::start_with(1, &["--partitions", "8"]);
+    let node = &cluster.nodes[0];
+    run_expecting_success(node, &format!("keyspace create {NAME} --mode strong --shards 2 -n 1"));
+    wait_until_serving(node);
+    cluster
+}
+
+#[test]
+fn key_is_shared_by_protocols_and_rejected_where_it_cannot_work() {
+    let cluster = start_single_node();
+    let node = &cluster.nodes[0];
+    let key = new_key();
+    assert_eq!(send(node, &key, INCREMENT)["value"], "1");
+    let grpc = node.grpc_clients();
+    let retried = wait_for("a retry over gRPC", WAIT_TIMEOUT, || {
+        let mut request = tonic::Request::new(v1::IncrementRequest {
+            keyspace: NAME.to_owned(),
+            key: "count".to_owned(),
+            ..v1::IncrementRequest::default()
+        });
+        request.metadata_mut().insert("idempotency-key", key.parse().expect("ASCII"));
+        grpc.block_on(grpc.kv().increment(request))
+    });
+    assert_eq!(retried.into_inner().total, 1);
+
+    const DAY_MS: u64 = 86_400_000;
+    for (key, code) in [
+        (key_created_at(now_ms() - DAY_MS), "idempotency_key_expired"),
+        (key_created_at(now_ms() + DAY_MS), "invalid_argument"),
+        (new_key().replace("-7000-8000", "-4000-8000"), "invalid_argument"),
+    ] {
+        assert_eq!(send(node, &key, INCREMENT)["code"], code, "{key}");
+    }
+    let headers = [("idempotency-key", key.as_str()), ("coterie-session", "00000000000000ab@1/1")];
+    node.http_request("DELETE", &key_path("count"), &headers, b"").expect_status(400);
+    assert_eq!(send(node, &key, "GET /v1/lists/count")["value"], "1");
+
+    for write in [
+        "DELETE /v1/default/k",
+        "DELETE /v1/default?all=true",
+        r#"POST /v1/default?op=batch {"operations":[{"op":"delete","key":"k"}]}"#,
+    ] {
+        assert_eq!(send(node, &new_key(), write)["code"], "not_available", "{write}");
+    }
+}
+
+#[test]
+fn keys_from_before_a_restore_are_rejected() {
+    let cluster = start_single_node();
+    let node = &cluster.nodes[0];
+    let in_backup = new_key();
+    assert_eq!(send(node, &in_backup, INCREMENT)["value"], "1");
+    let destination = tempfile::tempdir().expect("a directory");
+    let path = destination.path().display();
+    run_expecting_success(node, &format!("backup create {path} -k {NAME}"));
+
+    // The time of the backup alone covers the keys of the next two seconds.
+    let created_ms = now_ms() + 2100;
+    wait_until("the key's time has passed", WAIT_TIMEOUT, || {
+        if now_ms() > created_ms + 500 { Ok(()) } else { Err("too early".to_owned()) }
+    });
+    let after_backup = key_created_at(created_ms);
+    assert_eq!(send(node, &after_backup, INCREMENT)["value"], "2");
+    run_expecting_success(node, &format!("keyspace drop {NAME} --yes"));
+    run_expecting_success(node, &format!("restore {path} -k {NAME}"));
+
+    for key in [in_backup, after_backup] {
+        assert_eq!(send(node, &key, INCREMENT)["code"], "idempotency_key_expired");
+    }
+    assert_eq!(send(node, &new_key(), INCREMENT)["value"], "2");
+}
