@@ -169,6 +169,11 @@ pub(crate) const STEPS: &[Step] = &[
         run_script("python-client.sh")
     })
     .skip_if(|| needs_debian_tool("python3", "needs python3")),
+    Step::new("integration", "retries", "Run the Go and JavaScript examples under kills", || {
+        build_binary()?;
+        run_script("retries.sh")
+    })
+    .skip_if(|| needs_conda_tools(&["go", "node"], "needs micromamba, or go and node")),
     Step::new(
         "integration",
         "deployment",
