@@ -145,12 +145,14 @@ class Proxy(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         method = handler_call_details.method
+        received: Any = handler_call_details.invocation_metadata
+        metadata = tuple((name, value) for name, value in received if name == "idempotency-key")
 
         def handle(request: bytes, context: grpc.ServicerContext) -> bytes:
             def forward() -> bytes:
                 send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
                 try:
-                    return send(request, timeout=TIMEOUT)
+                    return send(request, timeout=TIMEOUT, metadata=metadata)
                 except grpc.RpcError as error:
                     trailers: Any = error.trailing_metadata()
                     context.set_trailing_metadata(trailers)
