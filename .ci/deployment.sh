@@ -13,10 +13,12 @@ env/bin/pip install -q --no-compile kubernetes-validate==1.37.0 configobj jinja2
 helm lint --strict "$chart" --values "$chart/ci/all-options.yaml"
 helm template coterie "$chart" >defaults.yaml
 helm template shop "$chart" --values "$chart/ci/all-options.yaml" >all-options.yaml
-# There are no schemas for the PodMonitor and the Certificate, so those only cause a warning.
+# There are no schemas for custom resources, so those only cause a warning.
 env/bin/kubernetes-validate --strict secret.yaml defaults.yaml all-options.yaml
-grep -qF -- '"--max-value-size=4194304"' all-options.yaml
-for invalid in replicas=2 replica=3 prometheus.enabled=true backups.schedule.destination=/backups; do
+helm package "$chart"
+env/bin/python -B "$root/tests/kubernetes/rendering.py" coterie-*.tgz
+for invalid in replicas=2 replica=3 settings.listen=0.0.0.0:1 prometheus.enabled=true \
+    backups.schedule.destination=/backups; do
     if helm template coterie "$chart" --set "$invalid" >/dev/null 2>&1; then
         echo "the chart accepted $invalid" >&2
         exit 1

@@ -26,9 +26,17 @@ class Client(http.client.HTTPConnection):
 
     def call(self, method, path, body=None):
         """Returns the status and the body of the response."""
+        if path.startswith("/v1/"):
+            path += f"?timeout={REQUEST_TIMEOUT_SECONDS}s"
         self.request(method, path, body, self.headers)
         response = self.getresponse()
         return response.status, response.read().decode()
+
+    def expect(self, expected_status, method, path, body=None):
+        """Checks the status of the response, and returns its body."""
+        status, text = self.call(method, path, body)
+        assert status == expected_status, f"{method} {path}: {status} {text}"
+        return text
 
 
 class Load:
@@ -64,9 +72,8 @@ class Load:
         """Sends one request, records its outcome, and returns whether it succeeded."""
         time.sleep(PAUSE_SECONDS)
         started = time.monotonic()
-        url = f"{path}?timeout={REQUEST_TIMEOUT_SECONDS}s"
         try:
-            status, body = client.call(method, url, path if method == "PUT" else None)
+            status, body = client.call(method, path, path if method == "PUT" else None)
         except (OSError, http.client.HTTPException) as error:
             status, body = None, repr(error)
         self.latencies.append(time.monotonic() - started)

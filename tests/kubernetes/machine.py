@@ -4,6 +4,7 @@ The network has no route to the host, so the components need no real credentials
 PID 1, so the kernel stops all components and pods when it exits.
 """
 
+import contextlib
 import ipaddress
 import json
 import os
@@ -11,6 +12,8 @@ import shlex
 import shutil
 import socket
 import subprocess
+import threading
+import time
 from pathlib import Path
 
 from commands import create, run, wait_until
@@ -23,6 +26,8 @@ NAMESPACE = "shop"
 # The private mount of the test's temporary directory.
 STATE = Path("/var/lib")
 KUBECONFIG = STATE / "kubeconfig"
+# The logs of all containers so far, named NAMESPACE_POD_UID_RESTARTS.log.
+POD_LOGS = Path("/var/log/all-pods")
 
 # The kubelet requires these values, but they apply to the whole host. It reads them from ordinary
 # files that are mounted over the real ones.
@@ -43,6 +48,7 @@ def start(options):
     start_containerd(options.tools / "debian/usr/lib/cni")
     start_kubelet(options.cgroup)
     start_service_network()
+    threading.Thread(target=keep_pod_logs, daemon=True).start()
     run(f"kubectl create namespace {NAMESPACE}")
     run(f"kubectl label namespace {NAMESPACE} pod-security.kubernetes.io/enforce=restricted")
     wait_until("the machine is ready", lambda: run("kubectl wait node/machine --for condition=Ready"))
@@ -170,6 +176,28 @@ def start_service_network():
         }}
     """
     spawn(f"coredns -conf {write('Corefile', config)}")
+
+
+def keep_pod_logs():
+    """Links each log into POD_LOGS, because the kubelet deletes it with its pod."""
+    POD_LOGS.mkdir()
+    while True:
+        with contextlib.suppress(FileNotFoundError):
+            for log in Path("/var/log/pods").glob("*/*/*.log"):
+                with contextlib.suppress(FileExistsError):
+                    os.link(log, POD_LOGS / f"{log.parents[1].name}_{log.name}")
+        time.sleep(1)
+
+
+def kill_containers(name):
+    """Sends SIGKILL to the running containers with this name, in all pods."""
+    ctr = "ctr --namespace k8s.io"
+    label = f'labels."io.kubernetes.container.name"=={name}'
+    named = set(run(f"{ctr} containers list --quiet '{label}'").split())
+    running = named.intersection(run(f"{ctr} tasks list --quiet").split())
+    assert running
+    for container in running:
+        run(f"{ctr} tasks kill --signal SIGKILL {container}")
 
 
 def create_volume(name, access_mode):
