@@ -51,7 +51,9 @@ def start(options):
     threading.Thread(target=keep_pod_logs, daemon=True).start()
     run(f"kubectl create namespace {NAMESPACE}")
     run(f"kubectl label namespace {NAMESPACE} pod-security.kubernetes.io/enforce=restricted")
-    wait_until("the machine is ready", lambda: run("kubectl wait node/machine --for condition=Ready"))
+    wait_until(
+        "the machine is ready", lambda: run("kubectl wait node/machine --for condition=Ready")
+    )
     wait_until("the controllers run", lambda: run("kubectl get serviceaccount default"))
 
 
@@ -105,7 +107,9 @@ def start_control_plane():
         --service-account-issuer https://kubernetes.default.svc
         --service-account-key-file {key} --service-account-signing-key-file {key}
     """)
-    run(f"kubectl config set-cluster test --server https://{ADDRESS}:6443 --insecure-skip-tls-verify")
+    run(
+        f"kubectl config set-cluster test --server https://{ADDRESS}:6443 --insecure-skip-tls-verify"
+    )
     run("kubectl config set-credentials admin --token test")
     run(f"kubectl config set-context test --cluster test --user admin --namespace {NAMESPACE}")
     run("kubectl config use-context test")
