@@ -46,6 +46,7 @@ jobs:
           - nightly --only sim-streams
           - nightly --only sim-rollbacks
           - nightly --only sim-scale
+          - nightly --only soak-planted
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
@@ -58,3 +59,19 @@ jobs:
         with:
           name: fuzz-failures
           path: tests/fuzz/artifacts
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: sudo --preserve-env env "PATH=$PATH" cargo xtask soak --hours 3
+      - if: always()
+        run: sudo chown -R "$USER" target/tmp/soak
+      # A failed run also keeps its logs and data directories.
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak
+          path: ${{ job.status == 'success' && 'target/tmp/soak/*/report' || 'target/tmp/soak' }}

@@ -15,6 +15,7 @@ pub(crate) enum Error {
     CommandFailed { command: String, status: ExitStatus },
     NoTestRan { command: String },
     NoPlantedBugCaught,
+    SoakNeedsRoot,
     TestCommandNotInReadme,
     ForbiddenDependency { package: &'static str, dependency: &'static str },
     TestFeatureInRelease { package: String, feature: String },
@@ -38,6 +39,9 @@ impl fmt::Display for Error {
                 write!(f, "`{command}` ran no test; update the filter in src/xtask/steps.rs")
             }
             Error::NoPlantedBugCaught => write!(f, "the tests reported no planted bug as caught"),
+            Error::SoakNeedsRoot => {
+                write!(f, "the soak test creates network namespaces; run it as root")
+            }
             Error::TestCommandNotInReadme => write!(
                 f,
                 "README.md no longer lists `cargo test` as the test command; update .ci/run to match"

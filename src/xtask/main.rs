@@ -9,6 +9,7 @@ mod commands;
 mod error;
 mod options;
 mod seeds;
+mod soak;
 mod steps;
 
 use std::env;
@@ -43,6 +44,7 @@ fn run() -> Result<ExitCode> {
                 .for_each(|step| println!("{:<12} {:<19} {}", step.group, step.name, step.about));
         }
         Action::Benchmark => benchmarks::run(&options.benchmark_arguments)?,
+        Action::Soak => soak::run(&options.soak_variables)?,
         Action::Run => return run_steps(&selected.collect::<Vec<_>>(), &options),
     }
     Ok(ExitCode::SUCCESS)

@@ -4,6 +4,7 @@ use std::path::{self, PathBuf};
 
 use crate::benchmarks::BENCHMARKS;
 use crate::error::{Error, Result};
+use crate::soak;
 use crate::steps::{GROUPS_OUTSIDE_CI, STEPS, Step};
 
 pub(crate) const HELP: &str = "\
@@ -17,6 +18,7 @@ Commands:
   crash    Test real nodes under kills, power loss, full disks and corruption
   chaos    Test clusters in containers under faults (requires Docker)
   ci       Run all of the above, `cargo test`, and the tests that use other software
+  soak     Run all workloads, operator actions and faults together (requires root)
   nightly  Check advisories, fuzz the decoders, and test the installation of the Debian package
   dist     Build the tarball and the Debian package in target/packages
   release  Build the other release files: the crates, the image, the Helm chart and the book
@@ -38,6 +40,11 @@ Options:
       --keep-going      Continue after a step fails
       --summary <FILE>  Append the summary to this file instead of printing it
   -h, --help            Print this help
+
+Options of soak:
+      --hours <HOURS>    Run for this long, such as 0.5 [default: 1]
+      --seed <NUMBER>    Choose the actions with this seed [default: the current time]
+      --actions <NAMES>  Repeat only these actions, in this order, separated by commas
 
 Environment:
   COTERIE_SIM_SEEDS          Number of seeds for quorum keyspaces [default: 200]
@@ -69,6 +76,7 @@ pub(crate) enum Action {
     List,
     Run,
     Benchmark,
+    Soak,
 }
 
 /// The parsed command line.
@@ -79,6 +87,8 @@ pub(crate) struct Options {
     pub(crate) summary_file: Option<PathBuf>,
     /// The name of the benchmark, followed by its options.
     pub(crate) benchmark_arguments: Vec<String>,
+    /// The environment variables that configure the soak test.
+    pub(crate) soak_variables: Vec<(&'static str, String)>,
     /// The group that the command names, or `None` for all steps of CI.
     group: Option<String>,
     only: Vec<String>,
@@ -93,6 +103,7 @@ impl Options {
         options.action = match command.as_str() {
             "help" | "--help" | "-h" => return Ok(options),
             "seeds" => Action::Seeds,
+            "soak" => Action::Soak,
             "ci" => Action::Run,
             "lint" | "sim" | "crash" | "chaos" | "nightly" | "dist" | "release" | "publish" => {
                 options.group = Some(command);
@@ -110,6 +121,12 @@ impl Options {
                 || arguments.next().ok_or_else(|| Error::MissingValue { option: argument.clone() });
             match argument.as_str() {
                 "--help" | "-h" => return Ok(Options::default()),
+                name if options.action == Action::Soak => {
+                    let option = soak::OPTIONS.into_iter().find(|(option, _)| *option == name);
+                    let (_, variable) =
+                        option.ok_or_else(|| Error::UnknownArgument(name.into()))?;
+                    options.soak_variables.push((variable, value()?));
+                }
                 "--list" => options.action = Action::List,
                 "--keep-going" => options.keep_going = true,
                 "--only" => options.only.extend(parse_names(&value()?)?),
@@ -167,6 +184,14 @@ mod tests {
         let options = Options::parse(arguments.clone().into_iter()).unwrap();
         assert_eq!(options.action, Action::Benchmark);
         assert_eq!(options.benchmark_arguments, arguments);
+    }
+
+    #[test]
+    fn soak_options_become_variables() {
+        let options = Options::parse(["soak", "--hours", "2"].map(str::to_owned).into_iter());
+        assert_eq!(options.unwrap().soak_variables, [("COTERIE_SOAK_HOURS", "2".to_owned())]);
+        assert!(matches!(select("soak --only kill"), Err(Error::UnknownArgument(_))));
+        assert!(matches!(select("ci --hours 2"), Err(Error::UnknownArgument(_))));
     }
 
     #[test]

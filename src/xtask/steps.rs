@@ -8,6 +8,7 @@ use std::{env, fs};
 
 use crate::commands::{CARGO_TEST, cargo_test, command, is_installed, is_root, run_script};
 use crate::error::{Error, Result};
+use crate::soak;
 
 /// One CI step.
 pub(crate) struct Step {
@@ -129,6 +130,8 @@ pub(crate) const STEPS: &[Step] = &[
         })
     })
     .skip_if(needs_root),
+    Step::new("integration", "soak", "Run the soak test for three minutes", soak::run_briefly)
+        .skip_if(needs_root),
     Step::new("integration", "s3", "Store backups in an S3 server", || {
         command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
             .run_tests()
@@ -260,6 +263,8 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test(&format!("--release --test cluster redis::large_values:: -- {options}"))
             .run_tests()
     }),
+    Step::new("nightly", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs)
+        .skip_if(needs_root),
     Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
     Step::new("nightly", "install", "Install the Debian package and form a cluster", || {
         run_script("install.sh debootstrap")?;

@@ -5,17 +5,15 @@ use std::net::SocketAddr;
 /// The names of the regions. Each has at least one node.
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
-/// The client ports of a node. Both use TLS.
+/// The client port of a node, which uses TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// The address for gRPC and HTTP.
+    /// The address for gRPC, HTTP and the Redis protocol.
     pub(crate) client: SocketAddr,
-    /// The address for the Redis protocol.
-    pub(crate) redis: SocketAddr,
 }
 
 /// What a client needs to connect. It is published in a watch channel, and changes after a CA
-/// rotation, a token rotation or a restore into a new cluster. Workloads then create new clients.
+/// rotation, a change of members or a restore into a new cluster. Workloads then reconnect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     /// One node of each region, in the order of [`REGIONS`]. Any of them may be down.

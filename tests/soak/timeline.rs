@@ -2,17 +2,27 @@
 //!
 //! Every time is a [`Duration`] since the start of the run.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use parking_lot::{Mutex, MutexGuard};
 
 /// The end of a period that is still in progress.
 pub(crate) const OPEN_END: Duration = Duration::MAX;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The error of a wait that was interrupted by the end of the run.
+#[derive(Debug, thiserror::Error)]
+#[error("the run has ended")]
+struct RunEnded;
 
 /// One call of a client, including the client's own retries.
 #[derive(Clone, Debug)]
@@ -56,15 +66,26 @@ pub(crate) struct ResourceSample {
     pub(crate) descriptors: u64,
 }
 
-/// A procedure that is documented to discard acknowledged writes, in any keyspace.
+/// A procedure that is documented to discard acknowledged writes.
 ///
 /// Writes that were acknowledged before `kept_before` or started after `period` must survive. Any
-/// other write may be lost, a transaction may be applied in part, and watches may report `lost`.
+/// other write may be lost, and watches may report `lost`.
 /// Reads during `period` may return either history.
 #[derive(Clone, Debug)]
 pub(crate) struct Rollback {
+    /// The affected keyspace, or `None` for all.
+    pub(crate) keyspace: Option<String>,
+    /// Whether no transaction is applied in part, as after a restore from a backup.
+    pub(crate) is_atomic: bool,
     pub(crate) kept_before: Duration,
     pub(crate) period: Range<Duration>,
+}
+
+impl Rollback {
+    /// Describes a rollback of all keyspaces that has not begun, and that may split transactions.
+    pub(crate) fn to(kept_before: Duration) -> Self {
+        Rollback { keyspace: None, is_atomic: false, kept_before, period: OPEN_END..OPEN_END }
+    }
 }
 
 /// A broken guarantee. The first one ends the run.
@@ -80,6 +101,10 @@ pub(crate) struct Violation {
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     pub(crate) operations: Vec<Operation>,
+    /// The workloads that have had a successful operation.
+    pub(crate) workloads: BTreeSet<&'static str>,
+    /// The times at which a fault began.
+    pub(crate) disturbances: Vec<Duration>,
     pub(crate) actions: Vec<ActionRecord>,
     pub(crate) health: Vec<HealthSample>,
     pub(crate) resources: Vec<ResourceSample>,
@@ -92,13 +117,19 @@ pub(crate) struct Timeline {
     started: Instant,
     records: Mutex<Records>,
     log: File,
+    has_ended: AtomicBool,
 }
 
 impl Timeline {
     /// Starts the clock, and creates the log file at `log`.
     pub(crate) fn new(log: &Path) -> Self {
         let log = File::options().create(true).append(true).open(log).expect("create the log");
-        Timeline { started: Instant::now(), records: Mutex::default(), log }
+        Timeline {
+            started: Instant::now(),
+            records: Mutex::default(),
+            log,
+            has_ended: false.into(),
+        }
     }
 
     /// Returns the time since the start of the run.
@@ -136,7 +167,25 @@ impl Timeline {
         if let Some(error) = &error {
             self.log(format_args!("{workload} failed after {:.1?}: {error}", period.end - started));
         }
-        self.records().operations.push(Operation { workload, period, error });
+        let mut records = self.records();
+        if error.is_none() {
+            records.workloads.insert(workload);
+        }
+        records.operations.push(Operation { workload, period, error });
+    }
+
+    /// Records the start of a fault, which may cause errors before the status can report it.
+    pub(crate) fn record_disturbance(&self, message: impl Display) {
+        self.log(message);
+        let now = self.now();
+        self.records().disturbances.push(now);
+    }
+
+    /// Reports an error as a violation, unless an earlier violation caused it by ending the run.
+    pub(crate) fn report_failure(&self, check: &'static str, result: Result<()>) {
+        if let Some(error) = result.err().filter(|error| !error.is::<RunEnded>()) {
+            self.report_violation(check, format_args!("{error:#}"));
+        }
     }
 
     /// Records a broken guarantee, which fails the run.
@@ -149,6 +198,48 @@ impl Timeline {
     /// Returns true once a violation has been reported.
     pub(crate) fn has_failed(&self) -> bool {
         !self.records().violations.is_empty()
+    }
+
+    /// Ends the run, which interrupts all waits.
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails once the run has ended or has a violation.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        if self.has_ended.load(Ordering::Relaxed) || self.has_failed() {
+            bail!(RunEnded);
+        }
+        Ok(())
+    }
+
+    /// Sleeps, and fails if the run ends in the meantime.
+    pub(crate) fn sleep(&self, duration: Duration) -> Result<()> {
+        let end = self.now() + duration;
+        while let Some(remaining) = end.checked_sub(self.now()) {
+            std::thread::sleep(remaining.min(POLL_INTERVAL));
+            self.check_running()?;
+        }
+        Ok(())
+    }
+
+    /// Polls until `check` succeeds. Fails with its last error on timeout.
+    pub(crate) fn wait_for<T>(
+        &self,
+        what: &str,
+        timeout: Duration,
+        mut check: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        let deadline = self.now() + timeout;
+        loop {
+            match check() {
+                Ok(value) => return Ok(value),
+                Err(error) if self.now() > deadline => {
+                    bail!("timed out after {timeout:?} waiting until {what}: {error:#}")
+                }
+                Err(_) => self.sleep(POLL_INTERVAL)?,
+            }
+        }
     }
 
     /// Returns the rollbacks so far. Each is recorded, with [`OPEN_END`], before it has any effect.

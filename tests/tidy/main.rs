@@ -105,8 +105,8 @@ fn required_files_are_scanned_and_sleep_allowlist_has_no_stale_entries() {
         assert!(sources.iter().any(|source| source.path == required), "{required} was not scanned");
     }
     for (path, reason) in SLEEP_ALLOWLIST {
-        let source = sources.iter().find(|source| source.path == *path);
-        let sleeps = source.is_some_and(|source| source.code.contains("::sleep"));
+        let mut allowed = sources.iter().filter(|source| source.path.starts_with(path));
+        let sleeps = allowed.any(|source| source.code.contains("::sleep"));
         assert!(sleeps, "{path} no longer sleeps ({reason}): remove it from SLEEP_ALLOWLIST");
     }
 }

@@ -31,7 +31,7 @@ pub(crate) const RULES: [(&str, Rule); 10] = [
 const VAGUE_MODULES: [&str; 9] =
     ["util", "utils", "common", "helper", "helpers", "manager", "misc", "base", "shared"];
 
-/// The test files that are allowed to sleep, with the reason.
+/// The test files and directories that are allowed to sleep, with the reason.
 pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/simulation/scheduler.rs", "implements virtual time and sleeps in it"),
     ("tests/support/harness.rs", "polls real processes until a deadline"),
@@ -44,6 +44,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/cluster/idle.rs", "measures idle cost over a fixed period"),
     ("tests/cluster/memory.rs", "callers back off after a rejection"),
     ("benches/size/load.rs", "callers back off after a rejection"),
+    ("tests/soak/", "paces its workloads, faults and samples in real time"),
     ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
     ("tests/crash/full_disk.rs", "paces changes of TTLs, so that they span several flushes"),
     ("src/node/frontend/batch/tests.rs", "simulates the work of an item in virtual time"),
@@ -163,7 +164,7 @@ fn check_todo_comments(source: &SourceFile) -> Vec<RuleViolation> {
 }
 
 fn check_sleeps_in_tests(source: &SourceFile) -> Vec<RuleViolation> {
-    let is_allowed = SLEEP_ALLOWLIST.iter().any(|(path, _)| *path == source.path);
+    let is_allowed = SLEEP_ALLOWLIST.iter().any(|(path, _)| source.path.starts_with(path));
     let sleeps = |line: &str| line.contains("thread::sleep") || line.contains("time::sleep");
     let lines = source.code.lines().enumerate();
     let is_test = |line_index| source.is_in_test_module(line_index) || source.test_only;

@@ -1,0 +1,164 @@
+//! The checks that need only the records of a run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+
+use crate::timeline::{Operation, Records};
+
+/// How far apart an error and its explanation may be. The status needs this long to detect a
+/// fault, and the monitor to query every node.
+pub(crate) const EXPLANATION_MARGIN: Duration = Duration::from_secs(10);
+
+/// Checks the operations from the index `first`, and returns the index at which to continue.
+///
+/// An error is explained by a status that is not OK, by the start of a fault, or by a rollback. A
+/// fault that continues explains nothing, because the status must report it.
+pub(crate) fn errors_are_explained(
+    records: &Records,
+    first: usize,
+    now: Duration,
+) -> Result<usize> {
+    for (index, operation) in records.operations.iter().enumerate().skip(first) {
+        let Operation { workload, period, error } = operation;
+        let near = period.start.saturating_sub(EXPLANATION_MARGIN)..period.end + EXPLANATION_MARGIN;
+        if near.end > now {
+            return Ok(index);
+        }
+        if let Some(error) = error.as_ref().filter(|_| !has_explanation(records, &near)) {
+            bail!("{workload} failed during {period:.1?}, although the status was OK: {error}");
+        }
+    }
+    Ok(records.operations.len())
+}
+
+fn has_explanation(records: &Records, near: &Range<Duration>) -> bool {
+    let overlaps = |period: &Range<Duration>| period.start < near.end && near.start < period.end;
+    records.health.iter().rev().any(|sample| sample.problem.is_some() && near.contains(&sample.at))
+        || records.disturbances.iter().any(|at| near.contains(at))
+        || records.rollbacks.iter().any(|rollback| overlaps(&rollback.period))
+}
+
+/// Checks that every workload has completed an operation that it started after `since`.
+pub(crate) fn workloads_progress(records: &Records, since: Duration) -> Result<()> {
+    let mut stalled: BTreeSet<&str> = records.workloads.clone();
+    let recent = records.operations.iter().rev().take_while(|call| call.period.end >= since);
+    for operation in recent.filter(|call| call.error.is_none() && call.period.start >= since) {
+        stalled.remove(operation.workload);
+    }
+    ensure!(stalled.is_empty(), "{stalled:?} had no success since {since:.1?}");
+    Ok(())
+}
+
+/// A quantity that must level off. It may grow by `percent` plus `slack`, which cover its noise.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Quantity {
+    name: &'static str,
+    percent: u64,
+    slack: u64,
+}
+
+const MEMORY: Quantity = Quantity { name: "resident bytes", percent: 10, slack: 16 << 20 };
+const DISK: Quantity = Quantity { name: "disk bytes", percent: 25, slack: 16 << 20 };
+const DESCRIPTORS: Quantity = Quantity { name: "file descriptors", percent: 10, slack: 16 };
+const LATENCY: Quantity = Quantity { name: "microseconds of latency", percent: 100, slack: 20_000 };
+
+/// Checks that resources and latencies level off during `period`, in which no node was restarted.
+///
+/// Caches and logs fill during the first half. The median of the last sixth is compared with that
+/// of the sixth that follows the first half.
+pub(crate) fn usage_levels_off(records: &Records, period: &Range<Duration>) -> Result<()> {
+    let sixth = (period.end - period.start) / 6;
+    let middle = period.start + 3 * sixth;
+    let earlier = medians(records, &(middle..middle + sixth));
+    let later = medians(records, &(period.end - sixth..period.end));
+    ensure!(!later.is_empty(), "nothing was sampled during {period:.0?}");
+    for ((owner, quantity), after) in later {
+        let Some(before) = earlier.get(&(owner, quantity)) else { continue };
+        let limit = before + before * quantity.percent / 100 + quantity.slack;
+        ensure!(after <= limit, "{owner} grew from {before} to {after} {}", quantity.name);
+    }
+    Ok(())
+}
+
+/// Returns the median of each quantity for each node or workload.
+fn medians<'a>(
+    records: &'a Records,
+    period: &Range<Duration>,
+) -> BTreeMap<(&'a str, Quantity), u64> {
+    let mut series: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+    let mut add = |owner, quantity, value| series.entry((owner, quantity)).or_default().push(value);
+    for sample in records.resources.iter().filter(|sample| period.contains(&sample.at)) {
+        add(sample.node.as_str(), MEMORY, sample.resident_bytes);
+        add(sample.node.as_str(), DISK, sample.disk_bytes);
+        add(sample.node.as_str(), DESCRIPTORS, sample.descriptors);
+    }
+    for call in records.operations.iter().filter(|call| period.contains(&call.period.end)) {
+        if call.error.is_none() {
+            add(call.workload, LATENCY, (call.period.end - call.period.start).as_micros() as u64);
+        }
+    }
+    series.values_mut().for_each(|values| values.sort_unstable());
+    series.into_iter().map(|(key, values)| (key, values[values.len() / 2])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::timeline::{HealthSample, ResourceSample};
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn call(seconds: Range<u64>, error: Option<&str>) -> Operation {
+        let period = at(seconds.start)..at(seconds.end);
+        Operation { workload: "bank", period, error: error.map(str::to_owned) }
+    }
+
+    #[test]
+    fn error_needs_a_nearby_explanation() {
+        let mut records = Records::default();
+        records.operations.push(call(100..101, Some("timeout")));
+        records.disturbances.push(at(80));
+        records.health.push(HealthSample { at: at(100), problem: None });
+        assert_eq!(errors_are_explained(&records, 0, at(102)).unwrap(), 0);
+        assert!(errors_are_explained(&records, 0, at(200)).is_err());
+        records.health.push(HealthSample { at: at(105), problem: Some("down".to_owned()) });
+        assert_eq!(errors_are_explained(&records, 0, at(200)).unwrap(), 1);
+    }
+
+    #[test]
+    fn only_a_new_success_is_progress() {
+        let mut records = Records::default();
+        records.workloads.insert("bank");
+        records.operations.extend([call(1..6, None), call(6..7, Some("timeout"))]);
+        assert!(workloads_progress(&records, at(5)).is_err());
+        records.operations.push(call(7..8, None));
+        assert!(workloads_progress(&records, at(5)).is_ok());
+    }
+
+    #[test]
+    fn leak_is_reported_but_warm_up_is_not() {
+        let levels_off = |growing: Quantity, until: u64| {
+            let mut records = Records::default();
+            for second in 0..600 {
+                let value = |quantity| if quantity == growing { second.min(until) } else { 0 };
+                records.resources.push(ResourceSample {
+                    at: at(second),
+                    node: "eu1".to_owned(),
+                    resident_bytes: value(MEMORY) << 18,
+                    disk_bytes: value(DISK) << 18,
+                    descriptors: value(DESCRIPTORS),
+                });
+                records.operations.push(call(second - value(LATENCY) / 500..second, None));
+            }
+            usage_levels_off(&records, &(at(0)..at(600))).is_ok()
+        };
+        for quantity in [MEMORY, DISK, DESCRIPTORS, LATENCY] {
+            assert!(levels_off(quantity, 300) && !levels_off(quantity, 600), "{}", quantity.name);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! One run, from an empty directory to the report.
+
+use std::panic::{self, AssertUnwindSafe};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context, Result};
+use coterie_test_support::rng::SimRng;
+
+use crate::actions::{ACTIONS, Action};
+use crate::checks::{self, EXPLANATION_MARGIN};
+use crate::cluster::Cluster;
+use crate::monitor::MONITORS;
+use crate::operator::Operator;
+use crate::report;
+use crate::schedule::Schedule;
+use crate::timeline::{Timeline, Violation};
+use crate::workloads::KEYSPACES;
+
+/// A shorter steady phase would end before the retention periods of the nodes have passed.
+const MIN_STEADY_PHASE: Duration = Duration::from_secs(10 * 60);
+/// The pause between two actions before the steady phase.
+const PAUSE: Duration = Duration::from_secs(5);
+/// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
+const STEADY_PAUSE: Duration = Duration::from_secs(45);
+
+pub(crate) struct Plan {
+    pub(crate) title: String,
+    pub(crate) duration: Duration,
+    pub(crate) seed: u64,
+    /// The names of the actions to run in order, separated by commas. The default is all of them.
+    pub(crate) actions: Option<String>,
+    pub(crate) planted_bug: Option<&'static str>,
+}
+
+/// Runs the test, and returns the violations. All files stay until the next run with the same seed.
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
+    let actions = match &plan.actions {
+        Some(names) => names.split(',').map(find_action).collect::<Result<_>>()?,
+        None => ACTIONS.to_vec(),
+    };
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("soak/{}", plan.seed));
+    let _ = fs::remove_dir_all(&dir);
+    fs::create_dir_all(dir.join("backups"))?;
+    fs::create_dir(dir.join("report"))?;
+    println!("{}\nlogs, data directories and the report: {}", plan.title, dir.display());
+
+    let timeline = Arc::new(Timeline::new(&dir.join("timeline.log")));
+    report_panics_to(&timeline);
+    let cluster = &Cluster::prepare(&dir, plan.planted_bug, timeline.clone())?;
+    let mut operator = Operator::new(cluster, SimRng::new(plan.seed));
+    thread::scope(|scope| {
+        for (name, monitor) in MONITORS {
+            scope.spawn(move || cluster.timeline.report_failure(name, monitor(cluster)));
+        }
+        // The hook has already reported a panic.
+        let result =
+            panic::catch_unwind(AssertUnwindSafe(|| operate(&mut operator, plan, actions)));
+        timeline.report_failure("the run", result.unwrap_or(Ok(())));
+        timeline.end();
+    });
+    if timeline.has_failed() {
+        save_diagnostics(&operator)?;
+        // A client without a timeout would wait for a paused node forever.
+        cluster.running().iter().for_each(|machine| drop(machine.kill()));
+        drop(operator);
+    }
+
+    let records = std::mem::take(&mut *timeline.records());
+    report::write(&dir.join("report"), &plan.title, &records);
+    for Violation { at, check, message } in &records.violations {
+        println!("{:>6} s  VIOLATION of {check}: {message}", at.as_secs());
+    }
+    Ok(records.violations)
+}
+
+fn find_action(name: &str) -> Result<Action> {
+    ACTIONS.iter().copied().find(|action| action.name == name).with_context(|| {
+        let names: Vec<&str> = ACTIONS.iter().map(|action| action.name).collect();
+        format!("no action is named {name:?}; choose from {}", names.join(", "))
+    })
+}
+
+/// Makes a panic on any thread fail the run, including one in a client's background task.
+fn report_panics_to(timeline: &Arc<Timeline>) {
+    let timeline = Arc::downgrade(timeline);
+    let previous_hook = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        previous_hook(info);
+        if let Some(timeline) = timeline.upgrade() {
+            timeline.report_violation("panics", info);
+        }
+    }));
+}
+
+fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result<()> {
+    let timeline = &operator.cluster.timeline;
+    timeline.record_disturbance("creating the cluster");
+    operator.bootstrap()?;
+    for (name, flags) in KEYSPACES {
+        operator.run(&format!("keyspace create {name} --if-not-exists {}", flags.join(" ")))?;
+    }
+    operator.wait_until_healthy()?;
+    operator.start_workloads(plan.seed)?;
+
+    // A restart hides a leak, so a long run keeps all processes during its last third.
+    let has_steady_phase = plan.actions.is_none() && plan.duration / 3 >= MIN_STEADY_PHASE;
+    let steady_phase = if has_steady_phase { plan.duration / 3 } else { Duration::ZERO };
+    let rng = SimRng::new(plan.seed).fork("schedule");
+    let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause: PAUSE, rng };
+    schedule.run_until(operator, plan.duration - steady_phase)?;
+    if has_steady_phase {
+        timeline.log("the steady phase begins");
+        let started = timeline.now();
+        schedule.actions.retain(|action| action.is_steady);
+        schedule.pause = STEADY_PAUSE;
+        schedule.run_until(operator, plan.duration)?;
+        let period = started..timeline.now();
+        checks::usage_levels_off(&timeline.records(), &period)?;
+    }
+
+    operator.workloads.take().context("the workloads are not running")?.finish();
+    // A repair also compares the digests of all Raft replicas.
+    operator.run("repair")?;
+    operator.wait_until_healthy()?;
+    let end = timeline.now() + EXPLANATION_MARGIN;
+    checks::errors_are_explained(&timeline.records(), 0, end).map(drop)
+}
+
+/// Saves the state that is lost when the nodes stop.
+fn save_diagnostics(operator: &Operator) -> Result<()> {
+    let cluster = operator.cluster;
+    for machine in cluster.running() {
+        let Ok(metrics) = cluster.request(machine, "GET", "/metrics") else { continue };
+        let mut text = String::new();
+        for command in ["status --verbose", "raft status", "cluster transfers", "events"] {
+            let line = format!("--node {} {command}", machine.address);
+            let (_, output, errors) = operator.execute(&line, "");
+            text += &format!("$ coterie {line}\n{output}{errors}\n");
+        }
+        fs::write(cluster.dir.join(format!("{}.status", machine.name)), text + &metrics)?;
+    }
+    Ok(())
+}
