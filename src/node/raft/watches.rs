@@ -23,9 +23,7 @@ use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
-/// A watch has one poll for each Raft group that it covers, and a prefix watch covers all shards of
-/// its keyspace. With 16 shards, the limit therefore allows 4,096 prefix watches. Their polls use
-/// about 20 MiB in total.
+/// Each node has one poll waiting for each shard that its clients watch.
 const MAX_WAITING_POLLS: usize = 65_536;
 
 /// The change history and the waiting polls of one driver's groups.
@@ -97,7 +95,7 @@ impl WatchPolls {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         };
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let deadline = now.saturating_add(duration_to_ticks(wait));
+        let deadline = if wait.is_zero() { 0 } else { now.saturating_add(duration_to_ticks(wait)) };
         let queue = self.queues.entry(group).or_default();
         queue.polls.push(WaitingPoll {
             watched: target,
@@ -164,6 +162,11 @@ impl WatchPolls {
         let mut responses = Vec::new();
         let mut still_waiting = Vec::new();
         for poll in std::mem::take(&mut queue.polls) {
+            if let Some(through) = through.filter(|_| poll.after == WatchPoll::LATEST) {
+                let page = WatchPage::Changed { entries: Vec::new(), through };
+                responses.push((poll.requester, Ok(GroupResponse::Watched(page))));
+                continue;
+            }
             let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
             match decide_poll_action(page, poll.deadline <= now, condition) {
                 PollAction::ReadFeed { history_start } => self.feed_reads.push(FeedRead {

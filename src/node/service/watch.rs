@@ -1,22 +1,17 @@
-//! Serves one client's watch. The `quorum` module has the part for quorum keyspaces.
+//! Opens watches, and holds the parts that strong and quorum keyspaces have in common.
 //!
-//! In a strong keyspace, the watch long-polls one replica of each shard for the changes after the
-//! watch's current position in that shard, and merges the responses into a single stream.
-//!
-//! Each shard has at most one poll in flight, and the next poll starts only after the client
-//! has consumed the previous response. A slow client therefore blocks no other client, and the node
-//! buffers at most one page of changes per shard for it. [`coterie_core::shard::watch`] defines the
-//! requests and chooses the replica.
-//!
-//! A watch with an initial snapshot has three phases. It reads the snapshot, then delivers the
-//! changes that were made during the read, and then reports that the snapshot is complete and
-//! continues like any other watch.
+//! * `strong` and `quorum`: one client's watch, which holds its positions but no changes.
+//! * `pollers`: one long poll of each log, for all watches of a keyspace on this node.
+//! * `hub`: wakes the watches whose keys are in a polled page.
+//! * `memory`: bounds the pages that are cached or being read.
 
+mod hub;
+mod memory;
+mod pollers;
 mod quorum;
 mod shard_reader;
+mod strong;
 
-use std::future::ready;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,30 +22,28 @@ use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
-use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::quorum::feed::tracker::{FeedOrigin, FeedTracker};
-use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
-use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
-use coterie_core::shard::watch::{
-    KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
-};
-use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
-use coterie_net::budget::ByteReservation;
-use futures_util::future::FutureExt;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, Moment, PartitionId};
+use coterie_net::budget::ByteBudget;
 use tokio::sync::watch;
 
+use self::hub::Hubs;
+use self::memory::WatchMemory;
+use self::pollers::{NodePage, ShardPage};
 pub use self::quorum::{QuorumEvent, QuorumProgress};
-use self::quorum::{QuorumWatch, QuorumWatchSetup, WatchMemory};
+use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
+use self::strong::{StrongWatch, StrongWatchSetup};
+use crate::config::Limits;
 use crate::config::live::Live;
 use crate::context::slots::{Slot, Slots};
 use crate::dispatcher::ClusterComponents;
-use crate::raft::client::{GroupClient, GroupRoute};
+use crate::raft::client::GroupClient;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
@@ -66,23 +59,20 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// the 4 MiB that gRPC libraries accept by default.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// How long a poll waits for changes while the watch catches up after its snapshot. Even an empty
-/// response advances the position, which may complete the snapshot.
-const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
-
 /// How long past the long-poll timeout to wait before a replica is considered unreachable.
 const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 
 /// Delay before polling again when no replica is reachable.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Target for the total size of the responses that one watch buffers. It is divided among the
-/// watched shards to get the size limit for each poll response.
-const TOTAL_PAGE_BYTES: usize = 4 << 20;
-/// Lower bound of the size limit for a poll response.
-const MIN_PAGE_BYTES: usize = 16 << 10;
-/// Upper bound of the size limit for a poll response.
-const MAX_PAGE_BYTES: usize = 1 << 20;
+/// Delay before a node's log of a quorum keyspace is polled again after a failure.
+const POLL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// How long a watch with changes waits for memory to send them, before it ends with an error.
+const MAX_SEND_WAIT: Duration = Duration::from_secs(5);
+
+/// The first delay of a watch that waits for memory. Later delays double.
+const MIN_SEND_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -225,7 +215,6 @@ pub struct Watch {
     is_finished: bool,
     local: Arc<LocalNode>,
     _permit: Slot,
-    _memory: Option<ByteReservation>,
 }
 
 /// The source of a watch's updates.
@@ -237,36 +226,18 @@ enum WatchSource {
     OtherOrigin(String),
 }
 
-/// An open watch on a strong keyspace.
-struct StrongWatch {
-    context: Arc<WatchContext>,
-    reader: ShardReader,
-    point: ResumePoint,
-    /// The positions of the shards after the last page of the snapshot was read. The snapshot is
-    /// complete once the watch has reached them. Empty until they are known.
-    snapshot_end: WatchPositions,
-    /// One poll for each shard, except that of `undelivered`. Empty until the snapshot has been
-    /// read.
-    polls: FuturesUnordered<PollFuture>,
-    /// The rest of a page that did not fit in the last message, and the replica to poll after it.
-    undelivered: Option<(UndeliveredPage, ReplicaSelector)>,
-    /// The update that ends the watch. It is held back until the changes that were collected before
-    /// it have been sent to the client.
-    final_update: Option<WatchUpdate>,
-    last_message_at: Moment,
-    local: Arc<LocalNode>,
-    closing: watch::Receiver<bool>,
-    /// Notified when the system state changes, which may revoke the caller's permission.
-    system_changes: watch::Receiver<Option<Arc<SystemState>>>,
-}
-
 /// Opens watches and limits their number.
 pub struct WatchService {
     local: Arc<LocalNode>,
     access: Arc<AccessService>,
     requests: Arc<RequestService>,
     registry: WatchRegistry,
-    quorum_memory: WatchMemory,
+    memory: Arc<WatchMemory>,
+    strong_hubs: Hubs<ShardPage>,
+    quorum_hubs: Hubs<NodePage>,
+    /// The budget for responses that clients have not read.
+    responses: Arc<ByteBudget>,
+    limits: Limits,
 }
 
 impl WatchService {
@@ -275,12 +246,20 @@ impl WatchService {
         access: &Arc<AccessService>,
         requests: &Arc<RequestService>,
     ) -> Self {
+        let limits = shared.config.limits.clone();
+        let memory = WatchMemory::new(limits.effective_max_pending_bytes(), &shared.tasks);
         WatchService {
             local: Arc::clone(&shared.local),
             access: Arc::clone(access),
             requests: Arc::clone(requests),
             registry: WatchRegistry::new(shared.local.live.max_watches.clone()),
-            quorum_memory: WatchMemory::new(shared.config.limits.effective_max_pending_bytes()),
+            // A poller of fewer keys would leave its head behind, and the history of a busy shard
+            // might no longer reach back to it when another key is watched.
+            strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
+            quorum_hubs: Hubs::new(&memory, None),
+            memory,
+            responses: Arc::clone(&shared.clients.pending),
+            limits,
         }
     }
 
@@ -295,8 +274,7 @@ impl WatchService {
     /// write that starts after this call returns.
     ///
     /// # Errors
-    /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached,
-    /// or if the watches in quorum keyspaces have used up their memory.
+    /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
     /// [`RequestError::Invalid`] for a bad `from` or `key`, or a quorum keyspace without a change
     /// feed. Without a token, also any error of a linearizable read or, in a quorum keyspace,
     /// [`RequestError::NotServing`] if a partition has no reachable replica.
@@ -334,7 +312,11 @@ impl WatchService {
         };
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
-        let page_bytes = TOTAL_PAGE_BYTES / partitions.len().max(1);
+        // A page ends with the row or the log entry that reaches its size limit.
+        let max_page_bytes = match keyspace.mode {
+            Mode::Quorum => MAX_MESSAGE_BYTES + self.limits.max_value_bytes,
+            Mode::Strong => 2 * MAX_MESSAGE_BYTES + self.limits.max_call_value_bytes(),
+        };
         let origin = current_origin(&state, keyspace.id);
         let context = WatchContext {
             origin,
@@ -343,7 +325,9 @@ impl WatchService {
             caller: options.caller.clone(),
             user: admitted.user,
             keyspace_name: keyspace.name.clone(),
-            page_bytes: page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES) as u32,
+            memory: Arc::clone(&self.memory),
+            responses: self.responses.for_user(admitted.user),
+            max_page_bytes,
         };
         // Subscribe to system state changes and then check the caller's permission again, so that
         // a permission revoked since the admission is not missed.
@@ -353,10 +337,6 @@ impl WatchService {
         let permit = permit.map_err(|error| {
             error.into_error("--max-watches", self.access.caller_name(options.caller.as_deref()))
         })?;
-        let memory = match keyspace.mode {
-            Mode::Quorum => self.quorum_memory.reserve(admitted.user)?,
-            Mode::Strong => None,
-        };
         let context = Arc::new(context);
         let stream = admitted.to_stream(keyspace);
         let closing = self.registry.subscribe_closing();
@@ -377,7 +357,18 @@ impl WatchService {
             }
             let feeds = Arc::clone(&attached.feeds);
             let options = options.clone();
-            let setup = QuorumWatchSetup { context, feeds, origin, stream, options, closing };
+            let subscription = self.quorum_hubs.subscribe(&context.watched, origin);
+            let partition_count = partitioning.partition_count();
+            let setup = QuorumWatchSetup {
+                subscription,
+                partition_count,
+                context,
+                feeds,
+                origin,
+                stream,
+                options,
+                closing,
+            };
             let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
             if let Some(watch) = watch.as_mut().filter(|_| request.from.is_none()) {
                 watch.start(request.snapshot, admitted.deadline).await?;
@@ -394,23 +385,20 @@ impl WatchService {
             // The client's timeout applies only to opening the watch.
             reader.options.timeout = None;
             point.map(|point| {
-                WatchSource::Strong(Box::new(StrongWatch {
+                let origin = FeedOrigin { history: origin, disabled_in: 0 };
+                let setup = StrongWatchSetup {
+                    subscription: self.strong_hubs.subscribe(&context.watched, origin),
                     context,
-                    reader,
-                    point,
-                    snapshot_end: WatchPositions::new(),
-                    polls: FuturesUnordered::new(),
-                    undelivered: None,
-                    final_update: None,
-                    last_message_at: self.local.env.now(),
+                    reader: Arc::new(reader),
                     local: Arc::clone(&self.local),
                     closing,
                     system_changes,
-                }))
+                };
+                WatchSource::Strong(Box::new(StrongWatch::new(setup, point)))
             })
         };
         let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
-        Ok(Watch { source, is_finished: false, local, _permit: permit, _memory: memory })
+        Ok(Watch { source, is_finished: false, local, _permit: permit })
     }
 }
 
@@ -463,9 +451,7 @@ impl Watch {
     /// Returns the resume token for the current position.
     pub fn resume_token(&self) -> String {
         match &self.source {
-            WatchSource::Strong(watch) => {
-                token::encode(&watch.context.watched, watch.context.origin, &watch.point)
-            }
+            WatchSource::Strong(watch) => watch.resume_token(),
             WatchSource::Quorum(watch) => watch.resume_token(),
             WatchSource::OtherOrigin(token) => token.clone(),
         }
@@ -524,167 +510,7 @@ impl Watch {
     }
 }
 
-impl StrongWatch {
-    fn is_partial(&self) -> bool {
-        !self.point.delivered_events.is_empty()
-    }
-
-    async fn next_update(&mut self) -> WatchUpdate {
-        let update = match self.final_update.take() {
-            Some(last) => last,
-            None => match self.read_snapshot().await {
-                Ok(Some(update)) => update,
-                Ok(None) => self.wait_for_update().await,
-                Err(error) => WatchUpdate::Ended(error),
-            },
-        };
-        self.last_message_at = self.local.env.now();
-        update
-    }
-
-    /// Returns the next update of the initial snapshot, or `None` if there is nothing left to read.
-    async fn read_snapshot(&mut self) -> Result<Option<WatchUpdate>, RequestError> {
-        let env = &self.local.env;
-        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
-        let Some(progress) = &mut self.point.snapshot else { return Ok(None) };
-        while !progress.pending.is_empty() {
-            if *self.closing.borrow() {
-                return Err(RequestError::not_serving(DRAINED_REASON));
-            }
-            self.context.check_keyspace_and_permission(&self.local)?;
-            if self.context.has_restore_started() {
-                return Ok(Some(WatchUpdate::Lost(WatchLoss::OtherOrigin)));
-            }
-            if env.now() >= progress_deadline {
-                return Ok(Some(WatchUpdate::Progress));
-            }
-            match self.reader.read_snapshot_page(&self.context.watched.selection, progress).await {
-                Ok(rows) if rows.is_empty() => {}
-                Ok(rows) => return Ok(Some(WatchUpdate::Snapshot(rows))),
-                Err(RequestError::RateLimited { .. }) => {
-                    env.sleep_until(env.now() + RETRY_BACKOFF).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if self.snapshot_end.is_empty() {
-            let shards = self.point.positions.keys().copied().collect();
-            let current = self.reader.current_positions(shards).await?;
-            self.snapshot_end = current.into_iter().map(|(shard, (end, _))| (shard, end)).collect();
-        }
-        Ok(None)
-    }
-
-    /// Returns whether the watch has not yet delivered all changes that were made in a shard while
-    /// its snapshot was being read.
-    fn is_catching_up(&self, shard: PartitionId) -> bool {
-        self.point.positions.get(&shard) < self.snapshot_end.get(&shard)
-    }
-
-    /// Starts a poll for the changes after the watch's position in a shard.
-    fn start_poll(&self, shard: PartitionId, source: ReplicaSelector) {
-        let after = self.point.positions.get(&shard).copied().unwrap_or_default();
-        let wait = if self.is_catching_up(shard) { CATCH_UP_WAIT } else { WATCH_WAIT };
-        self.polls.push(poll_partition(Arc::clone(&self.context), shard, after, wait, source));
-    }
-
-    async fn wait_for_update(&mut self) -> WatchUpdate {
-        if self.polls.is_empty() && self.undelivered.is_none() {
-            for shard in self.point.positions.keys() {
-                self.start_poll(*shard, ReplicaSelector::default());
-            }
-        }
-        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
-        loop {
-            if self.point.snapshot.is_some()
-                && !self.is_partial()
-                && !self.snapshot_end.keys().any(|shard| self.is_catching_up(*shard))
-            {
-                self.point.snapshot = None;
-                return WatchUpdate::SnapshotComplete;
-            }
-            let polled = tokio::select! { biased;
-                // End the watch when the node is drained. `wait_for` also returns, with an error,
-                // if the node has been dropped, which ends the watch too.
-                _ = self.closing.wait_for(|closing| *closing) => {
-                    return WatchUpdate::Ended(RequestError::not_serving(DRAINED_REASON));
-                }
-                // When the system state changes, recheck the caller's permission right away, even
-                // if no watched key has changed.
-                Ok(()) = self.system_changes.changed() => None,
-                () = ready(()), if self.undelivered.is_some() => None,
-                polled = self.polls.next() => Some(
-                    polled.expect("invariant: every partition has a poll in flight until the watch ends"),
-                ),
-                () = self.local.env.sleep_until(progress_deadline) => {
-                    let checked = self.context.check_keyspace_and_permission(&self.local);
-                    return checked.map_or_else(WatchUpdate::Ended, |()| WatchUpdate::Progress);
-                }
-            };
-            if let Err(error) = self.context.check_keyspace_and_permission(&self.local) {
-                return WatchUpdate::Ended(error);
-            }
-            if self.context.has_restore_started() {
-                return WatchUpdate::Lost(WatchLoss::OtherOrigin);
-            }
-            let changes = self.collect_changes(polled);
-            if !changes.is_empty() {
-                return WatchUpdate::Changes(changes);
-            }
-            if let Some(last) = self.final_update.take() {
-                return last;
-            }
-        }
-    }
-
-    /// Collects the changes for one message: from the undelivered page or the poll result `first`,
-    /// and then from any other polls that have already completed. Starts the next poll for each
-    /// shard whose page is exhausted.
-    fn collect_changes(&mut self, first: Option<PollResult>) -> Vec<LogEntryChanges> {
-        let mut changes = Vec::new();
-        let mut capacity = MessageCapacity::new(MAX_MESSAGE_BYTES);
-        let mut next = match first {
-            Some(polled) => self.accept_poll_result(polled),
-            None => self.undelivered.take(),
-        };
-        while let Some((mut page, source)) = next {
-            let partition = page.partition();
-            let entries = page.take_changes(&mut capacity, &mut self.point);
-            changes.extend(entries.into_iter().map(|entry| LogEntryChanges { partition, entry }));
-            if !page.is_empty() {
-                self.undelivered = Some((page, source));
-                break;
-            }
-            self.start_poll(partition, source);
-            let polled = self.polls.next().now_or_never().flatten();
-            next = polled.and_then(|polled| self.accept_poll_result(polled));
-        }
-        changes
-    }
-
-    /// Returns the page of a completed poll. If the changes are no longer retained, records that
-    /// the watch is lost and returns `None`.
-    fn accept_poll_result(
-        &mut self,
-        polled: PollResult,
-    ) -> Option<(UndeliveredPage, ReplicaSelector)> {
-        debug_assert!(self.undelivered.is_none(), "invariant: pages are delivered one at a time");
-        let PollResult { partition, source, outcome } = polled;
-        match outcome {
-            Ok((entries, through)) => {
-                Some((UndeliveredPage::new(partition, entries, through, &self.point), source))
-            }
-            Err(oldest) => {
-                let position = self.point.positions.get(&partition).copied().unwrap_or_default();
-                let lost = LostWatchPosition { partition, position, oldest };
-                self.final_update = Some(WatchUpdate::Lost(WatchLoss::NotRetained(lost)));
-                None
-            }
-        }
-    }
-}
-
-/// The state shared by all polls of one watch.
+/// The state of a watch that does not change.
 struct WatchContext {
     client: Arc<GroupClient>,
     watched: WatchTarget,
@@ -692,22 +518,70 @@ struct WatchContext {
     caller: Option<Arc<Caller>>,
     user: UserId,
     keyspace_name: String,
-    page_bytes: u32,
+    memory: Arc<WatchMemory>,
+    /// The user's share of the budget for responses that clients have not read.
+    responses: Arc<ByteBudget>,
+    /// The memory to reserve for reading one page.
+    max_page_bytes: usize,
 }
 
-/// The result of polling one shard.
-struct PollResult {
-    partition: PartitionId,
-    /// Tracks which replica to poll next.
-    source: ReplicaSelector,
-    /// On success, the new log entries and the log index up to which the shard has now been
-    /// read. If no replica retains the requested position, the error holds the oldest position from
-    /// which a watch can still resume.
-    outcome: Result<(Vec<WatchEntry>, LogIndex), LogIndex>,
+/// Delays events while unread responses use three quarters of their budget, so that stalled
+/// consumers leave memory for other requests.
+#[derive(Default)]
+struct SendBackoff {
+    /// The sum of the delays since the watch could last send.
+    waited: Duration,
+    retry_at: Moment,
 }
 
-/// A pending long poll for the changes in one shard.
-type PollFuture = Pin<Box<dyn Future<Output = PollResult> + Send>>;
+impl SendBackoff {
+    /// Returns when to check again, or `None` if events may be sent now.
+    fn check(&mut self, context: &WatchContext) -> Result<Option<Moment>, RequestError> {
+        let max = context.responses.max_bytes;
+        if context.responses.used_bytes() < max / 4 * 3 {
+            *self = SendBackoff::default();
+            return Ok(None);
+        }
+        let now = context.client.env.now();
+        if now >= self.retry_at {
+            if self.waited >= MAX_SEND_WAIT {
+                return Err(RequestError::Overloaded { limit: "--max-pending-bytes", max });
+            }
+            let delay = self.waited.max(MIN_SEND_BACKOFF);
+            self.waited += delay;
+            self.retry_at = now + delay;
+        }
+        Ok(Some(self.retry_at))
+    }
+}
+
+/// Why a watch sends its last message.
+enum WatchEnd {
+    Lost(WatchLoss),
+    Failed(RequestError),
+}
+
+impl From<RequestError> for WatchEnd {
+    fn from(error: RequestError) -> WatchEnd {
+        WatchEnd::Failed(error)
+    }
+}
+
+impl WatchEnd {
+    fn drained() -> WatchEnd {
+        WatchEnd::Failed(RequestError::not_serving(DRAINED_REASON))
+    }
+
+    fn into_update(self) -> WatchUpdate {
+        match self {
+            WatchEnd::Lost(loss) => WatchUpdate::Lost(loss),
+            WatchEnd::Failed(error) => WatchUpdate::Ended(error),
+        }
+    }
+}
+
+/// The result of one step of a watch, which may produce an update.
+type StepResult = Result<Option<WatchUpdate>, WatchEnd>;
 
 impl WatchContext {
     /// Checks that the keyspace still exists and that the caller may still read the watched keys.
@@ -736,65 +610,9 @@ impl WatchContext {
                 || current_origin(&state, keyspace) != self.origin
         })
     }
-
-    fn build_poll_request(&self, after: LogIndex, wait: Duration) -> GroupRequest {
-        let target = self.watched.clone();
-        let max_bytes = self.page_bytes;
-        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait, user: self.user }))
-    }
 }
 
 fn current_origin(state: &SystemState, keyspace: KeyspaceId) -> WatchOrigin {
     let last_restore = state.backups().restored.get(&keyspace).copied().unwrap_or_default();
     WatchOrigin { cluster: state.settings().cluster_id, last_restore }
-}
-
-/// Long-polls the replicas of a shard for the changes after the log index `after`. Completes
-/// when a replica returns a (possibly empty) page of changes, or when all replicas report that they
-/// no longer retain that position.
-fn poll_partition(
-    context: Arc<WatchContext>,
-    partition: PartitionId,
-    after: LogIndex,
-    wait: Duration,
-    mut source: ReplicaSelector,
-) -> PollFuture {
-    Box::pin(async move {
-        let group = GroupId::new(context.watched.keyspace, partition);
-        let client = &context.client;
-        loop {
-            let replicas = client.candidate_nodes(group);
-            let node = match source.next_action(&replicas, |node| client.is_responsive(node)) {
-                WatchAction::Poll(node) => node,
-                WatchAction::Lost { oldest } => {
-                    return PollResult { partition, source, outcome: Err(oldest) };
-                }
-                WatchAction::Backoff => {
-                    client.env.sleep_until(client.env.now() + RETRY_BACKOFF).await;
-                    continue;
-                }
-            };
-            let deadline = client.env.now() + wait + RESPONSE_GRACE;
-            match client
-                .send_once(
-                    GroupRoute { node, relay_to: None },
-                    group,
-                    context.build_poll_request(after, wait),
-                    deadline,
-                )
-                .await
-            {
-                Ok(GroupResponse::Watched(WatchPage::Changed { entries, through }))
-                    if through >= after =>
-                {
-                    source.on_page_received();
-                    return PollResult { partition, source, outcome: Ok((entries, through)) };
-                }
-                Ok(GroupResponse::Watched(WatchPage::Gone { oldest })) => {
-                    source.on_history_gap(node, oldest)
-                }
-                _ => source.on_failure(node),
-            }
-        }
-    })
 }

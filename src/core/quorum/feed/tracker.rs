@@ -11,6 +11,7 @@
 //! no owner covers a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::codec::codec_structs;
 use crate::listing::cursor::{CursorError, CursorHeader};
@@ -25,6 +26,9 @@ use crate::types::{
 
 /// The size of each of the two generations of [`DeliveredVersions`].
 const MAX_GENERATION_BYTES: usize = 512 << 10;
+
+/// The partitions that a node owns or is receiving.
+pub type Holdings = BTreeMap<PartitionId, Holding>;
 
 /// Identifies the keyspace history and the change feed that a token belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +71,7 @@ struct LogCursor {
 #[derive(Debug)]
 struct NodeReport {
     epoch: Epoch,
-    holdings: BTreeMap<PartitionId, Holding>,
+    holdings: Arc<Holdings>,
     /// An earlier response whose end has not been reached. It lets marks rise even if the consumer
     /// is always behind.
     pending: Option<FloorsAtEnd>,
@@ -110,6 +114,7 @@ impl FeedTracker {
             *mark = holdings.get(partition).map_or(*mark, |holding| holding.floor.max(*mark));
         }
         self.cursors.insert(node, LogCursor { incarnation, position: end, horizon: None });
+        let holdings = Arc::new(holdings);
         self.reports
             .insert(node, NodeReport { epoch, holdings, pending: None, is_reachable: true });
     }
@@ -130,7 +135,7 @@ impl FeedTracker {
 
     /// Returns the next poll for `node`.
     pub fn next_poll(&self, node: NodeId) -> FeedQuery {
-        let after = self.cursors.get(&node).map(|cursor| (cursor.incarnation, cursor.position));
+        let after = self.position(node);
         let report = self.reports.get(&node).filter(|report| report.is_reachable);
         FeedQuery::Poll { after, epoch: report.map(|report| report.epoch) }
     }
@@ -157,6 +162,7 @@ impl FeedTracker {
                 response.end <= position
             });
         let pending = unreached.into_iter().next();
+        let holdings = Arc::new(holdings);
         self.reports.insert(node, NodeReport { epoch, holdings, pending, is_reachable: true });
         // Coverage is judged by the latest response, because a node that has given up a partition
         // since an earlier one has omitted its entries.
@@ -166,6 +172,37 @@ impl FeedTracker {
             }
         }
         self.remove_duplicates(rows)
+    }
+
+    /// Returns the position in the log of `node`, and the incarnation that it refers to.
+    pub fn position(&self, node: NodeId) -> Option<(Incarnation, LogPosition)> {
+        self.cursors.get(&node).map(|cursor| (cursor.incarnation, cursor.position))
+    }
+
+    /// Advances the position in the log of `node`. The log must have no gap up to `position`, and
+    /// the caller must deliver its watched rows.
+    pub fn advance(&mut self, node: NodeId, position: LogPosition) {
+        if let Some(cursor) = self.cursors.get_mut(&node) {
+            cursor.position = position;
+        }
+    }
+
+    /// Frees this watch's copy of the holdings of `node` if it equals `shared`.
+    pub fn share_holdings(&mut self, node: NodeId, shared: &Arc<Holdings>) {
+        if let Some(report) = self.reports.get_mut(&node).filter(|it| it.holdings == *shared) {
+            report.holdings = Arc::clone(shared);
+        }
+    }
+
+    /// Returns the size of the versions that are remembered to remove duplicates.
+    pub fn delivered_bytes(&self) -> usize {
+        let has_previous = !self.delivered.previous.is_empty();
+        self.delivered.current_bytes + usize::from(has_previous) * MAX_GENERATION_BYTES
+    }
+
+    /// Forgets the delivered versions, which can only cause duplicate events.
+    pub fn forget_delivered(&mut self) {
+        self.delivered = DeliveredVersions::default();
     }
 
     /// Records that a poll of `node` failed.
@@ -295,7 +332,8 @@ impl DeliveredVersions {
         if self.current.get(key).or_else(|| self.previous.get(key)) >= Some(&version) {
             return false;
         }
-        if self.current.insert(key.clone(), version).is_none() {
+        // Copy the key, which may share the buffer of its whole page.
+        if self.current.insert(Key::new(key.as_bytes()), version).is_none() {
             self.current_bytes += key.as_bytes().len() + ROW_OVERHEAD_BYTES;
         }
         if self.current_bytes >= MAX_GENERATION_BYTES {

@@ -113,6 +113,11 @@ pub struct WatchPoll {
     pub user: UserId,
 }
 
+impl WatchPoll {
+    /// The position that requests an immediate, empty page with the replica's last applied index.
+    pub const LATEST: LogIndex = LogIndex(u64::MAX);
+}
+
 impl KeySelection {
     /// Returns whether the selection includes the key.
     pub fn contains(&self, key: &Key) -> bool {

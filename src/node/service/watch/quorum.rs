@@ -1,49 +1,46 @@
 //! Serves one client's watch on a quorum keyspace.
 //!
-//! The watch long-polls the change log of every node that owns or is receiving a watched partition,
+//! The watch follows the change log of every node that owns or is receiving a watched partition,
 //! and delivers one page in each message. A [`FeedTracker`] holds its positions and decides whether
-//! it is lost. An initial snapshot lists the rows of each node before the polls start.
+//! it is lost. An initial snapshot lists the rows of each node first.
+//!
+//! The pages come from the keyspace's hub. The watch reads from a node itself if it is behind those
+//! pages or its marks rule one out. It also does so once in each generation of the node's poller,
+//! because only the node can check that the watch's position is still in its log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::{Reply, RequestError, RequestOptions};
 use coterie_core::load::shares::UserId;
-use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker};
-use coterie_core::quorum::feed::{ChangedRow, FeedQuery, FeedRequest};
+use coterie_core::quorum::feed::log::LogPosition;
+use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker, Holdings};
+use coterie_core::quorum::feed::{ChangedRow, FeedPage, FeedQuery, FeedRequest};
+use coterie_core::ring::partition_ids;
 use coterie_core::shard::watch::WATCH_WAIT;
-use coterie_core::types::{Key, Moment, NodeId, PartitionId, Record, RowVersion, Timestamp};
-use coterie_net::budget::{ByteBudget, ByteReservation};
-use futures_util::future::{BoxFuture, join_all};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use coterie_core::types::{Epoch, Key, Moment, NodeId, PartitionId, Record, RowVersion, Timestamp};
+use coterie_net::budget::ByteReservation;
+use futures_util::future::{FutureExt, join_all};
 use tokio::sync::watch;
 
+use super::hub::{HubTask, NextStep, Subscription};
+use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
+use super::pollers::{NodeHead, NodePage, call_node, observe_ring, poll_node};
 use super::{
-    MIN_PAGE_BYTES, PROGRESS_INTERVAL, RESPONSE_GRACE, RETRY_BACKOFF, WatchContext, WatchLoss,
-    WatchUpdate,
+    POLL_BACKOFF, PROGRESS_INTERVAL, RESPONSE_GRACE, RETRY_BACKOFF, SendBackoff, StepResult,
+    WatchContext, WatchEnd, WatchLoss, WatchUpdate,
 };
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
-use crate::replica::value_budget::ValueBudget;
-use crate::service::cluster::DRAINED_REASON;
 use crate::service::requests::AdmittedStream;
 use crate::topology::{Topology, WriteRings};
 
-/// Target for the total size of the pages that one watch buffers. It is divided among the nodes.
-const TOTAL_PAGE_BYTES: usize = 1 << 20;
-
-/// The memory that a watch reserves, for its pages and its recently delivered versions.
-const WATCH_MEMORY_BYTES: usize = 2 << 20;
-
-/// The memory for all watches, as a multiple of `--max-pending-bytes`. Most watches use much less
-/// than they reserve.
-const MEMORY_FACTOR: usize = 2;
+/// The size of the delivered versions that a watch may remember even if their budget is used up.
+const MIN_VERSION_BYTES: usize = 1 << 10;
 
 /// How long a snapshot waits for a page before it continues without that node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Delay before a node is polled again after a failure.
-const POLL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The minimum time between two progress messages that report a higher mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,29 +69,10 @@ pub struct QuorumProgress {
     pub stalled_partitions: u32,
 }
 
-/// The memory budget of a node's watches in quorum keyspaces. It is separate from the budget of
-/// requests, which idle watches would otherwise exhaust.
-pub(super) struct WatchMemory {
-    budget: ValueBudget,
-    max_pending_bytes: usize,
-}
-
-impl WatchMemory {
-    pub(super) fn new(max_pending_bytes: usize) -> WatchMemory {
-        let budget = ValueBudget(ByteBudget::new(max_pending_bytes.saturating_mul(MEMORY_FACTOR)));
-        WatchMemory { budget, max_pending_bytes }
-    }
-
-    /// Reserves the buffers of one watch from the share of `user`.
-    pub(super) fn reserve(&self, user: UserId) -> Result<Option<ByteReservation>, RequestError> {
-        let max = self.max_pending_bytes;
-        let reserved = self.budget.reserve_for_user(user, WATCH_MEMORY_BYTES, false);
-        reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
-    }
-}
-
 /// The state that a watch shares with the request that opened it.
 pub(super) struct QuorumWatchSetup {
+    pub(super) subscription: Subscription<NodePage>,
+    pub(super) partition_count: u32,
     pub(super) context: Arc<WatchContext>,
     pub(super) feeds: Arc<FeedService>,
     pub(super) origin: FeedOrigin,
@@ -109,13 +87,46 @@ pub(super) struct QuorumWatch {
     tracker: FeedTracker,
     /// The nodes that remain to be listed. `None` if the snapshot is complete or was not requested.
     snapshot: Option<BTreeMap<NodeId, NodeListing>>,
-    polls: FuturesUnordered<BoxFuture<'static, (NodeId, FeedResult)>>,
-    /// The nodes with a poll in flight, each with the lowest mark when the poll was created.
-    polled: BTreeMap<NodeId, Timestamp>,
-    /// The nodes whose last poll failed.
-    failed: BTreeSet<NodeId>,
+    /// The logs of the nodes that own or are receiving a watched partition.
+    logs: BTreeMap<NodeId, FollowedLog>,
+    /// The log that was served last. Logs take turns, so that a busy one cannot starve others.
+    last_served: Option<NodeId>,
+    read: Option<LogRead>,
+    /// The system state for which `logs` and `stalled_partitions` were computed. It is reset when
+    /// the tracker's coverage may have changed.
+    checked_state: Weak<SystemState>,
+    stalled_partitions: u32,
+    versions: ByteReservation,
+    backoff: SendBackoff,
     reported_mark: Timestamp,
     last_progress_at: Moment,
+}
+
+/// A watch's state for the log of one node.
+#[derive(Default)]
+struct FollowedLog {
+    /// The generation of the poller in which the node last checked the watch's position.
+    generation: Option<u64>,
+    /// The epoch of the node's last response to this watch. Shared pages must not be older.
+    epoch: Option<Epoch>,
+    /// Holdings that would not change the tracker if they were applied again.
+    applied: Option<Arc<Holdings>>,
+    has_failed: bool,
+    /// The hub's head, if the watch must read from the node itself.
+    needs_read: Option<NodeHead>,
+    /// When the node may be read. The node that has been due for longest is read first.
+    due_at: Moment,
+}
+
+/// A read from one node, until its page has been delivered.
+struct LogRead {
+    node: NodeId,
+    /// The hub's head when the read was created.
+    head: NodeHead,
+    /// The lowest mark when the read was created.
+    mark: Timestamp,
+    pending: Option<PendingRead<FeedResult>>,
+    result: Option<Cached<FeedResult>>,
 }
 
 /// The part of one node's rows that a snapshot has not read.
@@ -126,14 +137,21 @@ struct NodeListing {
 
 impl QuorumWatch {
     pub(super) fn new(setup: QuorumWatchSetup, tracker: FeedTracker) -> QuorumWatch {
+        setup.subscription.ensure_task(HubTask::RingObserver, |hub| {
+            observe_ring(hub, Arc::clone(&setup.feeds)).boxed()
+        });
         QuorumWatch {
+            versions: setup.context.memory.versions.for_user(setup.context.user).new_reservation(),
             last_progress_at: setup.feeds.ownership.env.now(),
             setup,
             tracker,
             snapshot: None,
-            polls: FuturesUnordered::new(),
-            polled: BTreeMap::new(),
-            failed: BTreeSet::new(),
+            logs: BTreeMap::new(),
+            last_served: None,
+            read: None,
+            checked_state: Weak::new(),
+            stalled_partitions: 0,
+            backoff: SendBackoff::default(),
             reported_mark: Timestamp::default(),
         }
     }
@@ -157,12 +175,15 @@ impl QuorumWatch {
             let timeout = (deadline.since(env.now()) / 2).min(RESPONSE_GRACE);
             let mut calls = Vec::new();
             for node in &nodes {
-                let request = self.build_request(&topology, *node, FeedQuery::Start, 0);
-                calls.push(feeds.call(*node, request, timeout));
+                let request = self.build_request(FeedQuery::Start);
+                calls.push(call_node(Arc::clone(&feeds), *node, request, timeout));
             }
             let mut listings = BTreeMap::new();
             for (node, result) in nodes.iter().zip(join_all(calls).await) {
-                let Ok(page) = result else { continue };
+                let Ok(page) = result else {
+                    self.logs.entry(*node).or_default().due_at = env.now() + POLL_BACKOFF;
+                    continue;
+                };
                 let partitions = page.holdings.keys().copied().collect();
                 listings.insert(*node, NodeListing { partitions, after: None });
                 self.tracker.on_started(*node, page);
@@ -189,72 +210,79 @@ impl QuorumWatch {
     /// Waits for the next update.
     pub(super) async fn next_update(&mut self) -> WatchUpdate {
         loop {
-            let step = match self.final_update() {
-                Some(last) => return last,
-                None if self.snapshot.is_some() => self.read_snapshot_page().await,
-                None => self.poll_logs().await,
+            let step = match self.check_may_continue() {
+                Err(end) => Err(end),
+                Ok(()) if self.snapshot.is_some() => self.read_snapshot_page().await,
+                Ok(()) => self.follow_logs().await,
             };
-            if let Some(update) = step {
-                // The caller may have lost its permission while the watch was waiting.
-                return match self.check_may_continue() {
-                    Ok(()) => update,
-                    Err(error) => WatchUpdate::Ended(error),
-                };
+            self.reserve_versions();
+            if let Some(result) = step.transpose() {
+                return result.unwrap_or_else(WatchEnd::into_update);
             }
         }
     }
 
-    fn check_may_continue(&self) -> Result<(), RequestError> {
-        self.setup.context.check_keyspace_and_permission(&self.setup.feeds.ownership.replica)
+    /// Charges the delivered versions to their budget, or forgets them if they do not fit.
+    fn reserve_versions(&mut self) {
+        self.versions.release_all();
+        let bytes = self.tracker.delivered_bytes();
+        if bytes > MIN_VERSION_BYTES && !self.versions.try_grow(bytes) {
+            self.tracker.forget_delivered();
+        }
     }
 
-    /// Returns the update that ends the watch, if the node or the keyspace no longer allows it.
-    fn final_update(&self) -> Option<WatchUpdate> {
-        let QuorumWatchSetup { context, origin, closing, .. } = &self.setup;
+    /// Fails if the node, the keyspace or the caller's permissions no longer allow the watch.
+    fn check_may_continue(&self) -> Result<(), WatchEnd> {
+        let QuorumWatchSetup { context, feeds, origin, closing, .. } = &self.setup;
         if *closing.borrow() {
-            return Some(WatchUpdate::Ended(RequestError::not_serving(DRAINED_REASON)));
+            return Err(WatchEnd::drained());
         }
-        if let Err(error) = self.check_may_continue() {
-            return Some(WatchUpdate::Ended(error));
+        context.check_keyspace_and_permission(&feeds.ownership.replica)?;
+        let Some(state) = context.client.gateway.durable_system_state() else { return Ok(()) };
+        let was_disabled = state.keyspace(context.watched.keyspace).is_some_and(|keyspace| {
+            keyspace.feed.retention.is_none() || keyspace.feed.disabled_in != origin.disabled_in
+        });
+        if was_disabled || context.has_restore_started() {
+            return Err(WatchEnd::Lost(WatchLoss::OtherOrigin));
         }
-        let state = context.client.gateway.durable_system_state()?;
-        let feed = state.keyspace(context.watched.keyspace)?.feed;
-        let was_disabled = feed.retention.is_none() || feed.disabled_in != origin.disabled_in;
-        (was_disabled || context.has_restore_started())
-            .then_some(WatchUpdate::Lost(WatchLoss::OtherOrigin))
+        Ok(())
     }
 
     /// Lists the next page of the node that is furthest behind. The replicas of a key are thus read
     /// close together, which lets the tracker remove the duplicates.
-    async fn read_snapshot_page(&mut self) -> Option<WatchUpdate> {
+    async fn read_snapshot_page(&mut self) -> StepResult {
         let feeds = Arc::clone(&self.setup.feeds);
         let env = &feeds.ownership.env;
         if env.now() >= self.last_progress_at + PROGRESS_INTERVAL {
-            return Some(self.report_progress(Timestamp::default(), 0));
+            return Ok(Some(self.report_progress(Timestamp::default(), 0)));
         }
-        let listings = self.snapshot.as_ref()?;
+        let Some(listings) = &self.snapshot else { return Ok(None) };
         let Some((&node, listing)) = listings.iter().min_by(|a, b| a.1.after.cmp(&b.1.after))
         else {
             if let Some(partition) = self.tracker.first_uncovered_partition() {
-                return Some(WatchUpdate::Ended(no_replica_error(partition)));
+                return Err(no_replica_error(partition).into());
             }
             self.snapshot = None;
-            return Some(WatchUpdate::SnapshotComplete);
+            return Ok(Some(WatchUpdate::SnapshotComplete));
         };
         let partitions = listing.partitions.clone();
         let query = FeedQuery::List { partitions, after: listing.after.clone() };
         if self.setup.stream.admit_page(&self.setup.options).is_err() {
             env.sleep_until(env.now() + RETRY_BACKOFF).await;
-            return None;
+            return Ok(None);
         }
-        let topology = feeds.ownership.topology.load();
-        let request = self.build_request(&topology, node, query, MAX_PAGE_BYTES);
-        let result = feeds.call(node, request, LIST_TIMEOUT).await;
-        let listings = self.snapshot.as_mut()?;
-        let listing = listings.remove(&node)?;
-        let Ok(page) = result else {
+        let read = self.read_page(node, query, LIST_TIMEOUT);
+        let cached = read.await.map_err(|_| WatchEnd::drained())?;
+        while let Some(retry_at) = self.backoff.check(&self.setup.context)? {
+            env.sleep_until(retry_at).await;
+        }
+        // The caller may have lost its permission while the watch was waiting.
+        self.check_may_continue()?;
+        let Some(result) = cached.take() else { return Ok(None) };
+        let Some(listings) = &mut self.snapshot else { return Ok(None) };
+        let (Some(listing), Ok(page)) = (listings.remove(&node), result) else {
             self.tracker.on_listing_failed(node);
-            return None;
+            return Ok(None);
         };
         if page.reached.is_some() {
             listings.insert(node, NodeListing { after: page.reached, ..listing });
@@ -262,92 +290,304 @@ impl QuorumWatch {
         let records = page.rows.iter().filter_map(|row| row.record.as_ref());
         self.setup.stream.charge_page_bytes(records.map(Record::value_len).sum());
         let rows = self.tracker.remove_duplicates(page.rows);
-        self.to_update(rows, true)
+        Ok(self.to_update(rows, true))
     }
 
-    /// Starts the missing polls, and waits for a page or for another reason to send a message.
-    async fn poll_logs(&mut self) -> Option<WatchUpdate> {
+    /// Returns the next page or progress message, or waits until there may be one.
+    async fn follow_logs(&mut self) -> StepResult {
         let feeds = Arc::clone(&self.setup.feeds);
         let env = &feeds.ownership.env;
-        let topology = feeds.ownership.topology.load();
+        let now = env.now();
+        self.check_coverage()?;
+
+        // A page in flight may have been read before its node knew a higher mark.
+        let mark = self.read.as_ref().map_or_else(|| self.tracker.lowest_mark(), |read| read.mark);
+        let interval = if mark > self.reported_mark { MARK_INTERVAL } else { PROGRESS_INTERVAL };
+        let mut continue_at = self.last_progress_at + interval;
+        if now >= continue_at {
+            return Ok(Some(self.report_progress(mark, self.stalled_partitions)));
+        }
+        // Reads are handled first, so that a log that always has changes cannot delay them.
+        let pending = self.read.as_mut().and_then(|read| read.pending.as_mut());
+        if let Some(result) = wait_for_read(pending).now_or_never() {
+            self.store_result(result)?;
+        }
+        self.start_read(now);
+        let mut nodes: Vec<NodeId> = self.logs.keys().copied().collect();
+        let served = nodes.partition_point(|node| Some(*node) <= self.last_served);
+        nodes.rotate_left(served);
+        for node in nodes {
+            let rows = match &self.read {
+                Some(read) if read.node == node => self.take_own_rows(now, &mut continue_at)?,
+                _ => self.take_shared_rows(node, now, &mut continue_at)?,
+            };
+            if !rows.is_empty() {
+                self.last_served = Some(node);
+                return Ok(self.to_update(rows, false));
+            }
+        }
+        if let Some((due_at, _)) = self.next_read() {
+            continue_at = continue_at.min(due_at);
+        }
+        if continue_at <= now {
+            tokio::task::yield_now().await;
+            return Ok(None);
+        }
+        let pending = self.read.as_mut().and_then(|read| read.pending.as_mut());
+        let result = tokio::select! { biased;
+            // `wait_for` also returns if the node has been dropped.
+            _ = self.setup.closing.wait_for(|closing| *closing) => None,
+            result = wait_for_read(pending) => result,
+            () = self.setup.subscription.woken.notified() => return Ok(None),
+            () = env.sleep_until(continue_at) => return Ok(None),
+        };
+        self.store_result(result)?;
+        Ok(None)
+    }
+
+    /// Updates the followed logs and the number of stalled partitions, if they may have changed.
+    fn check_coverage(&mut self) -> Result<(), WatchEnd> {
+        let topology = self.setup.feeds.ownership.topology.load();
+        let state = Arc::downgrade(&topology.state);
+        if self.checked_state.ptr_eq(&state) {
+            return Ok(());
+        }
+        self.checked_state = state;
         self.tracker.remove_nodes(topology.state.removed_nodes());
-        let mut stalled_partitions = 0;
+        self.stalled_partitions = 0;
         for partition in self.tracker.marks().keys().copied() {
             match self.tracker.coverage(partition, &self.owners(&topology, partition)) {
                 Coverage::Covered => {}
-                Coverage::Stalled => stalled_partitions += 1,
-                Coverage::Lost => return Some(WatchUpdate::Lost(WatchLoss::NotCovered(partition))),
+                Coverage::Stalled => self.stalled_partitions += 1,
+                Coverage::Lost => return Err(WatchEnd::Lost(WatchLoss::NotCovered(partition))),
             }
         }
-        self.start_polls(&topology);
-
-        // A page in flight may have been read before its node knew a higher mark.
-        let mark = self.polled.values().copied().fold(self.tracker.lowest_mark(), Timestamp::min);
-        let interval = if mark > self.reported_mark { MARK_INTERVAL } else { PROGRESS_INTERVAL };
-        let progress_deadline = self.last_progress_at + interval;
-        if env.now() >= progress_deadline {
-            return Some(self.report_progress(mark, stalled_partitions));
-        }
-        let has_new_state = |current: &Topology| !Arc::ptr_eq(&current.state, &topology.state);
-        let (node, result) = tokio::select! { biased;
-            // `wait_for` also returns if the node has been dropped.
-            _ = self.setup.closing.wait_for(|closing| *closing) => {
-                return Some(WatchUpdate::Ended(RequestError::not_serving(DRAINED_REASON)));
-            }
-            () = feeds.ownership.topology.wait_until(has_new_state) => return None,
-            Some(polled) = self.polls.next() => polled,
-            () = env.sleep_until(progress_deadline) => return None,
-        };
-        self.polled.remove(&node);
-        let Ok(page) = result else {
-            self.failed.insert(node);
-            self.tracker.on_poll_failed(node);
-            return None;
-        };
-        self.failed.remove(&node);
-        let rows = self.tracker.on_polled(node, page);
-        self.to_update(rows, false)
-    }
-
-    /// Starts a poll of each owner that has none in flight.
-    fn start_polls(&mut self, topology: &Topology) {
-        let nodes = self.all_owners(topology);
-        self.failed.retain(|node| nodes.contains(node));
-        let share = TOTAL_PAGE_BYTES / nodes.len().max(1);
-        let max_bytes = share.max(MIN_PAGE_BYTES) as u32;
+        let nodes = self.all_owners(&topology);
+        self.logs.retain(|node, _| nodes.contains(node));
+        self.read.take_if(|read| !nodes.contains(&read.node));
         for node in nodes {
-            if self.polled.contains_key(&node) {
-                continue;
-            }
-            self.polled.insert(node, self.tracker.lowest_mark());
-            let request =
-                self.build_request(topology, node, self.tracker.next_poll(node), max_bytes);
-            let feeds = Arc::clone(&self.setup.feeds);
-            let has_failed = self.failed.contains(&node);
-            self.polls.push(Box::pin(async move {
-                if has_failed {
-                    let env = &feeds.ownership.env;
-                    env.sleep_until(env.now() + POLL_BACKOFF).await;
+            self.logs.entry(node).or_default();
+            self.setup.subscription.ensure_task(HubTask::Poller(node), |hub| {
+                let partitions = partition_ids(self.setup.partition_count);
+                let template = FeedRequest {
+                    marks: partitions.map(|partition| (partition, Timestamp(0))).collect(),
+                    user: UserId::ANONYMOUS,
+                    ..self.build_request(FeedQuery::Start)
+                };
+                poll_node(hub, Arc::clone(&self.setup.feeds), node, template).boxed()
+            });
+        }
+        Ok(())
+    }
+
+    /// Advances in the log of `node` by at most one of the hub's pages, and returns the rows to
+    /// deliver. Lowers `continue_at` if the watch has more to do.
+    fn take_shared_rows(
+        &mut self,
+        node: NodeId,
+        now: Moment,
+        continue_at: &mut Moment,
+    ) -> Result<Vec<ChangedRow>, WatchEnd> {
+        let log = self.logs.entry(node).or_default();
+        let (incarnation, position) = self.tracker.position(node).unzip();
+        let mut position = position.unwrap_or(LogPosition::ORIGIN);
+        let step = self.setup.subscription.next_step(node, &mut position, |head| {
+            log.generation == Some(head.generation) && incarnation == Some(head.incarnation)
+        });
+        self.tracker.advance(node, position);
+        log.needs_read = None;
+        let epoch = log.epoch;
+        match step {
+            NextStep::Unavailable => self.on_failure(node),
+            NextStep::Read(head) => log.needs_read = Some(head),
+            NextStep::Parked(head) => {
+                if head.position == position
+                    && Some(head.epoch) >= epoch
+                    && self.apply_head(node, &head)
+                {
+                    *continue_at = now;
                 }
-                (node, feeds.call(node, request, WATCH_WAIT + RESPONSE_GRACE).await)
-            }));
+            }
+            NextStep::Deliver(page) => {
+                let rows = self.select_rows(&page).filter(|_| Some(page.head.epoch) >= epoch);
+                let Some(rows) = rows else {
+                    self.logs.entry(node).or_default().needs_read = Some(page.head.clone());
+                    return Ok(Vec::new());
+                };
+                if rows.is_empty() || self.may_send(continue_at)? {
+                    self.apply_head(node, &page.head);
+                    *continue_at = now;
+                    return Ok(self.tracker.remove_duplicates(rows));
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the watched rows of a shared page, or `None` if the node might not have returned one
+    /// of them to this watch: a reaped delete, or a row that it read before it knew the watch's mark.
+    fn select_rows(&self, page: &NodePage) -> Option<Vec<ChangedRow>> {
+        let topology = self.setup.feeds.ownership.topology.load();
+        let selection = &self.setup.context.watched.selection;
+        let check = |row: &ChangedRow| {
+            let partition = topology.ring.partition_of(&row.key);
+            let floor = page.head.holdings.get(&partition)?.floor;
+            let mark = *self.tracker.marks().get(&partition)?;
+            (row.record.is_some() && floor >= mark).then(|| row.clone())
+        };
+        page.rows.iter().filter(|row| selection.contains(&row.key)).map(check).collect()
+    }
+
+    /// Advances the tracker to a head of the hub. Returns whether the coverage must be checked now.
+    fn apply_head(&mut self, node: NodeId, head: &NodeHead) -> bool {
+        let NodeHead { incarnation, epoch, end, position, .. } = *head;
+        let log = self.logs.entry(node).or_default();
+        if log.applied.as_ref().is_some_and(|applied| Arc::ptr_eq(applied, &head.holdings)) {
+            self.tracker.advance(node, position);
+            return false;
+        }
+        let watched = self.tracker.marks().keys();
+        let holdings = watched.filter_map(|it| Some((*it, *head.holdings.get(it)?))).collect();
+        let rows = Vec::new();
+        let page = FeedPage {
+            incarnation,
+            epoch,
+            holdings,
+            end,
+            position,
+            gap: None,
+            rows,
+            reached: None,
+        };
+        self.apply_page(node, page, head);
+        // The marks rise to the floors only at the end of the log.
+        let is_at_end = position >= end;
+        self.logs.entry(node).or_default().applied = is_at_end.then(|| Arc::clone(&head.holdings));
+        is_at_end
+    }
+
+    /// Applies a page to the tracker, and returns the rows to deliver.
+    fn apply_page(&mut self, node: NodeId, page: FeedPage, head: &NodeHead) -> Vec<ChangedRow> {
+        let log = self.logs.entry(node).or_default();
+        log.epoch = Some(page.epoch);
+        log.applied = None;
+        log.has_failed = false;
+        let marks = self.tracker.marks().clone();
+        let rows = self.tracker.on_polled(node, page);
+        self.tracker.share_holdings(node, &head.holdings);
+        if marks != *self.tracker.marks() {
+            // With higher marks, other nodes may cover more partitions.
+            self.logs.values_mut().for_each(|log| log.applied = None);
+        }
+        self.checked_state = Weak::new();
+        rows
+    }
+
+    fn on_failure(&mut self, node: NodeId) {
+        let log = self.logs.entry(node).or_default();
+        if !log.has_failed {
+            log.has_failed = true;
+            log.applied = None;
+            self.tracker.on_poll_failed(node);
+            self.checked_state = Weak::new();
         }
     }
 
-    fn build_request(
+    /// Returns whether rows may be sent now. If not, lowers `continue_at` to the next attempt.
+    fn may_send(&mut self, continue_at: &mut Moment) -> Result<bool, WatchEnd> {
+        let Some(retry_at) = self.backoff.check(&self.setup.context)? else { return Ok(true) };
+        *continue_at = retry_at.min(*continue_at);
+        Ok(false)
+    }
+
+    /// Returns when the next read is due, and its node.
+    fn next_read(&self) -> Option<(Moment, NodeId)> {
+        let lagging = self.logs.iter().filter(|(_, log)| log.needs_read.is_some());
+        lagging.map(|(node, log)| (log.due_at, *node)).min().filter(|_| self.read.is_none())
+    }
+
+    /// Starts the next read if it is due.
+    fn start_read(&mut self, now: Moment) {
+        let Some((_, node)) = self.next_read().filter(|(due_at, _)| *due_at <= now) else { return };
+        let Some(head) = self.logs.entry(node).or_default().needs_read.take() else { return };
+        // Without an epoch, the node responds without waiting for changes.
+        let query = FeedQuery::Poll { after: self.tracker.position(node), epoch: None };
+        // The reads of other nodes wait for this one, so only a retry gets the time for a slow link.
+        let has_failed = self.logs.get(&node).is_some_and(|log| log.has_failed);
+        let timeout = if has_failed { WATCH_WAIT } else { RESPONSE_GRACE };
+        let pending = Some(self.read_page(node, query, timeout));
+        let mark = self.tracker.lowest_mark();
+        self.read = Some(LogRead { node, head, mark, pending, result: None });
+    }
+
+    fn store_result(&mut self, result: Option<Cached<FeedResult>>) -> Result<(), WatchEnd> {
+        let result = result.ok_or_else(WatchEnd::drained)?;
+        if let Some(read) = &mut self.read {
+            read.pending = None;
+            read.result = Some(result);
+        }
+        Ok(())
+    }
+
+    /// Applies the watch's own read if it has finished, and returns the rows to deliver.
+    fn take_own_rows(
+        &mut self,
+        now: Moment,
+        continue_at: &mut Moment,
+    ) -> Result<Vec<ChangedRow>, WatchEnd> {
+        let Some(cached) = self.read.as_ref().and_then(|read| read.result.as_ref()) else {
+            return Ok(Vec::new());
+        };
+        let has_rows = matches!(cached.get().as_deref(), Some(Ok(page)) if !page.rows.is_empty());
+        if has_rows && !self.may_send(continue_at)? {
+            return Ok(Vec::new());
+        }
+        *continue_at = now;
+        let Some(LogRead { node, head, result, .. }) = self.read.take() else {
+            return Ok(Vec::new());
+        };
+        let Some(result) = result.and_then(Cached::take) else { return Ok(Vec::new()) };
+        let log = self.logs.entry(node).or_default();
+        let Ok(page) = result else {
+            log.due_at = now + POLL_BACKOFF;
+            self.on_failure(node);
+            return Ok(Vec::new());
+        };
+        // A node makes no progress until it knows the floors of the watch's marks.
+        let is_unchanged = self.tracker.position(node) == Some((page.incarnation, page.position));
+        let is_stuck = is_unchanged && log.generation == Some(head.generation);
+        // A position after a gap is only known to be in the log once the node has moved it.
+        let is_in_log = page.gap.is_none() || !is_unchanged;
+        log.generation = is_in_log.then_some(head.generation);
+        log.due_at = if is_stuck || !is_in_log { now + POLL_BACKOFF } else { now };
+        Ok(self.apply_page(node, page, &head))
+    }
+
+    fn read_page(
         &self,
-        topology: &Topology,
         node: NodeId,
         query: FeedQuery,
-        max_bytes: u32,
-    ) -> FeedRequest {
-        let target = self.setup.context.watched.clone();
-        let marks = self.tracker.marks().clone();
-        let agreed = marks.keys().map(|it| topology.floor_agreed_by(node, (target.keyspace, *it)));
-        let floor = agreed.max().unwrap_or_default();
-        let disabled_in = self.setup.origin.disabled_in;
-        let user = self.setup.context.user;
-        FeedRequest { target, disabled_in, marks, floor, max_bytes, user, query }
+        timeout: Duration,
+    ) -> PendingRead<FeedResult> {
+        let context = &self.setup.context;
+        let feeds = Arc::clone(&self.setup.feeds);
+        let request = self.build_request(query);
+        let class = ReadClass { user: context.user, node: Some(node) };
+        let start = move || call_node(feeds, node, request, timeout).boxed();
+        context.memory.read(class, context.max_page_bytes, start)
+    }
+
+    /// Builds a request for [`call_node`], which sets its floor.
+    fn build_request(&self, query: FeedQuery) -> FeedRequest {
+        FeedRequest {
+            target: self.setup.context.watched.clone(),
+            disabled_in: self.setup.origin.disabled_in,
+            marks: self.tracker.marks().clone(),
+            floor: Timestamp::default(),
+            max_bytes: MAX_PAGE_BYTES,
+            user: self.setup.context.user,
+            query,
+        }
     }
 
     /// Returns the nodes that own or are receiving `partition`, possibly with duplicates.
@@ -391,19 +631,4 @@ fn no_replica_error(partition: PartitionId) -> RequestError {
          when a replica is available",
         partition.0
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn watches_are_rejected_until_memory_is_released() {
-        let memory = WatchMemory::new(WATCH_MEMORY_BYTES);
-        let reserve = || memory.reserve(UserId::ANONYMOUS);
-        let open = [(); MEMORY_FACTOR].map(|()| reserve().unwrap());
-        assert!(matches!(reserve(), Err(RequestError::Overloaded { .. })));
-        drop(open);
-        assert!(reserve().is_ok());
-    }
 }

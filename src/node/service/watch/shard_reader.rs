@@ -19,6 +19,7 @@ use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+use super::memory::Page;
 use crate::service::requests::AdmittedStream;
 
 /// Number of shards whose current position is fetched concurrently.
@@ -39,6 +40,20 @@ pub struct SnapshotRow {
     pub value: ReportedValue,
     /// The version of the value.
     pub version: Version,
+}
+
+/// A page of a snapshot, which may be empty.
+pub(super) struct SnapshotPage {
+    pub(super) rows: Vec<SnapshotRow>,
+    /// The part of the snapshot that follows the page.
+    pub(super) progress: SnapshotProgress,
+    bytes: usize,
+}
+
+impl Page for SnapshotPage {
+    fn size_bytes(&self) -> usize {
+        self.bytes
+    }
 }
 
 /// Reads from the leaders of a watched keyspace.
@@ -63,15 +78,14 @@ impl ShardReader {
         requests.buffer_unordered(MAX_CONCURRENT_SHARDS).try_collect().await
     }
 
-    /// Reads the next page of a snapshot, and advances `progress` past it. The page may be empty.
-    /// If the read fails or is canceled, `progress` is unchanged.
+    /// Reads the next page of a snapshot.
     pub(super) async fn read_snapshot_page(
         &self,
         selection: &KeySelection,
-        progress: &mut SnapshotProgress,
-    ) -> Result<Vec<SnapshotRow>, RequestError> {
+        mut progress: SnapshotProgress,
+    ) -> Result<SnapshotPage, RequestError> {
         let Some((&shard, &start)) = progress.pending.first_key_value() else {
-            return Ok(Vec::new());
+            return Ok(SnapshotPage { rows: Vec::new(), progress, bytes: 0 });
         };
         plant!(WatchSnapshotIncludesLaterWrites, let start = Revision(u64::MAX));
         let (ListPage { rows, reached }, kinds) =
@@ -81,13 +95,14 @@ impl ShardReader {
         if progress.after.is_none() {
             progress.pending.remove(&shard);
         }
+        let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record)).sum();
         let unchanged = rows.into_iter().filter_map(|(key, record)| {
             let kind = kinds.get(&key).copied().unwrap_or_default();
             let value = ReportedValue::new(kind, Some(record.value?));
             let row = SnapshotRow { key, value, version: record.version };
             (selection.contains(&row.key) && row.version <= start.into()).then_some(row)
         });
-        Ok(unchanged.collect())
+        Ok(SnapshotPage { rows: unchanged.collect(), progress, bytes })
     }
 
     /// Lists the next keys of a shard, and charges them to the keyspace's rate limits. Also returns

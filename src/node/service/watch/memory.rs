@@ -1,0 +1,213 @@
+//! Bounds the memory that all watches of a node use for pages of changes.
+//!
+//! A consumer can stall at any await point of its watch, so a watch never owns a page or a
+//! reservation there. Reads run in their own tasks, and leave their pages in a cache that evicts the
+//! oldest page. A watch whose page was evicted reads it again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use coterie_core::load::shares::UserId;
+use coterie_core::types::NodeId;
+use coterie_net::budget::ByteBudget;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::context::tasks::NodeTasks;
+
+/// Lower bound of the memory for reads. It fits four pages with the largest log entry.
+const MIN_READ_BYTES: usize = 40 << 20;
+/// Upper bound of the memory for reads.
+const MAX_READ_BYTES: usize = 256 << 20;
+/// Lower bound of the size of the cache.
+const MIN_CACHE_BYTES: usize = 12 << 20;
+/// Upper bound of the size of the cache.
+const MAX_CACHE_BYTES: usize = 64 << 20;
+/// The memory of a cached page in addition to its rows.
+const PAGE_OVERHEAD_BYTES: usize = 512;
+
+/// A result that can be cached.
+pub(super) trait Page: Send + Sync + 'static {
+    /// Returns the estimated size of the rows.
+    fn size_bytes(&self) -> usize;
+}
+
+impl<T: Page, E: Send + Sync + 'static> Page for Result<T, E> {
+    fn size_bytes(&self) -> usize {
+        self.as_ref().map_or(0, T::size_bytes)
+    }
+}
+
+/// A class of reads that may use half of the memory for reads, so that neither one user nor one
+/// unresponsive node blocks all others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReadClass {
+    pub(super) user: UserId,
+    /// The node that serves the read, if it is known in advance.
+    pub(super) node: Option<NodeId>,
+}
+
+/// A read that is queued or in flight. Dropping it cancels the read.
+pub(super) type PendingRead<T> = oneshot::Receiver<Cached<T>>;
+
+/// The memory that a node's watches share.
+pub(super) struct WatchMemory {
+    pub(super) tasks: Arc<NodeTasks>,
+    /// The budget for the versions that watches in quorum keyspaces have recently delivered.
+    pub(super) versions: Arc<ByteBudget>,
+    cache: Mutex<PageCache>,
+    max_cache_bytes: usize,
+    /// One permit for each byte that reads may return.
+    reads: Semaphore,
+    classes: Mutex<BTreeMap<ReadClass, Weak<Semaphore>>>,
+    max_class_bytes: usize,
+}
+
+#[derive(Default)]
+struct PageCache {
+    /// The pages and their sizes, oldest first.
+    pages: BTreeMap<u64, (Arc<dyn Page>, usize)>,
+    bytes: usize,
+    next_id: u64,
+}
+
+/// A handle to a page that may have been evicted. Dropping it frees the page.
+pub(super) struct Cached<T> {
+    id: u64,
+    page: Weak<T>,
+    memory: Arc<WatchMemory>,
+}
+
+impl WatchMemory {
+    pub(super) fn new(max_pending_bytes: usize, tasks: &Arc<NodeTasks>) -> Arc<WatchMemory> {
+        let read_bytes = max_pending_bytes.clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        Arc::new(WatchMemory {
+            tasks: Arc::clone(tasks),
+            versions: ByteBudget::new(max_pending_bytes / 2),
+            cache: Mutex::default(),
+            max_cache_bytes: (max_pending_bytes / 2).clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES),
+            reads: Semaphore::new(read_bytes),
+            classes: Mutex::default(),
+            max_class_bytes: read_bytes / 2,
+        })
+    }
+
+    /// Adds a page of any size to the cache, and evicts older pages as needed.
+    pub(super) fn insert<T: Page>(self: &Arc<Self>, page: T) -> Cached<T> {
+        let bytes = page.size_bytes() + PAGE_OVERHEAD_BYTES;
+        let page = Arc::new(page);
+        let weak = Arc::downgrade(&page);
+        let page: Arc<dyn Page> = page;
+        let mut cache = self.cache.lock();
+        cache.bytes += bytes;
+        while cache.bytes > self.max_cache_bytes {
+            let Some((_, (_, evicted_bytes))) = cache.pages.pop_first() else { break };
+            cache.bytes -= evicted_bytes;
+        }
+        let id = cache.next_id;
+        cache.next_id += 1;
+        cache.pages.insert(id, (page, bytes));
+        Cached { id, page: weak, memory: Arc::clone(self) }
+    }
+
+    /// Calls `start` once `max_bytes` are reserved for its result, and caches that result.
+    pub(super) fn read<T: Page>(
+        self: &Arc<Self>,
+        class: ReadClass,
+        max_bytes: usize,
+        start: impl FnOnce() -> BoxFuture<'static, T> + Send + 'static,
+    ) -> PendingRead<T> {
+        let (mut sender, receiver) = oneshot::channel();
+        let memory = Arc::clone(self);
+        let share = self.share_of(class);
+        let permits = max_bytes.min(self.max_class_bytes) as u32;
+        let read = async move {
+            let _share = share.acquire_many(permits).await;
+            let _reserved = memory.reads.acquire_many(permits).await;
+            let page = start().await;
+            memory.insert(page)
+        };
+        self.tasks.spawn_until_stop(async move {
+            let page = tokio::select! { biased;
+                () = sender.closed() => return,
+                page = read => page,
+            };
+            // Sending fails only if the watch has just been closed.
+            let _ = sender.send(page);
+        });
+        receiver
+    }
+
+    fn share_of(&self, class: ReadClass) -> Arc<Semaphore> {
+        let mut classes = self.classes.lock();
+        if let Some(share) = classes.get(&class).and_then(Weak::upgrade) {
+            return share;
+        }
+        classes.retain(|_, share| share.strong_count() > 0);
+        let share = Arc::new(Semaphore::new(self.max_class_bytes));
+        classes.insert(class, Arc::downgrade(&share));
+        share
+    }
+}
+
+impl<T> Cached<T> {
+    /// Returns the page unless it was evicted. It must not be held across an await point.
+    pub(super) fn get(&self) -> Option<Arc<T>> {
+        self.page.upgrade()
+    }
+
+    /// Removes the page from the cache, and returns it unless it was evicted.
+    pub(super) fn take(self) -> Option<T> {
+        let page = self.get()?;
+        drop(self);
+        Arc::into_inner(page)
+    }
+}
+
+impl<T> Drop for Cached<T> {
+    fn drop(&mut self) {
+        let mut cache = self.memory.cache.lock();
+        if let Some((_, bytes)) = cache.pages.remove(&self.id) {
+            cache.bytes -= bytes;
+        }
+    }
+}
+
+/// Waits for `read`, or forever if there is none. Returns `None` if the node is stopping.
+pub(super) async fn wait_for_read<T>(read: Option<&mut PendingRead<T>>) -> Option<Cached<T>> {
+    match read {
+        Some(read) => read.await.ok(),
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    impl Page for usize {
+        fn size_bytes(&self) -> usize {
+            *self
+        }
+    }
+
+    #[tokio::test]
+    async fn stalled_watches_and_nodes_do_not_block_reads_or_keep_pages() {
+        let memory = WatchMemory::new(0, &Arc::new(NodeTasks::new()));
+        let class = |node| ReadClass { user: UserId::ANONYMOUS, node: Some(NodeId(node)) };
+        let hang = |()| memory.read(class(1), MIN_CACHE_BYTES, || pending::<usize>().boxed());
+        let _hung = [(); 8].map(hang);
+        let read = |()| memory.read(class(2), MIN_CACHE_BYTES, || ready(MIN_CACHE_BYTES).boxed());
+        let stalled = [(); 8].map(read);
+        assert_eq!(read(()).await.unwrap().take(), Some(MIN_CACHE_BYTES));
+        assert_eq!(memory.cache.lock().bytes, 0);
+        for evicted in stalled {
+            assert_eq!(evicted.await.unwrap().take(), None);
+        }
+    }
+}

@@ -1,0 +1,381 @@
+//! Serves one client's watch on a strong keyspace.
+//!
+//! The watch merges the changes of its shards into one stream. It takes them from the keyspace's
+//! hub, and reads from a replica only while it is behind the hub's pages, one page at a time.
+//!
+//! A watch with an initial snapshot has three phases. It reads the snapshot, then delivers the
+//! changes that were made during the read, and then reports that the snapshot is complete and
+//! continues like any other watch.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::system::SystemState;
+use coterie_core::kv::RequestError;
+use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
+use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
+use coterie_core::shard::watch::token::{self, ResumePoint, SnapshotProgress, WatchPositions};
+use coterie_core::shard::watch::{WatchEntry, WatchPoll};
+use coterie_core::types::{GroupId, LogIndex, Moment, NodeId, PartitionId};
+use futures_util::future::FutureExt;
+use tokio::sync::watch;
+
+use super::hub::{HubTask, NextStep, Subscription};
+use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
+use super::pollers::{ShardError, ShardPage, ShardResult, poll_replica, poll_shard};
+use super::shard_reader::ShardReader;
+use super::{
+    LogEntryChanges, LostWatchPosition, MAX_MESSAGE_BYTES, PROGRESS_INTERVAL, RETRY_BACKOFF,
+    SendBackoff, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+};
+use crate::replica::LocalNode;
+
+/// The state that a watch receives from the request that opened it.
+pub(super) struct StrongWatchSetup {
+    pub(super) subscription: Subscription<ShardPage>,
+    pub(super) context: Arc<WatchContext>,
+    pub(super) reader: Arc<ShardReader>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) closing: watch::Receiver<bool>,
+    /// Notified when the system state changes, which may revoke the caller's permission.
+    pub(super) system_changes: watch::Receiver<Option<Arc<SystemState>>>,
+}
+
+/// An open watch on a strong keyspace.
+pub(super) struct StrongWatch {
+    setup: StrongWatchSetup,
+    pub(super) point: ResumePoint,
+    /// The positions of the shards after the last page of the snapshot was read. The snapshot is
+    /// complete once the watch has reached them. Empty until they are known.
+    snapshot_end: WatchPositions,
+    /// The shards in the order in which they are served, so that a busy one cannot starve others.
+    shards: VecDeque<PartitionId>,
+    /// The shards in which the watch is behind the hub.
+    lagging: BTreeMap<PartitionId, LaggingShard>,
+    read: Option<ShardRead>,
+    /// The result of the last read, until it has been delivered.
+    undelivered: Option<(PartitionId, Cached<ShardResult>)>,
+    backoff: SendBackoff,
+    last_message_at: Moment,
+}
+
+#[derive(Default)]
+struct LaggingShard {
+    selector: ReplicaSelector,
+    /// When the shard may be read. The shard that has been due for longest is read first.
+    due_at: Moment,
+}
+
+struct ShardRead {
+    shard: PartitionId,
+    node: NodeId,
+    result: PendingRead<ShardResult>,
+}
+
+/// A message that is being filled.
+struct MessageBuilder {
+    changes: Vec<LogEntryChanges>,
+    capacity: MessageCapacity,
+    /// When the watch has more to do, even if it is not woken.
+    continue_at: Moment,
+}
+
+impl StrongWatch {
+    pub(super) fn new(setup: StrongWatchSetup, point: ResumePoint) -> StrongWatch {
+        for shard in point.positions.keys() {
+            let group = GroupId::new(setup.context.watched.keyspace, *shard);
+            setup.subscription.ensure_task(HubTask::Poller(*shard), |hub| {
+                poll_shard(hub, Arc::clone(&setup.context.client), group).boxed()
+            });
+        }
+        StrongWatch {
+            last_message_at: setup.local.env.now(),
+            shards: point.positions.keys().copied().collect(),
+            setup,
+            point,
+            snapshot_end: WatchPositions::new(),
+            lagging: BTreeMap::new(),
+            read: None,
+            undelivered: None,
+            backoff: SendBackoff::default(),
+        }
+    }
+
+    pub(super) fn resume_token(&self) -> String {
+        token::encode(&self.setup.context.watched, self.setup.context.origin, &self.point)
+    }
+
+    pub(super) fn is_partial(&self) -> bool {
+        !self.point.delivered_events.is_empty()
+    }
+
+    /// Waits for the next update.
+    pub(super) async fn next_update(&mut self) -> WatchUpdate {
+        loop {
+            if let Some(result) = self.step().await.transpose() {
+                self.last_message_at = self.setup.local.env.now();
+                return result.unwrap_or_else(WatchEnd::into_update);
+            }
+        }
+    }
+
+    async fn step(&mut self) -> StepResult {
+        self.check_may_continue()?;
+        match self.point.snapshot.clone() {
+            Some(progress) if !progress.pending.is_empty() => self.read_snapshot(progress).await,
+            Some(_) if self.snapshot_end.is_empty() => {
+                let shards = self.point.positions.keys().copied().collect();
+                // The future is boxed because it would otherwise enlarge every idle watch.
+                let current = Box::pin(self.setup.reader.current_positions(shards)).await?;
+                self.snapshot_end =
+                    current.into_iter().map(|(shard, (end, _))| (shard, end)).collect();
+                Ok(None)
+            }
+            _ => self.follow_shards().await,
+        }
+    }
+
+    fn check_may_continue(&self) -> Result<(), WatchEnd> {
+        if *self.setup.closing.borrow() {
+            return Err(WatchEnd::drained());
+        }
+        self.setup.context.check_keyspace_and_permission(&self.setup.local)?;
+        if self.setup.context.has_restore_started() {
+            return Err(WatchEnd::Lost(WatchLoss::OtherOrigin));
+        }
+        Ok(())
+    }
+
+    /// Reads the next page of the initial snapshot.
+    async fn read_snapshot(&mut self, progress: SnapshotProgress) -> StepResult {
+        let env = &self.setup.local.env;
+        if env.now() >= self.last_message_at + PROGRESS_INTERVAL {
+            return Ok(Some(WatchUpdate::Progress));
+        }
+        let context = &self.setup.context;
+        let reader = Arc::clone(&self.setup.reader);
+        let selection = context.watched.selection.clone();
+        let class = ReadClass { user: context.user, node: None };
+        let read = context.memory.read(class, context.max_page_bytes, move || {
+            async move { reader.read_snapshot_page(&selection, progress).await }.boxed()
+        });
+        let cached = read.await.map_err(|_| WatchEnd::drained())?;
+        while let Some(retry_at) = self.backoff.check(context)? {
+            env.sleep_until(retry_at).await;
+        }
+        self.check_may_continue()?;
+        match cached.take() {
+            Some(Ok(page)) => {
+                self.point.snapshot = Some(page.progress);
+                Ok((!page.rows.is_empty()).then_some(WatchUpdate::Snapshot(page.rows)))
+            }
+            None | Some(Err(RequestError::RateLimited { .. })) => {
+                env.sleep_until(env.now() + RETRY_BACKOFF).await;
+                Ok(None)
+            }
+            Some(Err(error)) => Err(error.into()),
+        }
+    }
+
+    /// Returns whether the watch has not yet delivered all changes that were made in a shard while
+    /// its snapshot was being read.
+    fn is_catching_up(&self, shard: PartitionId) -> bool {
+        self.point.positions.get(&shard) < self.snapshot_end.get(&shard)
+    }
+
+    fn has_completed_snapshot(&self) -> bool {
+        self.point.snapshot.is_some()
+            && !self.is_partial()
+            && !self.shards.iter().any(|shard| self.is_catching_up(*shard))
+    }
+
+    fn position(&self, shard: PartitionId) -> LogIndex {
+        self.point.positions.get(&shard).copied().unwrap_or_default()
+    }
+
+    /// Returns the available changes, or waits until there may be some.
+    async fn follow_shards(&mut self) -> StepResult {
+        if self.has_completed_snapshot() {
+            self.point.snapshot = None;
+            return Ok(Some(WatchUpdate::SnapshotComplete));
+        }
+        let now = self.setup.local.env.now();
+        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
+        let mut message = MessageBuilder {
+            changes: Vec::new(),
+            capacity: MessageCapacity::new(MAX_MESSAGE_BYTES),
+            continue_at: progress_deadline,
+        };
+        // Everything that can end the watch precedes the first change of a message. The read is
+        // checked first, so that a shard that always has changes cannot delay it.
+        let pending = self.read.as_mut().map(|read| &mut read.result);
+        if let Some(result) = wait_for_read(pending).now_or_never() {
+            self.finish_read(result.ok_or_else(WatchEnd::drained)?);
+        }
+        self.start_read(now)?;
+        self.collect_changes(&mut message, now)?;
+        if !message.changes.is_empty() {
+            return Ok(Some(WatchUpdate::Changes(message.changes)));
+        }
+        if now >= progress_deadline {
+            return Ok(Some(WatchUpdate::Progress));
+        }
+        let next_read_at = self.next_read().map_or(progress_deadline, |(due_at, _)| due_at);
+        let continue_at = message.continue_at.min(next_read_at);
+        if continue_at <= now || self.has_completed_snapshot() {
+            tokio::task::yield_now().await;
+            return Ok(None);
+        }
+        let result = tokio::select! { biased;
+            // `wait_for` also returns if the node has been dropped.
+            _ = self.setup.closing.wait_for(|closing| *closing) => None,
+            Ok(()) = self.setup.system_changes.changed() => return Ok(None),
+            result = wait_for_read(self.read.as_mut().map(|read| &mut read.result)) => result,
+            () = self.setup.subscription.woken.notified() => return Ok(None),
+            () = self.setup.local.env.sleep_until(continue_at) => return Ok(None),
+        };
+        self.finish_read(result.ok_or_else(WatchEnd::drained)?);
+        Ok(None)
+    }
+
+    /// Fills a message from at most one page of each shard.
+    fn collect_changes(
+        &mut self,
+        message: &mut MessageBuilder,
+        now: Moment,
+    ) -> Result<(), WatchEnd> {
+        for _ in 0..self.shards.len() {
+            let shard = self.shards[0];
+            let own = self.undelivered.as_ref().filter(|(other, _)| *other == shard);
+            if let Some(result) = own.map(|(_, cached)| cached.get()) {
+                if let Some(Ok(page)) = result.as_deref()
+                    && !self.deliver(shard, page, message)?
+                {
+                    return Ok(());
+                }
+                self.undelivered = None;
+            }
+            let mut through = self.position(shard);
+            let step = self.setup.subscription.next_step(shard, &mut through, |_| true);
+            self.deliver(shard, &ShardPage { entries: Vec::new(), through }, message)?;
+            // The hub does not report entries without watched keys, but a snapshot waits for them.
+            let must_read = match step {
+                NextStep::Read(_) => true,
+                NextStep::Parked(_) | NextStep::Unavailable => self.is_catching_up(shard),
+                NextStep::Deliver(page) => {
+                    if !self.deliver(shard, &page, message)? {
+                        return Ok(());
+                    }
+                    message.continue_at = now;
+                    false
+                }
+            };
+            if must_read {
+                self.lagging.entry(shard).or_default();
+            } else {
+                self.lagging.remove(&shard);
+                self.read.take_if(|read| read.shard == shard);
+            }
+            self.shards.rotate_left(1);
+        }
+        Ok(())
+    }
+
+    /// Adds the watched changes after the watch's position to a message, and advances the position.
+    /// Returns whether the whole page was consumed.
+    fn deliver(
+        &mut self,
+        shard: PartitionId,
+        page: &ShardPage,
+        message: &mut MessageBuilder,
+    ) -> Result<bool, WatchEnd> {
+        let position = self.position(shard);
+        if page.through <= position {
+            return Ok(true);
+        }
+        let selection = &self.setup.context.watched.selection;
+        let mut entries = Vec::new();
+        for entry in page.entries.iter().filter(|entry| entry.index > position) {
+            let events = entry.events.iter().filter(|event| selection.contains(&event.key));
+            let events: Vec<_> = events.cloned().collect();
+            if !events.is_empty() {
+                entries.push(WatchEntry { index: entry.index, revision: entry.revision, events });
+            }
+        }
+        if !entries.is_empty()
+            && message.changes.is_empty()
+            && let Some(retry_at) = self.backoff.check(&self.setup.context)?
+        {
+            message.continue_at = message.continue_at.min(retry_at);
+            return Ok(false);
+        }
+        let mut rest = UndeliveredPage::new(shard, entries, page.through, &self.point);
+        for entry in rest.take_changes(&mut message.capacity, &mut self.point) {
+            message.changes.push(LogEntryChanges { partition: shard, entry });
+        }
+        Ok(rest.is_empty())
+    }
+
+    /// Returns when the next read is due, and its shard.
+    fn next_read(&self) -> Option<(Moment, PartitionId)> {
+        if self.read.is_some() || self.undelivered.is_some() {
+            return None;
+        }
+        self.lagging.iter().map(|(shard, lagging)| (lagging.due_at, *shard)).min()
+    }
+
+    /// Starts the next read if it is due. Fails if no replica retains the watch's position.
+    fn start_read(&mut self, now: Moment) -> Result<(), WatchEnd> {
+        let Some((_, shard)) = self.next_read().filter(|(due_at, _)| *due_at <= now) else {
+            return Ok(());
+        };
+        let position = self.position(shard);
+        let context = &self.setup.context;
+        let client = Arc::clone(&context.client);
+        let group = GroupId::new(context.watched.keyspace, shard);
+        let replicas = client.candidate_nodes(group);
+        let lagging = self.lagging.entry(shard).or_default();
+        let node = match lagging.selector.next_action(&replicas, |node| client.is_responsive(node))
+        {
+            WatchAction::Poll(node) => node,
+            WatchAction::Backoff => {
+                lagging.due_at = now + RETRY_BACKOFF;
+                return Ok(());
+            }
+            WatchAction::Lost { oldest } => {
+                let lost = LostWatchPosition { partition: shard, position, oldest };
+                return Err(WatchEnd::Lost(WatchLoss::NotRetained(lost)));
+            }
+        };
+        let poll = WatchPoll {
+            target: context.watched.clone(),
+            after: position,
+            max_bytes: MAX_MESSAGE_BYTES as u32,
+            wait: Duration::ZERO,
+            user: context.user,
+        };
+        let class = ReadClass { user: context.user, node: Some(node) };
+        let start = move || poll_replica(client, node, group, poll).boxed();
+        let result = context.memory.read(class, context.max_page_bytes, start);
+        self.read = Some(ShardRead { shard, node, result });
+        Ok(())
+    }
+
+    fn finish_read(&mut self, cached: Cached<ShardResult>) {
+        let Some(ShardRead { shard, node, .. }) = self.read.take() else { return };
+        let position = self.position(shard);
+        let lagging = self.lagging.entry(shard).or_default();
+        lagging.due_at = self.setup.local.env.now();
+        let Some(result) = cached.get() else { return };
+        match &*result {
+            Ok(page) if page.through > position => {
+                lagging.selector.on_page_received();
+                self.undelivered = Some((shard, cached));
+            }
+            Err(ShardError::Gone { oldest }) => lagging.selector.on_history_gap(node, *oldest),
+            // Later entries exist, so a replica that returns none is lagging.
+            Ok(_) | Err(ShardError::Unavailable) => lagging.selector.on_failure(node),
+        }
+    }
+}
