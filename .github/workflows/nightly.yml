@@ -35,7 +35,7 @@ jobs:
           - chaos
           - ci --only cluster,integration
           - nightly --only advisories,install
-          - nightly --only churn,small-memory
+          - nightly --only churn,small-memory,many-watches
           - nightly --only fuzz
           - nightly --only idle,large-shard,large-values
           - nightly --only kubernetes

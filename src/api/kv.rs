@@ -35,7 +35,7 @@ use crate::calls::{put_operation, serve_unary};
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
 use crate::error::error_to_status;
-use crate::{elements, record};
+use crate::{elements, idle_streams, record};
 
 /// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
@@ -164,7 +164,7 @@ grpc_service! { Kv for KvService as (node, origin),
         let watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
-        Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
+        idle_streams::respond::<v1::WatchResponse>(Box::pin(watch_stream(watch, created)))
     }
 }
 

@@ -41,6 +41,7 @@ mod error;
 mod health;
 mod hosts;
 mod http;
+mod idle_streams;
 mod inspect;
 mod kv;
 mod messages;

@@ -74,16 +74,19 @@ use crate::messages::{
     ElementMemory, MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES,
 };
 use crate::rejections::RequestHead;
-use crate::{audit, auth, batch, http, pipeline, relay};
+use crate::{audit, auth, batch, http, idle_streams, pipeline, relay};
 
 /// The request path of the unary gRPC method `Get`.
 const GET_PATH: &str = "/coterie.v1.Kv/Get";
 
+/// The request path of the gRPC method `Watch`.
+const WATCH_PATH: &str = "/coterie.v1.Kv/Watch";
+
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
 /// shorter than the ten seconds after which container runtimes kill the process.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(5);
-/// Maximum concurrent requests per HTTP/2 connection. Hyper's default of 200 would throttle a busy
-/// client.
+/// Maximum concurrent requests per HTTP/2 connection, in addition to `--max-watches`. Hyper's
+/// default of 200 would throttle a busy client.
 const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
 /// Maximum number of HTTP/2 streams per connection that the client may reset before the node has
 /// accepted them.
@@ -147,6 +150,7 @@ pub async fn serve(
 
 /// Configures the HTTP/1 and HTTP/2 limits and timeouts.
 fn configure_http(limits: &Limits) -> HttpServerBuilder {
+    let max_watches = u32::try_from(limits.max_watches).unwrap_or(u32::MAX);
     let mut protocol = HttpServerBuilder::new(CheckedExecutor);
     protocol
         .http1()
@@ -156,7 +160,7 @@ fn configure_http(limits: &Limits) -> HttpServerBuilder {
     protocol
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
+        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION.saturating_add(max_watches))
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -235,7 +239,11 @@ impl RequestRouter {
         let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());
         let message_limits = self.message_limits.get(head.uri.path());
         let is_get = head.uri.path() == GET_PATH;
+        let is_watch = head.uri.path() == WATCH_PATH;
         let call = |body: Body| match is_kv {
+            true if is_watch => idle_streams::use_attached_body(
+                self.kv.clone().call(Request::from_parts(head, body)),
+            ),
             true => self.kv.clone().call(Request::from_parts(head, body)),
             false => self.route_to_http_router(Request::from_parts(head, body), &limits.budget),
         };

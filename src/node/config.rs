@@ -257,12 +257,12 @@ with_defaults! {
         /// The maximum number of client requests that the node coordinates concurrently.
         pub max_requests_in_flight: usize = 4096,
         /// The maximum number of client connections.
-        pub max_connections: usize = 10_000,
+        pub max_connections: usize = 16_384,
         /// The maximum total size of partially received requests and of responses that clients have
         /// not read yet. The effective limit is at least twice `max_value_bytes`.
         pub max_pending_bytes: usize = 256 << 20,
         /// The maximum number of open watches.
-        pub max_watches: usize = 256,
+        pub max_watches: usize = 16_384,
         /// The timeout of requests that do not specify one.
         pub request_timeout: Duration = Duration::from_secs(2),
         /// The maximum timeout that a request can specify.

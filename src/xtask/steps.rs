@@ -254,6 +254,9 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--release --test cluster rolling_restart:: -- --ignored --nocapture")
             .run_tests()
     }),
+    Step::new("nightly", "many-watches", "Serve 10,000 watches from one node", || {
+        cargo_test("--release --test cluster many_watches:: -- --ignored").run_tests()
+    }),
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
     }),

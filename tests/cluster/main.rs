@@ -48,6 +48,7 @@ mod leaders;
 mod listing;
 mod logs;
 mod membership;
+mod many_watches;
 mod memory;
 mod monitoring;
 mod old_backups;

@@ -38,7 +38,7 @@ pub(super) struct DerivedSetting {
 /// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
 /// do not improve performance. The exception is the engine cache, which keeps growing with the
 /// memory limit.
-pub(super) const DERIVED_SETTINGS: [DerivedSetting; 6] = [
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
     DerivedSetting {
         setting: "max-memtable-size",
         set: |config, memory| {
@@ -52,6 +52,10 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 6] = [
     DerivedSetting {
         setting: "max-raft-log-size",
         set: |config, memory| lower_limit_to(&mut config.groups.max_log_bytes, memory / 32),
+    },
+    DerivedSetting {
+        setting: "max-watches",
+        set: |config, memory| lower_limit_to(&mut config.limits.max_watches, memory / (96 << 10)),
     },
     DerivedSetting {
         setting: "max-connections",

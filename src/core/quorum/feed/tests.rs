@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::listing::cursor::CursorError;
 use crate::quorum::feed::log::{LogPosition, LogRow};
 use crate::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker};
-use crate::quorum::feed::{ChangedRow, FeedPage, FeedQuery, Holding};
+use crate::quorum::feed::{ChangedRow, FeedPage, Holding};
 use crate::shard::watch::token::WatchOrigin;
 use crate::shard::watch::{KeySelection, WatchTarget};
 use crate::types::{
@@ -133,7 +133,7 @@ fn unlisted_and_removed_nodes_lose_their_positions() {
     tracker.on_listing_failed(A);
     tracker.remove_nodes(&BTreeSet::from([B]));
     for node in [A, B] {
-        assert_eq!(tracker.next_poll(node), FeedQuery::Poll { after: None, epoch: None });
+        assert_eq!(tracker.position(node), None);
     }
 }
 
@@ -159,7 +159,7 @@ fn token_keeps_positions_horizons_and_marks() {
 
     let mut resumed = resume(origin, &[PARTITION]).unwrap().unwrap();
     let after = Some((Incarnation(1), at(9)));
-    assert_eq!(resumed.next_poll(A), FeedQuery::Poll { after, epoch: None });
+    assert_eq!(resumed.position(A), after);
     assert_eq!(resumed.lowest_mark(), Timestamp(10));
     resumed.on_polled(A, page(0, 10, 9, 9));
     assert_eq!(resumed.coverage(PARTITION, &[A]), Coverage::Lost);

@@ -17,11 +17,11 @@ use crate::codec::codec_structs;
 use crate::listing::cursor::{CursorError, CursorHeader};
 use crate::plant;
 use crate::quorum::feed::log::LogPosition;
-use crate::quorum::feed::{ChangedRow, FeedPage, FeedQuery, Holding, PartitionFloors};
+use crate::quorum::feed::{ChangedRow, FeedPage, Holding, PartitionFloors};
 use crate::shard::watch::WatchTarget;
 use crate::shard::watch::token::{WatchOrigin, header_for};
 use crate::types::{
-    Epoch, Incarnation, Key, NodeId, PartitionId, ROW_OVERHEAD_BYTES, RowVersion, Timestamp,
+    Incarnation, Key, NodeId, PartitionId, ROW_OVERHEAD_BYTES, RowVersion, Timestamp,
 };
 
 /// The size of each of the two generations of [`DeliveredVersions`].
@@ -70,7 +70,6 @@ struct LogCursor {
 /// The state that a node has reported to this watch. It is not part of the token.
 #[derive(Debug)]
 struct NodeReport {
-    epoch: Epoch,
     holdings: Arc<Holdings>,
     /// An earlier response whose end has not been reached. It lets marks rise even if the consumer
     /// is always behind.
@@ -107,16 +106,15 @@ impl FeedTracker {
         self.marks.values().min().copied().unwrap_or_default()
     }
 
-    /// Starts following `node` at the end of its log, given its response to [`FeedQuery::Start`].
+    /// Starts following `node` at the end of its log, given its response to `FeedQuery::Start`.
     pub fn on_started(&mut self, node: NodeId, page: FeedPage) {
-        let FeedPage { incarnation, epoch, holdings, end, .. } = page;
+        let FeedPage { incarnation, holdings, end, .. } = page;
         for (partition, mark) in &mut self.marks {
             *mark = holdings.get(partition).map_or(*mark, |holding| holding.floor.max(*mark));
         }
         self.cursors.insert(node, LogCursor { incarnation, position: end, horizon: None });
         let holdings = Arc::new(holdings);
-        self.reports
-            .insert(node, NodeReport { epoch, holdings, pending: None, is_reachable: true });
+        self.reports.insert(node, NodeReport { holdings, pending: None, is_reachable: true });
     }
 
     /// Records that the snapshot lacks some rows of `node`. Its log is then read from the start.
@@ -133,17 +131,10 @@ impl FeedTracker {
         self.marks.keys().copied().find(|partition| !is_covered(*partition))
     }
 
-    /// Returns the next poll for `node`.
-    pub fn next_poll(&self, node: NodeId) -> FeedQuery {
-        let after = self.position(node);
-        let report = self.reports.get(&node).filter(|report| report.is_reachable);
-        FeedQuery::Poll { after, epoch: report.map(|report| report.epoch) }
-    }
-
     /// Applies the response to a poll, and returns the rows to deliver. Later tokens assume that
     /// they have been delivered.
     pub fn on_polled(&mut self, node: NodeId, page: FeedPage) -> Vec<ChangedRow> {
-        let FeedPage { incarnation, epoch, holdings, end, position, gap, rows, .. } = page;
+        let FeedPage { incarnation, holdings, end, position, gap, rows, .. } = page;
         let previous = self.cursors.get(&node).filter(|cursor| cursor.incarnation == incarnation);
         let is_continuous = previous.is_some() && gap.is_none();
         // A fence that was rolled back can be below the marks, and a gap must always end coverage.
@@ -163,7 +154,7 @@ impl FeedTracker {
             });
         let pending = unreached.into_iter().next();
         let holdings = Arc::new(holdings);
-        self.reports.insert(node, NodeReport { epoch, holdings, pending, is_reachable: true });
+        self.reports.insert(node, NodeReport { holdings, pending, is_reachable: true });
         // Coverage is judged by the latest response, because a node that has given up a partition
         // since an earlier one has omitted its entries.
         for (partition, floor) in reached.into_iter().flat_map(|response| response.floors) {
