@@ -229,7 +229,7 @@ fn console_shows_untrusted_values_and_backups() {
     let mut redis = crate::redis::RespConnection::open(node.spec.client_address);
     assert_eq!(redis.call("SELECT jobs"), "+OK");
     assert_eq!(redis.call(format!("RPUSH queue{}", " <img/src=x>".repeat(120))), ":120");
-    assert_eq!(redis.call(b"ZADD retries inf \xff"), ":1");
+    assert_eq!(redis.call(b"ZADD retries inf \xff 10 a 9 c 9 b -inf d"), ":5");
     let destination = cluster.root.path().join("backups");
     std::fs::create_dir(&destination).expect("a directory");
     let destination = destination.to_str().expect("UTF-8");
@@ -280,7 +280,8 @@ fn console_shows_untrusted_values_and_backups() {
     browser.assert_fits_phone();
     browser.click(".keys a", "retries");
     browser.wait_for_text("elements", "0xff");
-    browser.wait_for_text("elements", "inf");
+    let cells = "[...document.querySelectorAll('#elements td')].map(td => td.textContent).join()";
+    assert_eq!(browser.evaluate_javascript(cells), "d,-inf,b,9,c,9,a,10,0xff,inf");
     browser.navigate("#/keys?key=absent");
     browser.wait_for_text("value", "This key has no value");
 
