@@ -302,6 +302,8 @@ pub enum PlantedBug {
     /// Bug: a replica serves a watch even though it lacks some of the entries after the watch's
     /// position. Planted in the watch history.
     WatchGapIgnored,
+    /// Bug: a parked watch skips to the head of a log, past the page that woke it.
+    WokenWatchSkipsPage,
     /// Bug: the change feed has no row for an entry that only deletes keys.
     FeedOmitsDeletes,
     /// Bug: a replica serves a watch from its change feed without checking for missing rows.

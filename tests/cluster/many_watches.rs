@@ -93,7 +93,12 @@ fn put(node: &NodeProcess, keyspace: &str, key: &str, value: &str) {
 
 fn connect(node: &NodeProcess, keyspace: &str) -> Keyspace {
     let builder = Client::builder().nodes([node.spec.client_address.to_string()]);
-    builder.timeout(WAIT_TIMEOUT).connect().expect("a client").keyspace(keyspace)
+    builder
+        .without_discovery()
+        .timeout(WAIT_TIMEOUT)
+        .connect()
+        .expect("a client")
+        .keyspace(keyspace)
 }
 
 /// Opens watches that match the key `hot`. Every tenth one watches a prefix.

@@ -300,7 +300,8 @@ pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
 
 /// Bugs to plant in watches, each with the invariants that should detect it, and the first
 /// seed to try.
-pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str], u64); 2] = [
+pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str], u64); 3] = [
+    (NodePlanted::WokenWatchSkipsPage, &[invariants::watches_match_applied_entries::NAME], 0),
     (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME], 0),
     (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME], 46),
 ];

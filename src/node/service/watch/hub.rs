@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use coterie_core::plant;
 use coterie_core::quorum::feed::tracker::FeedOrigin;
 use coterie_core::shard::watch::{KeySelection, WatchTarget};
 use coterie_core::types::{Key, KeyspaceId};
@@ -262,6 +263,7 @@ impl<P: LogPage> Subscriber<P> {
     fn stop_skipping(&mut self, log: P::Log, position: P::Position) -> bool {
         let Some(limit) = self.parked.get_mut(&log) else { return false };
         let was_following = limit.is_none();
+        plant!(WokenWatchSkipsPage, return was_following);
         limit.get_or_insert(position);
         was_following
     }
