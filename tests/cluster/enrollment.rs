@@ -450,7 +450,7 @@ fn member_created_on_loopback_does_not_start_in_plaintext_on_the_network() {
         wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or(node.read_log()));
     let log = node.read_log();
     assert!(!exit_status.success(), "{log}");
-    for text in ["cannot accept plaintext from the network", "enable-tls.md", "add --insecure"] {
+    for text in ["cannot accept plaintext from the network", "certificates.md", "add --insecure"] {
         assert!(log.contains(text), "{text:?} is missing from {log}");
     }
     node.kill();

@@ -176,8 +176,8 @@ fn plaintext_on_network_error(config: &Config) -> StartError {
         None => format!(
             "{} belongs to a cluster that was created without TLS and authentication. To create \
              or join a secure cluster, start with an empty data directory. To keep the data, \
-             migrate the cluster to TLS (see docs/how-to/enable-tls.md). To give everyone on the \
-             network full access, add --insecure",
+             migrate the cluster to TLS (see docs/how-to/use-your-own-certificates.md). To give \
+             everyone on the network full access, add --insecure",
             config.data_dir.display()
         ),
     };

@@ -421,7 +421,7 @@ impl EnrollmentService {
         if starts_rotation {
             tracing::warn!(
                 "CA rotation started; give clients the output of `coterie cluster ca` within one \
-                 week (see docs/how-to/rotate-the-ca.md)"
+                 week (see docs/how-to/secure-a-cluster.md)"
             );
         } else {
             tracing::info!("CA rotation advanced to the next phase");
@@ -456,7 +456,7 @@ impl EnrollmentService {
             state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms())?;
         Some(format!(
             "CA rotation in progress: clients with the old ca.pem may fail to connect in {} h; \
-             give them the new ca.pem (see docs/how-to/rotate-the-ca.md)",
+             give them the new ca.pem (see docs/how-to/secure-a-cluster.md)",
             remaining_ms.div_ceil(3_600_000)
         ))
     }
