@@ -134,35 +134,25 @@ fn clusters_that_share_a_schedule_and_destination_keep_their_own_backups() {
     run_expecting_failure(&clusters[0].0.nodes[0], &verify, "backups of several clusters");
 }
 
-/// Regression test: a schedule that was set in the middle of the rolling restart that added its
-/// destination reported a failed backup.
+/// Regression test: a schedule was accepted in the middle of the rolling restart that added its
+/// destination, and its first backup failed.
 #[test]
-fn scheduled_backup_waits_for_the_rolling_restart_that_adds_its_destination() {
-    let mut cluster =
-        Cluster::start_with(2, &["--partitions=4", "--backup-destinations=s3://other"]);
-    let path = create_directory(&cluster.root.path().join("backups"));
-    let restart_with_destination = |cluster: &mut Cluster, index: usize| {
-        let node = &mut cluster.nodes[index];
-        assert!(node.terminate().success());
-        node.spec.arguments.retain(|argument| !argument.starts_with("--backup-destinations"));
+fn schedule_is_rejected_until_every_member_can_use_the_destination() {
+    let mut cluster = Cluster::prepare(2, &["--partitions=4"]);
+    cluster.nodes[1].spec.arguments.push("--backup-destinations=s3://other".to_owned());
+    for node in &mut cluster.nodes {
         node.start();
-        cluster.wait_until_formed();
-    };
-    let is_logged = |cluster: &Cluster, text: &str| {
-        cluster.nodes.iter().any(|node| node.read_log().contains(text))
-    };
-    restart_with_destination(&mut cluster, 1);
-    run_expecting_success(&cluster.nodes[1], &format!("backup schedule {path} --every 1d"));
-    wait_until("the backup is attempted", WAIT_TIMEOUT, || {
-        is_logged(&cluster, "scheduled backup ").then_some(()).ok_or("no attempt")
-    });
-    restart_with_destination(&mut cluster, 0);
-    wait_until("the scheduled backup completes", 3 * WAIT_TIMEOUT, || {
-        assert!(!is_logged(&cluster, "scheduled backup failed"));
-        let schedules = run_coterie_cli(&cluster.nodes[1], &["backup", "schedule"]).1;
-        if schedules.contains(" ago") { Ok(()) } else { Err(schedules) }
-    });
-    run_expecting_success(&cluster.nodes[1], &format!("backup verify {path}"));
+    }
+    cluster.wait_until_formed();
+    let path = create_directory(&cluster.root.path().join("backups"));
+    let schedule = format!("backup schedule {path} --every 1d");
+    run_expecting_failure(&cluster.nodes[0], &schedule, "--backup-destinations allows only");
+
+    cluster.nodes[1].kill();
+    cluster.nodes[1].spec.arguments.pop();
+    cluster.nodes[1].start();
+    cluster.wait_until_formed();
+    run_expecting_success(&cluster.nodes[0], &schedule);
 }
 
 #[test]

@@ -176,6 +176,13 @@ impl BackupCoordinator<'_> {
         Ok(file.document)
     }
 
+    /// Checks that every reachable member can list the destination, and has the same keys.
+    pub(crate) async fn check_members_are_configured(&self) -> Result<(), BackupError> {
+        let list = BackupJob::Files(BackupFileJob::ListBackups);
+        self.run_task_on_all_members::<BackupCatalog>(&list).await?;
+        self.check_encryption_keys_match().await
+    }
+
     /// Checks that all members have the same backup encryption keys, so that each can read what the
     /// others write.
     pub(crate) async fn check_encryption_keys_match(&self) -> Result<(), BackupError> {

@@ -95,16 +95,6 @@ impl BackupService {
         })
     }
 
-    /// Creates or resumes a backup for the scheduler, which decides whether a failure is an event.
-    async fn create_scheduled_backup(&self, request: &BackupRequest) -> Result<(), RequestError> {
-        let progress = Arc::<Mutex<BackupProgress>>::default();
-        let coordinator = self.backup_coordinator(&request.destination, &progress)?;
-        self.track_backup("backup", &progress);
-        Box::pin(self.create_backup(&coordinator, request)).await?;
-        self.record_backup_event("create", &request.name, true);
-        Ok(())
-    }
-
     /// Adds the outcome of a backup operation to the event log. The event omits the destination and
     /// the error, because users without the admin permission can read it.
     fn record_backup_event(&self, action: &str, name: &str, succeeded: bool) {
@@ -158,6 +148,14 @@ impl BackupService {
             Manifest { summary, random_id, requested_keyspaces: requested, ..Manifest::default() };
         coordinator
             .write_backup(&state, &files, started, request)
+            .await
+            .map_err(unfinished_backup_error)
+    }
+
+    /// Checks that every reachable member is configured to use a destination.
+    async fn check_destination(&self, destination: &str) -> Result<(), RequestError> {
+        self.backup_coordinator(destination, &Mutex::default())?
+            .check_members_are_configured()
             .await
             .map_err(unfinished_backup_error)
     }

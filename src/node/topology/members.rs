@@ -24,7 +24,7 @@ use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv::RequestError;
 use coterie_core::ring::RingError;
-use coterie_core::types::{Epoch, Moment, NodeId};
+use coterie_core::types::{Epoch, NodeId};
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
 use parking_lot::Mutex;
@@ -129,8 +129,6 @@ pub struct MembershipTracker {
     pub(crate) epochs: EpochsInUse,
     inner: Mutex<MembershipState>,
     changed: Notify,
-    /// When a peer last connected or disconnected.
-    connection_changed_at: Mutex<Option<Moment>>,
 }
 
 impl MembershipTracker {
@@ -160,11 +158,7 @@ impl MembershipTracker {
         let inner = Mutex::new(inner);
         let changed = Notify::new();
         let epochs = EpochsInUse::default();
-        let connection_changed_at = Mutex::default();
-        Ok((
-            MembershipTracker { deps, topology, epochs, inner, changed, connection_changed_at },
-            shared,
-        ))
+        Ok((MembershipTracker { deps, topology, epochs, inner, changed }, shared))
     }
 
     /// Runs the membership task, which applies gossip updates and persists the member set. The task
@@ -399,13 +393,7 @@ impl MembershipTracker {
     /// Wakes the membership task to recompute node liveness. Called when a peer stream opens or
     /// closes.
     pub(crate) fn on_connection_change(&self) {
-        *self.connection_changed_at.lock() = Some(self.deps.env.now());
         self.changed.notify_one();
-    }
-
-    /// Returns when a peer last connected or disconnected, as it does when either node restarts.
-    pub(crate) fn connection_changed_at(&self) -> Option<Moment> {
-        *self.connection_changed_at.lock()
     }
 
     pub(crate) fn gossip_health(&self) -> DiscoveryHealth {

@@ -14,7 +14,7 @@ metadata:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # Retries until the cluster has formed.
+  # Retries until the cluster has formed, and every pod can access the destination.
   backoffLimit: 10
   template:
     metadata:

@@ -2,12 +2,7 @@
 //!
 //! The name of a scheduled backup is derived from its scheduled time and the cluster ID, so a new
 //! leader resumes the backup that its predecessor started.
-//!
-//! During a rolling restart, members stop in the middle of tasks, and may differ in their mounts,
-//! keys and credentials. An attempt that fails then is postponed: it is retried without being
-//! reported as a failure, until the restarts end or a time limit is reached.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,9 +11,8 @@ use coterie_backup::catalog::{backups_to_prune, scheduled_backup_name};
 use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::types::{GroupId, Moment};
+use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, Warning};
-use parking_lot::Mutex;
 
 use crate::config::units::{format_duration, human_millis};
 use crate::context::tasks::StopSignal;
@@ -34,34 +28,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before a failed backup is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Delay before a postponed backup is retried.
-const POSTPONED_BACKOFF: Duration = Duration::from_secs(10);
-
-/// A rolling restart is over when no peer has connected or disconnected for this long.
-const RESTART_QUIET_PERIOD: Duration = Duration::from_secs(5 * 60);
-
-/// The longest time that a backup is postponed, so that a flapping member cannot hide a failure.
-const MAX_POSTPONEMENT: Duration = Duration::from_secs(3600);
-
-/// The consecutive failed attempts of this node for one schedule.
-struct FailedAttempts {
-    first_at: Moment,
-    last_error: String,
-    /// The schedule's last success at the time. It changes when any node completes the backup.
-    last_success_ms: Option<u64>,
-}
-
-/// Returns whether a backup that has been failing since `first_failure` is postponed.
-fn is_postponed(now: Moment, first_failure: Moment, last_restart: Option<Moment>) -> bool {
-    now.since(first_failure) < MAX_POSTPONEMENT
-        && last_restart.is_some_and(|restart| now.since(restart) < RESTART_QUIET_PERIOD)
-}
-
 /// Runs scheduled backups until the node stops.
 pub(crate) async fn run_scheduler(scheduler: Weak<BackupScheduler>, mut stop: StopSignal) {
     let run = async {
         while let Some(scheduler) = scheduler.upgrade() {
-            let delay = scheduler.run_due_backups().await;
+            let delay =
+                if scheduler.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
             drop(scheduler);
             tokio::time::sleep(delay).await;
         }
@@ -74,8 +46,6 @@ pub struct BackupScheduler {
     local: Arc<LocalNode>,
     cluster: Arc<ClusterService>,
     backups: Arc<BackupService>,
-    /// The failed attempts by destination.
-    failures: Mutex<BTreeMap<String, FailedAttempts>>,
 }
 
 impl BackupScheduler {
@@ -84,14 +54,13 @@ impl BackupScheduler {
             local: Arc::clone(&shared.local),
             cluster: Arc::clone(&shared.cluster),
             backups: Arc::clone(backups),
-            failures: Mutex::default(),
         }
     }
 
     /// Sets or removes the backup schedule for a destination.
     ///
     /// # Errors
-    /// [`RequestError::Unfinished`] if the members cannot access the destination. Otherwise the
+    /// [`RequestError::Unfinished`] if any member cannot access the destination. Otherwise the
     /// same as [`ClusterService::propose`].
     pub async fn set_backup_schedule(
         &self,
@@ -99,9 +68,9 @@ impl BackupScheduler {
         schedule: Option<BackupSchedule>,
     ) -> Result<(), RequestError> {
         if schedule.is_some() {
-            // List the backups at the destination now, so that an unusable destination causes an
-            // error in this request rather than in a later scheduled backup.
-            self.backups.list_backups(&destination).await?;
+            // Fail this request rather than the first backup, for example in the middle of the
+            // rolling restart that mounts the destination.
+            self.backups.check_destination(&destination).await?;
         }
         let expected = schedule.is_some();
         let command = BackupCommand::BackupSchedule { destination: destination.clone(), schedule };
@@ -114,22 +83,17 @@ impl BackupScheduler {
             .await
     }
 
-    /// Runs the backups that are due, if this node leads the system group. Returns the delay until
-    /// the next check.
-    async fn run_due_backups(&self) -> Duration {
-        let Ok(attached) = self.cluster.require_cluster_components() else { return POLL_INTERVAL };
+    /// Runs the backups that are due, if this node leads the system group. Returns `false` if a
+    /// backup failed or its result could not be recorded.
+    async fn run_due_backups(&self) -> bool {
+        let Ok(attached) = self.cluster.require_cluster_components() else { return true };
         let gateway = &attached.groups.gateway;
         let is_leader =
             || gateway.known_leader_of(GroupId::SYSTEM) == Some(attached.ownership.local_id);
-        let Some(state) = gateway.durable_system_state() else { return POLL_INTERVAL };
-        self.failures.lock().retain(|destination, failed| {
-            let schedule = state.backups().schedules.get(destination);
-            schedule.is_some_and(|schedule| schedule.last_success_ms == failed.last_success_ms)
-        });
-        if !is_leader() {
-            return POLL_INTERVAL;
-        }
-        let mut delay = POLL_INTERVAL;
+        let Some(state) = gateway.durable_system_state().filter(|_| is_leader()) else {
+            return true;
+        };
+        let mut all_succeeded = true;
         for (destination, schedule) in &state.backups().schedules {
             let time = self.local.clock.confirmed_time();
             let Some(scheduled_ms) =
@@ -145,23 +109,11 @@ impl BackupScheduler {
             };
             let error = tokio::select! { biased;
                 result = self.run_scheduled_backup(destination, schedule, scheduled_ms) => result.err(),
-                () = leadership_lost => return POLL_INTERVAL,
+                () = leadership_lost => return true,
             };
             let error = error.map(|error| error.to_string());
             if let Some(error) = &error {
-                if self.try_postpone(destination, schedule, error) {
-                    tracing::info!(
-                        destination,
-                        error,
-                        "scheduled backup postponed while nodes restart"
-                    );
-                    delay = delay.max(POSTPONED_BACKOFF);
-                    continue;
-                }
-                delay = RETRY_BACKOFF;
-                let cluster_id = state.settings().cluster_id.to_string();
-                let name = scheduled_backup_name(scheduled_ms, &cluster_id);
-                self.backups.record_backup_event("create", &name, false);
+                all_succeeded = false;
                 self.local.metrics.backup_failures.inc();
                 tracing::warn!(destination, error, "scheduled backup failed");
             }
@@ -176,31 +128,10 @@ impl BackupScheduler {
                 };
                 // If the result cannot be stored in the cluster metadata, the backup remains due
                 // and is attempted again. That attempt stores its own result.
-                if self.cluster.propose(SystemCommand::Backup(command)).await.is_err() {
-                    delay = RETRY_BACKOFF;
-                }
+                all_succeeded &= self.cluster.propose(SystemCommand::Backup(command)).await.is_ok();
             }
         }
-        delay
-    }
-
-    /// Records a failed attempt, and returns whether a rolling restart may explain it.
-    fn try_postpone(&self, destination: &str, schedule: &BackupSchedule, error: &str) -> bool {
-        let Ok(attached) = self.cluster.require_cluster_components() else { return true };
-        let now = self.local.env.now();
-        // A node that is stopping drains before it disconnects.
-        let is_draining = !attached.topology.load().drained.is_empty();
-        let last_restart =
-            if is_draining { Some(now) } else { attached.members.connection_changed_at() };
-        let mut failures = self.failures.lock();
-        let first_at = failures.get(destination).map_or(now, |failed| failed.first_at);
-        let failed = FailedAttempts {
-            first_at,
-            last_error: error.to_owned(),
-            last_success_ms: schedule.last_success_ms,
-        };
-        failures.insert(destination.to_owned(), failed);
-        is_postponed(now, first_at, last_restart)
+        all_succeeded
     }
 
     /// Runs one scheduled backup, and then deletes the old backups that the schedule no longer
@@ -221,7 +152,7 @@ impl BackupScheduler {
             is_retry: true,
             ..BackupRequest::default()
         };
-        self.backups.create_scheduled_backup(&request).await?;
+        self.backups.run_backup_operation(&request, &Arc::default()).await?;
         let state = self.cluster.require_system_state()?;
         if !state.backups().restoring.is_empty() {
             // Delete no old backups while a restore is unfinished. Any backup may be the source of
@@ -252,13 +183,7 @@ impl BackupScheduler {
                 }
                 None => "no successful backup yet".to_owned(),
             };
-            let postponed = match self.failures.lock().get(destination) {
-                Some(failed) if schedule.error.is_none() => {
-                    format!(", postponed while nodes restart ({})", failed.last_error)
-                }
-                _ => String::new(),
-            };
-            format!("to {destination} every {interval}, {last}{postponed}")
+            format!("to {destination} every {interval}, {last}")
         });
         let detail = descriptions.collect::<Vec<_>>().join("; ");
         let has_failed = schedules.values().any(|schedule| schedule.error.is_some());
@@ -282,25 +207,5 @@ impl BackupScheduler {
             )))
         });
         state.backups().schedules.iter().filter_map(failed).chain(restoring).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backup_is_postponed_only_during_restarts_and_for_a_limited_time() {
-        let minute = |minutes: u64| Moment(minutes * 60_000_000);
-        for (now, last_restart, expected) in [
-            (0, None, false),
-            (4, Some(0), true),
-            (5, Some(0), false),
-            (59, Some(58), true),
-            (60, Some(59), false),
-        ] {
-            let postponed = is_postponed(minute(now), minute(0), last_restart.map(minute));
-            assert_eq!(postponed, expected, "minute {now}");
-        }
     }
 }
