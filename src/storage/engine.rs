@@ -161,6 +161,12 @@ pub trait Engine: Send + Sync {
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError>;
 
+    /// Returns the first partition of the keyspace that may have rows, starting at `from`.
+    /// The default implementation skips no partition.
+    fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
+        Ok(Some(from.1))
+    }
+
     /// Removes up to `max_rows` rows of a partition. Returns `true` once the partition is empty.
     fn delete_partition(
         &self,
@@ -176,6 +182,14 @@ pub trait Engine: Send + Sync {
 
     /// Returns statistics for metrics.
     fn stats(&self) -> EngineStats;
+}
+
+/// Decodes the big-endian partition number at `offset` in an engine's own key for a row.
+pub(crate) fn partition_at(row_key: &[u8], offset: usize) -> Result<PartitionId, EngineError> {
+    match row_key.get(offset..) {
+        Some(&[high, low, ..]) => Ok(PartitionId(u16::from_be_bytes([high, low]))),
+        _ => Err(EngineError::Corrupt { detail: format!("row key {row_key:02x?} is truncated") }),
+    }
 }
 
 #[cfg(test)]

@@ -79,6 +79,12 @@ pub enum RewriteError {
     /// The copy failed verification.
     #[error("the copy differs from the original; check the disk")]
     Mismatch,
+    /// The old engine is corrupt. It has recorded that, so the next start quarantines it.
+    #[error(
+        "it is corrupt ({0}), and the next start will quarantine it; check that other replicas or \
+         a backup have this node's data"
+    )]
+    SourceCorrupt(String),
     /// One of the two engines failed.
     #[error("{0}; check the disk")]
     Engine(#[from] EngineError),

@@ -2,7 +2,6 @@
 //!
 //! Rows are copied as stored, so encrypted rows are never decrypted.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use coterie_core::types::{Key, KeyspacePartition, Lsn, PartitionId};
 
 use super::{RewriteError, open_engine};
 use crate::disk::free_bytes;
-use crate::engine::{Engine, EngineStats, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 use crate::{EngineKind, StorageOptions};
 
 /// The number of rows that are read at a time.
@@ -39,8 +38,7 @@ pub(super) struct EngineCopy<'a> {
 /// Summarizes a sequence of rows, so that the copy can be compared with the original.
 #[derive(Default, PartialEq, Eq)]
 struct RowSummary {
-    /// The partitions that have rows.
-    locations: BTreeSet<KeyspacePartition>,
+    locations: Vec<KeyspacePartition>,
     rows: u64,
     bytes: u64,
     checksum: u32,
@@ -76,8 +74,7 @@ impl<'a> EngineCopy<'a> {
         let written = self.write_rows()?;
         // Reopen the copy to verify what is on disk, as the node will see it.
         let copy = open_engine(self.path, self.kind, &self.options)?;
-        let locations = written.locations.iter().copied();
-        let found = for_each_page(&*copy, locations, "verifying", |_, _, _| Ok(()))?;
+        let found = for_each_page(&*copy, "verifying", RewriteError::Engine, |_, _, _| Ok(()))?;
         if found != written
             || copy.keyspaces() != self.source.keyspaces()
             || copy.applied_lsn() != self.source.applied_lsn()
@@ -91,21 +88,24 @@ impl<'a> EngineCopy<'a> {
         let copy = open_engine(self.path, self.kind, &self.options)?;
         let keyspaces = self.source.keyspaces();
         keyspaces.iter().try_for_each(|keyspace| copy.create_keyspace(*keyspace))?;
-        let locations = keyspaces.into_iter().flat_map(|keyspace| {
-            (0..=u16::MAX).map(move |partition| (keyspace, PartitionId(partition)))
-        });
+        let read_error = |error: EngineError| match error {
+            EngineError::Corrupt { detail } => RewriteError::SourceCorrupt(detail),
+            error => RewriteError::Engine(error),
+        };
         let mut checkpointed_bytes = 0;
-        let written = for_each_page(self.source, locations, "copying", |location, rows, bytes| {
-            self.check_free_space()?;
-            let (keyspace, partition) = location;
-            let change = |(key, value)| RowChange { keyspace, partition, key, value: Some(value) };
-            copy.apply(&rows.into_iter().map(change).collect::<Vec<RowChange>>(), Lsn(0))?;
-            if bytes >= checkpointed_bytes + CHECKPOINT_BYTES {
-                copy.checkpoint()?;
-                checkpointed_bytes = bytes;
-            }
-            Ok(())
-        })?;
+        let written =
+            for_each_page(self.source, "copying", read_error, |location, rows, bytes| {
+                self.check_free_space()?;
+                let (keyspace, partition) = location;
+                let change =
+                    |(key, value)| RowChange { keyspace, partition, key, value: Some(value) };
+                copy.apply(&rows.into_iter().map(change).collect::<Vec<RowChange>>(), Lsn(0))?;
+                if bytes >= checkpointed_bytes + CHECKPOINT_BYTES {
+                    copy.checkpoint()?;
+                    checkpointed_bytes = bytes;
+                }
+                Ok(())
+            })?;
         // Carry over the applied LSN, so that WAL replay resumes at the same record and recovery
         // does not conclude that the engine has lost rows.
         copy.apply(&[], self.source.applied_lsn())?;
@@ -125,25 +125,39 @@ impl<'a> EngineCopy<'a> {
     }
 }
 
-/// Passes the rows of the partitions in `locations` to `visit`, one page at a time, together with
-/// the number of bytes read so far. `phase` names the work in the server log.
+/// Returns the partitions that have rows.
+fn list_partitions(engine: &dyn Engine) -> Result<Vec<KeyspacePartition>, EngineError> {
+    let mut locations = Vec::new();
+    for keyspace in engine.keyspaces() {
+        let mut from = 0;
+        while let Some(partition) = engine.seek_partition((keyspace, PartitionId(from)))? {
+            locations.push((keyspace, partition));
+            let Some(next) = partition.0.max(from).checked_add(1) else { break };
+            from = next;
+        }
+    }
+    Ok(locations)
+}
+
+/// Passes all rows to `visit`, one page at a time, together with the number of bytes read so far.
+/// `phase` names the work in the server log, and `read_error` converts the errors of `engine`.
 fn for_each_page(
     engine: &dyn Engine,
-    locations: impl Iterator<Item = KeyspacePartition>,
     phase: &str,
+    read_error: fn(EngineError) -> RewriteError,
     mut visit: impl FnMut(KeyspacePartition, Vec<(Key, Bytes)>, u64) -> Result<(), RewriteError>,
 ) -> Result<RowSummary, RewriteError> {
-    let mut summary = RowSummary::default();
+    let locations = list_partitions(engine).map_err(read_error)?;
+    let mut summary = RowSummary { locations: locations.clone(), ..RowSummary::default() };
     let mut logged_bytes = 0;
     for location in locations {
-        let mut page = engine.scan(location, None, PAGE_ROWS)?;
+        let mut page = engine.scan(location, None, PAGE_ROWS).map_err(read_error)?;
         while !page.rows.is_empty() {
             for part in page.rows.iter().flat_map(|(key, value)| [key.as_bytes(), value]) {
                 summary.checksum = crc32c::crc32c_append(summary.checksum, part);
                 summary.bytes += part.len() as u64;
             }
             summary.rows += page.rows.len() as u64;
-            summary.locations.insert(location);
             visit(location, page.rows, summary.bytes)?;
             if summary.bytes >= logged_bytes + PROGRESS_BYTES {
                 logged_bytes = summary.bytes;
@@ -154,7 +168,7 @@ fn for_each_page(
                 );
             }
             let Some(after) = page.reached else { break };
-            page = engine.scan(location, Some(&after), PAGE_ROWS)?;
+            page = engine.scan(location, Some(&after), PAGE_ROWS).map_err(read_error)?;
         }
     }
     Ok(summary)

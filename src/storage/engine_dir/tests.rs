@@ -14,11 +14,11 @@ fn engine_dir(dir: &TempDir, engine: Option<EngineKind>) -> EngineDir {
     EngineDir::new(dir.path(), StorageOptions { engine, ..StorageOptions::default() }).unwrap()
 }
 
-/// Returns several pages of rows, some of them large, in the first and last partitions.
+/// Returns several pages of rows, some of them large, in adjacent and distant partitions.
 fn sample_rows() -> Vec<RowChange> {
     let change = |n: u64| RowChange {
         keyspace: KEYSPACE,
-        partition: PartitionId(if n < 270 { 0 } else { u16::MAX }),
+        partition: PartitionId(if n < 270 { 0 } else { [1, 255, 256, u16::MAX][n as usize % 4] }),
         key: Key::from(n.to_string()),
         value: Some(random_value(n, if n.is_multiple_of(40) { 200_000 } else { 100 })),
     };
@@ -126,7 +126,7 @@ fn corrupt_engine_is_not_converted() {
     bytes[300_000] ^= 1;
     fs::write(table.path(), bytes).unwrap();
     let error = rewrite(&engine_dir(&dir, Some(Sled))).unwrap();
-    assert!(matches!(error, RewriteError::Engine(EngineError::Corrupt { .. })), "{error}");
+    assert!(matches!(error, RewriteError::SourceCorrupt(_)), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the partial copy was not removed");
     assert_eq!(engine_dir(&dir, None).detect_engine_kind(), Some(Lsm));
 }

@@ -25,7 +25,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use lsm_tree::{AbstractTree, Guard as _, SeqNo};
 use parking_lot::Mutex;
 
@@ -33,7 +33,7 @@ use self::compaction::Compactor;
 use self::layout::{KeyspacePrefix, PREFIX_BYTES};
 use self::tree::LsmTree;
 use crate::engine::guard::ErrorContext;
-use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange, partition_at};
 use crate::{EngineKind, StorageOptions};
 
 /// The sequence number for all reads and compactions. Reads see the newest version of a key, and
@@ -233,6 +233,19 @@ impl Engine for LsmEngine {
         let Some(area) = self.keyspace_prefix(location.0) else { return Ok(Page::default()) };
         let scan = || self.read_page(area, location, keys, direction, max_rows);
         self.tree.guard.run_read_operation("scanning a partition", scan)
+    }
+
+    fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
+        const OPERATION: &str = "seeking a partition";
+        let Some(area) = self.keyspace_prefix(from.0) else { return Ok(None) };
+        let start = layout::row_key(area, from.1, b"");
+        let end = layout::row_key_range(area, PartitionId(u16::MAX), &KeyRange::default()).end;
+        self.tree.guard.run_read_operation(OPERATION, || {
+            let mut rows = self.tree.lsm.range(start..end, LATEST_SEQNO, None);
+            let Some(row) = rows.next() else { return Ok(None) };
+            let (key, _) = row.into_inner().with_operation_context(OPERATION)?;
+            partition_at(&key, PREFIX_BYTES - size_of::<u16>()).map(Some)
+        })
     }
 
     fn delete_partition(

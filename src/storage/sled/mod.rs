@@ -31,6 +31,7 @@ mod open;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -38,7 +39,7 @@ use std::time::{Duration, Instant};
 use ::sled::{Db, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use parking_lot::RwLock;
 
 use self::keyspace::KeyspaceTrees;
@@ -46,7 +47,7 @@ use self::watchdog::Watchdog;
 use crate::EngineKind;
 use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext};
-use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange, partition_at};
 
 /// An `Engine` backed by sled.
 pub struct SledEngine {
@@ -173,6 +174,20 @@ impl Engine for SledEngine {
         let _call = self.watchdog.track_call();
         self.guard.run_read_operation("scanning a partition", || {
             trees.scan(location.1, keys, direction, max_rows)
+        })
+    }
+
+    fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
+        const OPERATION: &str = "seeking a partition";
+        let keyspaces = self.keyspaces.read();
+        let Some(trees) = keyspaces.get(&from.0) else { return Ok(None) };
+        let _call = self.watchdog.track_call();
+        self.guard.run_read_operation(OPERATION, || {
+            let (start, _) = layout::partition_key_range(from.1);
+            let keys = (start, Bound::<Vec<u8>>::Unbounded);
+            let Some(row) = trees.rows.range(keys).next() else { return Ok(None) };
+            let (key, _) = row.with_operation_context(OPERATION)?;
+            partition_at(&key, 0).map(Some)
         })
     }
 
