@@ -21,7 +21,6 @@ EXPOSE 7400/tcp 7401/tcp 7401/udp
 ENV COTERIE_DATA_DIR=/data
 # The health check authenticates with the node's certificate, from COTERIE_TLS_CERT or
 # COTERIE_DATA_DIR. Set COTERIE_NODE if the node does not listen on 127.0.0.1:7400.
-# The start period allows for a change of the storage engine. It ends at the first successful check.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=168h CMD ["/usr/local/bin/coterie", "status"]
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/local/bin/coterie", "status"]
 ENTRYPOINT ["/usr/local/bin/coterie"]
 CMD ["serve"]
