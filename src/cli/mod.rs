@@ -720,7 +720,6 @@ mod tests {
             "token create",
             "increment k x",
             "update k",
-            "update k",
             "expire k",
             "expire k 0s",
             "put k v --ttl never",

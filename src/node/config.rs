@@ -252,6 +252,8 @@ with_defaults! {
         pub max_key_bytes: usize = 2 * 1024,
         /// The maximum value size. Procedures have [their own](Limits::max_call_value_bytes).
         pub max_value_bytes: usize = Limits::DEFAULT_MAX_VALUE_BYTES,
+        /// The value size at which the node logs a warning.
+        pub warn_value_bytes: usize = 128 * 1024,
         /// The maximum number of keys in a batch request.
         pub max_batch_keys: usize = 1000,
         /// The maximum number of client requests that the node coordinates concurrently.

@@ -72,6 +72,7 @@ live_settings! {
     "max-hint-size-per-node" max_hint_bytes_per_target: u64 = hints.max_bytes_per_target;
     "hint-replay-bytes-per-second"
         hint_replay_bytes_per_second: u64 = hints.replay_bytes_per_second;
+    "warn-value-size" warn_value_bytes: usize = limits.warn_value_bytes;
     "max-requests-in-flight" max_requests_in_flight: usize = limits.max_requests_in_flight;
     "request-timeout" request_timeout: Duration = limits.request_timeout;
     "max-watches" max_watches: usize = limits.max_watches;

@@ -38,7 +38,7 @@ pub(super) struct DerivedSetting {
 /// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
 /// do not improve performance. The exception is the engine cache, which keeps growing with the
 /// memory limit.
-pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 8] = [
     DerivedSetting {
         setting: "max-memtable-size",
         set: |config, memory| {
@@ -48,6 +48,14 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
     DerivedSetting {
         setting: "max-pending-bytes",
         set: |config, memory| lower_limit_to(&mut config.limits.max_pending_bytes, memory / 16),
+    },
+    DerivedSetting {
+        setting: "max-session-memory",
+        set: |config, memory| {
+            // The cached reply to a pop must not expire its own session, which a retry needs.
+            let bytes = (memory / 32).max(largest_value_with_margin(config));
+            lower_limit_to(&mut config.groups.sessions.max_bytes, bytes);
+        },
     },
     DerivedSetting {
         setting: "max-raft-log-size",
@@ -87,8 +95,6 @@ pub(super) fn derive_internal_sizes(config: &mut Config, memory: u64) {
     let min_bytes = largest_value_with_margin(config);
     // One large value must not evict the changes that the node's watches have yet to read.
     lower_limit_to(&mut config.groups.watch_history.max_bytes, (memory / 64).max(min_bytes));
-    // The cached reply to a pop must not expire its own session, which a retry needs.
-    lower_limit_to(&mut config.groups.sessions.max_bytes, (memory / 32).max(min_bytes));
 }
 
 fn above_baseline(memory: u64) -> u64 {
@@ -179,6 +185,9 @@ mod tests {
     #[test]
     fn smallest_node_retains_a_reply_and_a_change_with_the_largest_value() {
         let mut config = Config::default();
+        for derived in &DERIVED_SETTINGS {
+            (derived.set)(&mut config, MIN_MEMORY_BYTES);
+        }
         derive_internal_sizes(&mut config, MIN_MEMORY_BYTES);
         let needed_bytes = config.limits.max_call_value_bytes() + (1 << 20);
         assert!(config.groups.sessions.max_bytes > needed_bytes);

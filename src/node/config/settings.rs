@@ -273,6 +273,8 @@ settings! {
             "Reject values larger than this. Redis commands in strong keyspaces accept at least \
              8MiB, unless this is below 1MiB. At 4MiB or more, gRPC clients must also raise their \
              message size limit";
+        "warn-value-size" "SIZE" config.limits.warn_value_bytes as MEMORY_SIZE,
+            "Log a warning for values that reach this size";
         "max-batch-keys" "COUNT" config.limits.max_batch_keys as number(),
             "Reject batch requests with more keys than this";
         "max-requests-in-flight" "COUNT" config.limits.max_requests_in_flight as number(),
@@ -286,6 +288,8 @@ settings! {
             "Buffer at most this amount of partially received requests and unread responses";
         "session-timeout" "DURATION" config.groups.sessions.idle_timeout as DURATION,
             "Expire a client session in a strong keyspace after it has been idle for this long";
+        "max-session-memory" "SIZE" config.groups.sessions.max_bytes as MEMORY_SIZE,
+            "Expire the least recently used client sessions and idempotency keys above this size";
         "max-watches" "COUNT" config.limits.max_watches as number(),
             "Allow at most this many open watches. 0 disables watches";
         "max-watch-history-events" "COUNT" config.groups.watch_history.max_events as number(),

@@ -268,6 +268,12 @@ fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
         format_duration(sessions.idle_timeout),
         "must be at least 1s, so that a session outlasts the retries of a write",
     )?;
+    require_valid_setting(
+        sessions.max_bytes > 0,
+        "max-session-memory",
+        0,
+        "must be at least 1 byte",
+    )?;
     let history = config.groups.watch_history;
     require_valid_setting(
         history.max_events > 0,

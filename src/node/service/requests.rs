@@ -68,9 +68,6 @@ use crate::service::cluster::ClusterService;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
 
-/// The value size at which the node logs a warning.
-const LARGE_VALUE_BYTES: usize = 128 << 10;
-
 /// Estimated memory of one operation of a transaction or an update, and of its result, excluding
 /// keys and values.
 const OPERATION_MEMORY_BYTES: u64 = 384;
@@ -340,7 +337,7 @@ impl RequestService {
         scope.for_each_key(&mut |key, value_bytes| {
             // Read the clock lazily, because most requests are not sampled.
             self.local.hot_keys.record_request(keyspace, key, || self.local.env.now());
-            if value_bytes >= LARGE_VALUE_BYTES {
+            if value_bytes >= self.local.live.warn_value_bytes.get() {
                 tracing::warn!(%key, value_bytes, "large value may slow down other requests to its partition");
             }
         });
