@@ -1,6 +1,6 @@
 #cloud-config
 # Provisions a virtual machine as a node of a secure cluster. Fill in the values below, and pass this
-# file to each machine as its user data. See docs/how-to/deploy-systemd.md.
+# file to each machine as its user data. See docs/how-to/deploy.md#deploy-with-systemd.
 write_files:
   - path: /root/install-coterie
     permissions: "0700"
