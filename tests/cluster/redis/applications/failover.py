@@ -4,7 +4,7 @@
 
 COTERIE is the binary. The script starts three nodes and HAProxy, and runs all clients through each
 fault at once. The node that fails is also the leader, and stays down until all have recovered. The
-clients have the settings that docs/how-to/fail-over-redis-clients.md recommends.
+clients have the settings that docs/how-to/use-a-redis-client.md#handle-node-failures recommends.
 """
 
 import itertools
