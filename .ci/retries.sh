@@ -12,7 +12,8 @@ stop_jobs() {
 }
 trap stop_jobs EXIT
 
-hash go node 2>/dev/null || use_conda_tools go-nocgo nodejs
+# Later versions of Go first compile their standard library, which takes a minute.
+hash go node 2>/dev/null || use_conda_tools go-nocgo=1.19 nodejs
 CGO_ENABLED=0 go build -o "$dir/counter" examples/retries/counter.go
 
 nodes=("127.0.0.1:$port" "127.0.0.1:$((port + 10))" "127.0.0.1:$((port + 20))")
