@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/how-to/deploy.md#deploy-with-systemd on three new Debian machines, which are containers that boot
+# Follows docs/how-to/deploy.md on three new Debian machines, which are containers that boot
 # systemd and have no Rust toolchain. Then upgrades, removes and reinstalls the package.
 source "$(dirname "$0")/lib.sh"
 
