@@ -38,7 +38,6 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/containers/workers.rs", "writers back off after a rejection"),
     ("tests/support/load.rs", "writers back off after a rejection"),
     ("tests/cluster/churn.rs", "writes at a fixed rate, so that 10,000 keys are alive"),
-    ("tests/soak/workloads.rs", "clients pause between requests"),
     ("tests/cluster/region_outage.rs", "clients write at a limited rate"),
     ("tests/cluster/large_cluster.rs", "polls 50 nodes sparingly, and measures their idle cost"),
     ("tests/cluster/idle.rs", "measures idle cost over a fixed period"),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cluster::elements;
 use crate::operator::Operator;
-use crate::timeline::Rollback;
+use crate::timeline::{OPEN_END, Rollback};
 use crate::workloads::KEYSPACES;
 
 struct Backup {
@@ -75,15 +75,19 @@ pub(super) fn restore_copy(operator: &mut Operator) -> Result<()> {
 /// Restores a keyspace that is in use, either over its rows or after dropping it.
 pub(super) fn restore_keyspace(operator: &mut Operator) -> Result<()> {
     let Backup { name, period } = create(operator)?;
-    let (keyspace, _) = operator.rng.pick(KEYSPACES);
+    let (keyspace, flags) = operator.rng.pick(KEYSPACES);
+    let overwrites = operator.rng.chance(500);
+    // In a quorum keyspace, the newest write wins over the backup, so only watches may be lost.
+    let kept_before =
+        if overwrites && !flags.contains(&"strong") { OPEN_END } else { period.start };
     let restore = format!("restore BACKUPS --name {name} -k {keyspace}");
     let rollback = Rollback {
         keyspace: Some(keyspace.to_owned()),
         is_atomic: true,
-        ..Rollback::to(period.start)
+        ..Rollback::to(kept_before)
     };
     operator.roll_back(rollback, |operator| {
-        if operator.rng.chance(500) {
+        if overwrites {
             return operator.run(&format!("{restore} --overwrite")).map(drop);
         }
         operator.drop_keyspace(keyspace)?;

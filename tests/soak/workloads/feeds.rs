@@ -1,17 +1,20 @@
 //! A writer and a consumer of a change feed.
 //!
 //! The consumer must receive every acknowledged write, and its watch may be lost only in a rollback.
-//! It regularly resumes from its token through another client. In a strong keyspace, the writes are
-//! increments, so an event that is missing, repeated or out of order breaks the sequence of totals. In
-//! a quorum keyspace, they are puts and deletes, and the consumer keeps the highest version of each key.
+//! It regularly returns to an old token, so that it also reads changes from before a restart. In a
+//! strong keyspace, the writes are increments and deletes, so an event that is missing, repeated or out
+//! of order breaks the sequence of totals. In a quorum keyspace, they are puts and deletes, and the
+//! consumer keeps the highest version of each key.
 //!
 //! A successful operation lasts from the start of a write until its event has arrived.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_client::{Bytes, ChangeBatch, ClientError, Watch, WatchEvent};
+use coterie_client::{Bytes, ChangeBatch, ClientError, Condition, Watch, WatchEvent};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -23,10 +26,12 @@ use crate::access::Access;
 use crate::timeline::Rollback;
 
 const PREFIX: &str = "feed/";
-const KEYS: usize = 32;
+const KEYS: usize = 16;
 const MAX_QUEUED_BATCHES: usize = 64;
 /// How long a step waits for events.
 const DELIVERY_WAIT: Duration = Duration::from_secs(2);
+/// The age at which a checkpoint is replayed. It is well within the retention of the feeds.
+const REPLAY_AGE: Range<Duration> = Duration::from_secs(45)..Duration::from_secs(120);
 
 /// A task that forwards the batches of a watch, until the first error that the client returns.
 struct Consumer {
@@ -71,6 +76,17 @@ struct Undelivered {
     started: Duration,
     version: String,
     value: Option<Bytes>,
+    /// Whether the event has arrived before, so that it does not count as an operation.
+    is_replay: bool,
+}
+
+/// An earlier state of the consumer.
+struct Checkpoint {
+    at: Duration,
+    token: String,
+    latest: BTreeMap<String, WatchEvent>,
+    /// The last write to each key that has been delivered since.
+    later_writes: BTreeMap<String, Undelivered>,
 }
 
 /// The state of one watch, from its snapshot until it is lost.
@@ -84,6 +100,7 @@ pub(super) struct Feed {
     /// The event with the highest version for each key.
     latest: BTreeMap<String, WatchEvent>,
     undelivered: BTreeMap<String, Undelivered>,
+    checkpoint: Option<Checkpoint>,
 }
 
 impl Feed {
@@ -98,16 +115,41 @@ impl Feed {
     async fn write(&self, context: &mut Context, key: &str) -> Result<Undelivered, ClientError> {
         let keyspace = context.keyspace();
         let started = context.now();
-        let (receipt, value) = if self.is_strong {
-            let result = keyspace.increment(key, 1).await?;
-            (result.receipt, Some(result.total.to_string().into()))
-        } else if context.rng.chance(200) {
-            (keyspace.delete(key).await?, None)
-        } else {
-            let value = Bytes::from(encode(key, context.rng.next()));
-            (keyspace.put(key, value.clone()).await?, Some(value))
+        let current = self.latest.get(key).and_then(|event| event.value.clone());
+        let (receipt, value) = match current.filter(|_| context.rng.chance(300)) {
+            // Deleting a key that is already absent would cause no event.
+            Some(value) if self.is_strong => {
+                (keyspace.compare_and_set(key, Condition::Value(value)).delete().await?, None)
+            }
+            Some(_) => (keyspace.delete(key).await?, None),
+            None if self.is_strong => {
+                let result = keyspace.increment(key, 1).await?;
+                (result.receipt, Some(result.total.to_string().into()))
+            }
+            None => {
+                let value = Bytes::from(encode(key, context.rng.next()));
+                (keyspace.put(key, value.clone()).await?, Some(value))
+            }
         };
-        Ok(Undelivered { started, version: receipt.version, value })
+        Ok(Undelivered { started, version: receipt.version, value, is_replay: false })
+    }
+
+    /// Takes a checkpoint, or returns to it once it is old enough. The consumer must have caught up.
+    fn checkpoint_or_replay(&mut self, now: Duration) {
+        self.checkpoint.get_or_insert_with(|| Checkpoint {
+            at: now,
+            token: self.token.clone(),
+            latest: self.latest.clone(),
+            later_writes: BTreeMap::new(),
+        });
+        let due = self.checkpoint.take_if(|checkpoint| now - checkpoint.at >= REPLAY_AGE.start);
+        if let Some(checkpoint) = due.filter(|checkpoint| now - checkpoint.at < REPLAY_AGE.end) {
+            self.consumer = None;
+            self.token = checkpoint.token;
+            self.latest = checkpoint.latest;
+            self.undelivered = checkpoint.later_writes;
+            self.undelivered.values_mut().for_each(|write| write.started = now);
+        }
     }
 
     fn is_caught_up(&self) -> bool {
@@ -152,22 +194,31 @@ impl Feed {
         let previous = self.latest.get(&event.key);
         let is_newer = previous.is_none_or(|previous| previous.version < event.version);
         if self.is_strong {
-            let expected = previous.map_or(Some(0), total).map(|total| total + 1);
+            let expected = previous.and_then(total).unwrap_or(0) + 1;
+            let is_next = match event.value {
+                Some(_) => total(&event) == Some(expected),
+                None => expected > 1,
+            };
             let is_initial = previous.is_none() && !self.has_snapshot;
-            if !is_newer || !(is_initial || total(&event) == expected) {
+            if !is_newer || !(is_initial || is_next) {
                 return Err(Failure::Violation(format!("{event:?} followed {previous:?}")));
             }
         } else if let Some(value) = &event.value {
             decode(&event.key, value)?;
         }
-        if let Some(write) = self.undelivered.get(&event.key)
-            && write.version <= event.version
+        if let Entry::Occupied(entry) = self.undelivered.entry(event.key.clone())
+            && entry.get().version <= event.version
         {
+            let (key, write) = entry.remove_entry();
             if write.version == event.version && write.value != event.value {
                 return Err(Failure::Violation(format!("{event:?} should have {:?}", write.value)));
             }
-            context.record(write.started, None);
-            self.undelivered.remove(&event.key);
+            if !write.is_replay {
+                context.record(write.started, None);
+            }
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.later_writes.insert(key, Undelivered { is_replay: true, ..write });
+            }
         }
         if is_newer {
             self.latest.insert(event.key.clone(), event);
@@ -196,8 +247,8 @@ impl Workload for Feed {
     }
 
     fn step(&mut self, context: &mut Context) -> Result<(), Failure> {
-        if self.is_caught_up() && context.rng.chance(10) {
-            self.consumer = None;
+        if self.is_caught_up() && !context.is_rolling_back() {
+            self.checkpoint_or_replay(context.now());
         }
         // A key is not written again before its event has arrived, which would hide a missing one.
         let key = format!("{PREFIX}{}", context.rng.random_index(KEYS));
@@ -206,6 +257,7 @@ impl Workload for Feed {
             let runtime = context.runtime().handle().clone();
             match runtime.block_on(self.write(context, &key)) {
                 Ok(write) => drop(self.undelivered.insert(key, write)),
+                Err(ClientError::ConditionFailed { .. }) => {}
                 Err(error) => context.record(started, Some(describe(&error))),
             }
         }
@@ -221,6 +273,7 @@ impl Workload for Feed {
     /// Keeps the watch, which must either report that it is lost or continue without a gap.
     fn roll_back(&mut self, _context: &Context, _rollback: &Rollback) {
         self.undelivered.clear();
+        self.checkpoint = None;
     }
 
     fn drain(&mut self, context: &mut Context) -> Result<(), Failure> {
