@@ -163,14 +163,14 @@ impl Workloads {
         spawn("quorum values", "values", Box::new(Values::permanent()));
         spawn("quorum TTLs", "values", Box::new(Values::expiring()));
         spawn("quorum feed", "values", Box::new(Feed::quorum()));
-        spawn("records", "records", Box::new(Records::default()));
-        spawn("bank", "bank", Box::new(Bank::default()));
+        spawn("records", "records", Box::<Records>::default());
+        spawn("bank", "bank", Box::<Bank>::default());
         spawn("strong TTLs", "coordination", Box::new(Values::expiring()));
         spawn("strong feed", "coordination", Box::new(Feed::strong()));
-        spawn("locks", "coordination", Box::new(Locks::default()));
+        spawn("locks", "coordination", Box::<Locks>::default());
         spawn("collections", "redis-0", Box::new(Collections::new("transaction")));
         spawn("scripts", "redis-0", Box::new(Collections::new("script")));
-        spawn("job queue", "redis-0", Box::new(Jobs::default()));
+        spawn("job queue", "redis-0", Box::<Jobs>::default());
         workloads
     }
 
