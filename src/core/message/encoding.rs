@@ -239,7 +239,7 @@ codec_structs! {
     Forward { request, group, time_left, operation, relay }
     ForwardReply { request, outcome }
 
-    WatchPoll { target, after, max_bytes, wait, user }
+    WatchPoll { target, after, max_bytes, wait, user, is_shared }
     WatchTarget { keyspace, selection }
     WatchEntry { index, revision, events }
     WatchEvent { key, value, is_expired, is_collection }
@@ -324,6 +324,7 @@ codec_enum! { KeySelection {
 codec_enum! { WatchPage {
     0 => (WatchPage::Changed { entries, through }) entries, through;
     1 => (WatchPage::Gone { oldest }) oldest;
+    2 => (WatchPage::KeysOnly { keys, through }) keys, through;
 } }
 
 // Broadcasts.

@@ -163,6 +163,9 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
         GroupResponse::Watched(WatchPage::Changed { entries, .. }) => {
             entries.iter().map(WatchEntry::estimated_size_bytes).sum()
         }
+        GroupResponse::Watched(WatchPage::KeysOnly { keys, .. }) => {
+            keys.iter().map(|key| size_of_val(key) + key.0.len()).sum()
+        }
         GroupResponse::Watched(WatchPage::Gone { .. }) => 0,
         GroupResponse::Called(CallResponse::Replied { reply, .. }) => reply.len(),
         GroupResponse::Called(CallResponse::Locked(key)) => key.0.len(),

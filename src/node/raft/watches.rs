@@ -64,6 +64,7 @@ struct WaitingPoll {
     /// The watcher has seen all matching changes up to this index.
     after: LogIndex,
     max_bytes: usize,
+    is_shared: bool,
     /// The tick at which the poll gets an empty response.
     deadline: u64,
     requester: Requester,
@@ -90,7 +91,7 @@ impl WatchPolls {
         requester: Requester,
         now: u64,
     ) -> Option<(Requester, GroupResult)> {
-        let WatchPoll { target, after, max_bytes, wait, user } = request;
+        let WatchPoll { target, after, max_bytes, wait, user, is_shared } = request;
         let Ok(slot) = self.waiting.acquire(user, MAX_WAITING_POLLS) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         };
@@ -101,6 +102,7 @@ impl WatchPolls {
             watched: target,
             after,
             max_bytes,
+            is_shared,
             deadline,
             requester,
             _slot: slot,
@@ -167,7 +169,13 @@ impl WatchPolls {
                 responses.push((poll.requester, Ok(GroupResponse::Watched(page))));
                 continue;
             }
-            let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
+            let WaitingPoll { ref watched, after, max_bytes, is_shared, .. } = poll;
+            let page = match is_shared {
+                true => self.history.changes_or_keys_after(group, after, watched, max_bytes),
+                false => self.history.changes_after(group, after, watched, max_bytes),
+            };
+            let condition =
+                ReplicaCondition { has_feed: condition.has_feed && !is_shared, ..condition };
             match decide_poll_action(page, poll.deadline <= now, condition) {
                 PollAction::ReadFeed { history_start } => self.feed_reads.push(FeedRead {
                     selection: poll.watched.selection,
@@ -271,7 +279,7 @@ mod tests {
         let selection = KeySelection::Key(Key::from(key));
         let target = WatchTarget { keyspace: KeyspaceId(1), selection };
         let wait = Duration::from_secs(1);
-        WatchPoll { target, after: LogIndex(10), max_bytes: 1000, wait, user }
+        WatchPoll { target, after: LogIndex(10), max_bytes: 1000, wait, user, is_shared: false }
     }
 
     /// Test fixture: the watch polls and change history of a group that has applied ten entries.

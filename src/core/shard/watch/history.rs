@@ -4,6 +4,9 @@
 //! evicted first, regardless of its group. For each group, the history has every key change after a
 //! start index. A watch whose position is before that index cannot be served.
 //!
+//! At the size limit, values are evicted before their keys. A burst of large values therefore ends
+//! only the watches that needed those values.
+//!
 //! When a replica starts or installs a snapshot, its history is empty. Its start index is then the
 //! index of the last log entry that may have changed a key. A watch that resumes from the start
 //! index therefore misses nothing.
@@ -20,13 +23,16 @@ mod properties;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::SmallVec;
 
 use crate::plant;
 use crate::shard::watch::{WatchEntry, WatchEvent, WatchPage, WatchTarget};
-use crate::types::{GroupId, KeyspaceId, LogIndex, Revision, Row};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, Revision, Row};
+
+/// Entries without their values use at most the size limit divided by this number.
+const KEYS_ONLY_DIVISOR: usize = 8;
 
 /// The size limits of the history. The most recent entry is kept even if it exceeds them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +52,10 @@ pub struct WatchHistory {
     /// The Raft group of each retained log entry, in the order in which the entries were applied.
     /// The front of the queue identifies the group whose oldest entry is evicted next.
     eviction_queue: VecDeque<GroupId>,
+    /// The number of entries at the front of the queue whose values have been evicted.
+    keys_only_count: usize,
+    /// The part of `bytes` that those entries use.
+    keys_only_bytes: usize,
     events: usize,
     bytes: usize,
 }
@@ -58,6 +68,8 @@ struct GroupHistory {
     through: LogIndex,
     /// The entries that changed user keys.
     entries: VecDeque<HistoryEntry>,
+    /// The number of entries at the front whose values have been evicted.
+    keys_only_count: usize,
 }
 
 /// The events of one applied log entry.
@@ -76,6 +88,8 @@ impl WatchHistory {
             limits,
             groups: BTreeMap::new(),
             eviction_queue: VecDeque::new(),
+            keys_only_count: 0,
+            keys_only_bytes: 0,
             events: 0,
             bytes: 0,
         }
@@ -97,7 +111,10 @@ impl WatchHistory {
             self.remove_group(group);
             let start = last_change().min(applied);
             let entries = VecDeque::new();
-            self.groups.insert(group, GroupHistory { start, through: applied, entries });
+            self.groups.insert(
+                group,
+                GroupHistory { start, through: applied, entries, keys_only_count: 0 },
+            );
         }
     }
 
@@ -139,6 +156,10 @@ impl WatchHistory {
             self.events -= retained.events.len();
             self.bytes -= retained.cost_bytes;
         }
+        for retained in group_history.entries.range(..group_history.keys_only_count) {
+            self.keys_only_count -= 1;
+            self.keys_only_bytes -= retained.cost_bytes;
+        }
         if !group_history.entries.is_empty() {
             self.eviction_queue.retain(|id| *id != group);
         }
@@ -160,10 +181,11 @@ impl WatchHistory {
         max_bytes: usize,
     ) -> Option<WatchPage> {
         let group_history = self.groups.get(&group)?;
+        let oldest = group_history.values_start();
         let has_gap = after < group_history.start;
         plant!(WatchGapIgnored, let has_gap = false);
         if has_gap {
-            return Some(WatchPage::Gone { oldest: group_history.start });
+            return Some(WatchPage::Gone { oldest });
         }
         let first = group_history.entries.partition_point(|retained| retained.index <= after);
         let mut entries = Vec::new();
@@ -173,6 +195,9 @@ impl WatchHistory {
             .range(first..)
             .filter_map(|retained| retained.events_matching(target))
         {
+            if entry.index <= oldest {
+                return Some(WatchPage::Gone { oldest });
+            }
             bytes += entry.estimated_size_bytes();
             let through = entry.index;
             entries.push(entry);
@@ -184,6 +209,40 @@ impl WatchHistory {
         // another replica. Return at least `after`, so that the watch's position never moves
         // backward.
         Some(WatchPage::Changed { entries, through: group_history.through.max(after) })
+    }
+
+    /// Like [`Self::changes_after`], but returns only the keys unless one page can hold all changes.
+    pub fn changes_or_keys_after(
+        &self,
+        group: GroupId,
+        after: LogIndex,
+        target: &WatchTarget,
+        max_bytes: usize,
+    ) -> Option<WatchPage> {
+        let page = self.changes_after(group, after, target, max_bytes)?;
+        let group_history = self.groups.get(&group)?;
+        let last_change = group_history.entries.back().map(|retained| retained.index);
+        let is_complete =
+            matches!(&page, WatchPage::Changed { through, .. } if Some(*through) >= last_change);
+        if is_complete || after < group_history.start {
+            return Some(page);
+        }
+        let first = group_history.entries.partition_point(|retained| retained.index <= after);
+        let mut keys = BTreeSet::new();
+        let mut bytes = 0;
+        let mut through = after;
+        for retained in group_history.entries.range(first..) {
+            for event in retained.selected_events(target) {
+                if keys.insert(event.key.as_bytes()) {
+                    bytes += event.key.as_bytes().len();
+                }
+            }
+            through = retained.index;
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        Some(WatchPage::KeysOnly { keys: keys.into_iter().map(Key::new).collect(), through })
     }
 
     /// Returns the last applied index of a group, or `None` if it is not tracked.
@@ -206,6 +265,13 @@ impl WatchHistory {
         let HistoryLimits { max_events, max_bytes } = self.limits;
         while (self.events > max_events || self.bytes > max_bytes) && self.eviction_queue.len() > 1
         {
+            if self.events <= max_events
+                && self.keys_only_bytes <= max_bytes / KEYS_ONLY_DIVISOR
+                && self.keys_only_count + 1 < self.eviction_queue.len()
+            {
+                self.evict_oldest_values();
+                continue;
+            }
             let Some(group) = self.eviction_queue.pop_front() else { return };
             let group_history = self.groups.get_mut(&group);
             let group_history =
@@ -220,19 +286,51 @@ impl WatchHistory {
             group_history.start = retained.index;
             self.events -= retained.events.len();
             self.bytes -= retained.cost_bytes;
+            if group_history.keys_only_count > 0 {
+                group_history.keys_only_count -= 1;
+                self.keys_only_count -= 1;
+                self.keys_only_bytes -= retained.cost_bytes;
+            }
         }
+    }
+
+    /// Evicts the values of the oldest entry that still has them.
+    fn evict_oldest_values(&mut self) {
+        let group_history = self.groups.get_mut(&self.eviction_queue[self.keys_only_count]);
+        let group_history =
+            group_history.expect("invariant: the eviction queue contains only tracked groups");
+        let retained = &mut group_history.entries[group_history.keys_only_count];
+        for (_, event) in &mut retained.events {
+            let freed_bytes = event.value.take().map_or(0, |value| value.len());
+            // Copy the key, which may share its buffer with the value.
+            event.key = Key::new(event.key.as_bytes());
+            retained.cost_bytes -= freed_bytes;
+            self.bytes -= freed_bytes;
+        }
+        group_history.keys_only_count += 1;
+        self.keys_only_count += 1;
+        self.keys_only_bytes += retained.cost_bytes;
+    }
+}
+
+impl GroupHistory {
+    /// Returns the index after which all changes are retained with their values.
+    fn values_start(&self) -> LogIndex {
+        self.keys_only_count.checked_sub(1).map_or(self.start, |last| self.entries[last].index)
     }
 }
 
 impl HistoryEntry {
+    fn selected_events(&self, target: &WatchTarget) -> impl Iterator<Item = &WatchEvent> {
+        let selected = self.events.iter().filter(move |(keyspace, event)| {
+            *keyspace == target.keyspace && target.selection.contains(&event.key)
+        });
+        selected.map(|(_, event)| event)
+    }
+
     /// Returns the events of this entry that match a watch, if there are any.
     fn events_matching(&self, target: &WatchTarget) -> Option<WatchEntry> {
-        let WatchTarget { keyspace, selection } = target;
-        let is_match = |(event_keyspace, event): &&(KeyspaceId, WatchEvent)| {
-            event_keyspace == keyspace && selection.contains(&event.key)
-        };
-        let events = self.events.iter().filter(is_match).map(|(_, event)| event.clone());
-        let events: Vec<WatchEvent> = events.collect();
+        let events: Vec<WatchEvent> = self.selected_events(target).cloned().collect();
         let index = self.index;
         let revision = self.revision;
         (!events.is_empty()).then_some(WatchEntry { index, revision, events })

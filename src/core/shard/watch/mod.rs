@@ -88,6 +88,14 @@ pub enum WatchPage {
         /// to this index. It is never lower than the position in the request.
         through: LogIndex,
     },
+    /// The response to a [shared](WatchPoll::is_shared) poll whose values do not fit in one page or
+    /// are no longer retained.
+    KeysOnly {
+        /// Every key that has changed after the poll's position, once.
+        keys: Vec<Key>,
+        /// The log index up to which the keys are complete.
+        through: LogIndex,
+    },
     /// The replica no longer retains all log entries after the watch's position, so it cannot serve
     /// the watch without a gap.
     Gone {
@@ -111,6 +119,9 @@ pub struct WatchPoll {
     pub wait: Duration,
     /// The user whose share of the replica's waiting polls the poll uses.
     pub user: UserId,
+    /// Whether the poll serves all watches of a node. Such a poll must not lag, so it may receive
+    /// [`WatchPage::KeysOnly`], and is never served from the change feed.
+    pub is_shared: bool,
 }
 
 impl WatchPoll {

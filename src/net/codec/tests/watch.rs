@@ -17,14 +17,15 @@ pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
         bytes_strategy().prop_map(|key| KeySelection::Key(Key::from(key))),
         bytes_strategy().prop_map(KeySelection::Prefix),
     ];
-    (any::<(u32, u64, u32, u32, u64)>(), selection).prop_map(
-        |((keyspace, after, max_bytes, wait_us, user), selection)| {
+    (any::<(u32, u64, u32, u32, u64, bool)>(), selection).prop_map(
+        |((keyspace, after, max_bytes, wait_us, user, is_shared), selection)| {
             GroupRequest::Watch(Box::new(WatchPoll {
                 target: WatchTarget { keyspace: KeyspaceId(keyspace), selection },
                 after: LogIndex(after),
                 max_bytes,
                 wait: Duration::from_micros(u64::from(wait_us)),
                 user: UserId(user),
+                is_shared,
             }))
         },
     )
@@ -49,6 +50,8 @@ pub(super) fn watch_page_strategy() -> impl Strategy<Value = WatchPage> {
         (prop::collection::vec(entry, 0..3), any::<u64>()).prop_map(|(entries, through)| {
             WatchPage::Changed { entries, through: LogIndex(through) }
         }),
+        (prop::collection::vec(bytes_strategy().prop_map(Key::from), 0..3), any::<u64>())
+            .prop_map(|(keys, through)| WatchPage::KeysOnly { keys, through: LogIndex(through) }),
         any::<u64>().prop_map(|oldest| WatchPage::Gone { oldest: LogIndex(oldest) }),
     ]
 }

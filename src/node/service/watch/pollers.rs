@@ -21,8 +21,11 @@ use crate::quorum::feed::{FeedResult, FeedService};
 use crate::raft::client::{GroupClient, GroupRoute};
 
 /// The changes in a shard up to a log index.
+#[derive(Default)]
 pub(super) struct ShardPage {
     pub(super) entries: Vec<WatchEntry>,
+    /// The keys whose changes were omitted. Their watches must read them from a replica.
+    pub(super) omitted: Vec<Key>,
     pub(super) through: LogIndex,
 }
 
@@ -42,7 +45,8 @@ impl Page for ShardPage {
         let size = |entry: &WatchEntry| {
             entry.estimated_size_bytes() + size_of_val(entry.events.as_slice())
         };
-        self.entries.iter().map(size).sum()
+        let omitted = self.omitted.iter().map(|key| size_of_val(key) + key.as_bytes().len());
+        self.entries.iter().map(size).chain(omitted).sum()
     }
 }
 
@@ -60,7 +64,8 @@ impl LogPage for ShardPage {
     }
 
     fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.entries.iter().flat_map(|entry| &entry.events).map(|event| &event.key)
+        let events = self.entries.iter().flat_map(|entry| &entry.events);
+        events.map(|event| &event.key).chain(&self.omitted)
     }
 }
 
@@ -79,10 +84,11 @@ pub(super) async fn poll_replica(
     let deadline = client.env.now() + timeout;
     let request = GroupRequest::Watch(Box::new(poll));
     match client.send_once(GroupRoute { node, relay_to: None }, group, request, deadline).await {
-        Ok(GroupResponse::Watched(WatchPage::Changed { entries, through }))
-            if through != WatchPoll::LATEST =>
-        {
-            Ok(ShardPage { entries, through })
+        Ok(GroupResponse::Watched(WatchPage::Changed { entries, through })) => {
+            Ok(ShardPage { entries, omitted: Vec::new(), through })
+        }
+        Ok(GroupResponse::Watched(WatchPage::KeysOnly { keys, through })) => {
+            Ok(ShardPage { entries: Vec::new(), omitted: keys, through })
         }
         Ok(GroupResponse::Watched(WatchPage::Gone { oldest })) => Err(ShardError::Gone { oldest }),
         _ => Err(ShardError::Unavailable),
@@ -94,6 +100,7 @@ pub(super) async fn poll_replica(
 /// The first position comes from a replica, because that of a watch may be old or forged.
 pub(super) async fn poll_shard(hub: Arc<Hub<ShardPage>>, client: Arc<GroupClient>, group: GroupId) {
     let mut selector = ReplicaSelector::default();
+    let mut head = None;
     loop {
         let replicas = client.candidate_nodes(group);
         let action = selector.next_action(&replicas, |node| client.is_responsive(node));
@@ -101,7 +108,6 @@ pub(super) async fn poll_shard(hub: Arc<Hub<ShardPage>>, client: Arc<GroupClient
             client.env.sleep_until(client.env.now() + RETRY_BACKOFF).await;
             continue;
         };
-        let head = hub.head(group.shard);
         let selection = hub.selection();
         let poll = WatchPoll {
             target: WatchTarget { keyspace: group.keyspace, selection: selection.clone() },
@@ -109,17 +115,21 @@ pub(super) async fn poll_shard(hub: Arc<Hub<ShardPage>>, client: Arc<GroupClient
             max_bytes: MAX_MESSAGE_BYTES as u32,
             wait: WATCH_WAIT,
             user: UserId::ANONYMOUS,
+            is_shared: true,
         };
         match poll_replica(Arc::clone(&client), node, group, poll).await {
-            Ok(page) if head.is_none() => hub.reset(group.shard, Some(page.through)),
+            Ok(page) if head.is_none() => {
+                head = Some(page.through);
+                hub.reset(group.shard, head);
+            }
             Ok(page) if Some(page.through) >= head => {
                 selector.on_page_received();
+                head = Some(page.through);
                 hub.publish(group.shard, &selection, page);
             }
-            // Newer watches must not wait while older ones look for the missing changes.
-            Err(ShardError::Gone { oldest }) if Some(oldest) > head => {
-                hub.reset(group.shard, Some(oldest));
-            }
+            // Continue at the end of the log, because a busy shard would evict its oldest changes
+            // before the next poll. The watches read the skipped part themselves.
+            Err(ShardError::Gone { .. }) if head.is_some() => head = None,
             _ => selector.on_failure(node),
         }
     }

@@ -17,7 +17,7 @@ use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::shard::watch::token::{self, ResumePoint, SnapshotProgress, WatchPositions};
 use coterie_core::shard::watch::{WatchEntry, WatchPoll};
-use coterie_core::types::{GroupId, LogIndex, Moment, NodeId, PartitionId};
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId};
 use futures_util::future::FutureExt;
 use tokio::sync::watch;
 
@@ -190,6 +190,10 @@ impl StrongWatch {
             && !self.shards.iter().any(|shard| self.is_catching_up(*shard))
     }
 
+    fn watches_any(&self, keys: &[Key]) -> bool {
+        keys.iter().any(|key| self.setup.context.watched.selection.contains(key))
+    }
+
     fn position(&self, shard: PartitionId) -> LogIndex {
         self.point.positions.get(&shard).copied().unwrap_or_default()
     }
@@ -258,11 +262,12 @@ impl StrongWatch {
             }
             let mut through = self.position(shard);
             let step = self.setup.subscription.next_step(shard, &mut through, |_| true);
-            self.deliver(shard, &ShardPage { entries: Vec::new(), through }, message)?;
+            self.deliver(shard, &ShardPage { through, ..ShardPage::default() }, message)?;
             // The hub does not report entries without watched keys, but a snapshot waits for them.
             let must_read = match step {
                 NextStep::Read(_) => true,
                 NextStep::Parked(_) | NextStep::Unavailable => self.is_catching_up(shard),
+                NextStep::Deliver(page) if self.watches_any(&page.omitted) => true,
                 NextStep::Deliver(page) => {
                     if !self.deliver(shard, &page, message)? {
                         return Ok(());
@@ -354,6 +359,7 @@ impl StrongWatch {
             max_bytes: MAX_MESSAGE_BYTES as u32,
             wait: Duration::ZERO,
             user: context.user,
+            is_shared: false,
         };
         let class = ReadClass { user: context.user, node: Some(node) };
         let start = move || poll_replica(client, node, group, poll).boxed();

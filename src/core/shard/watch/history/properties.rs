@@ -112,7 +112,15 @@ impl GroupModel {
         max_bytes: usize,
     ) {
         history.track_group(group, LogIndex(self.applied), || LogIndex(self.last_change));
-        match history.changes_after(group, LogIndex(self.position), target, max_bytes) {
+        let after = LogIndex(self.position);
+        if let Some(WatchPage::KeysOnly { keys, through }) =
+            history.changes_or_keys_after(group, after, target, max_bytes)
+        {
+            assert!(through > after && after.0 >= self.skipped_through);
+            let skipped = self.entries.iter().filter(|it| it.index > after && it.index <= through);
+            assert!(skipped.flat_map(|entry| &entry.events).all(|event| keys.contains(&event.key)));
+        }
+        match history.changes_after(group, after, target, max_bytes) {
             Some(WatchPage::Changed { entries, through }) => {
                 assert!(through.0 >= self.position && through.0 <= self.applied);
                 self.received.extend(entries);
@@ -127,7 +135,7 @@ impl GroupModel {
                 self.position = oldest.0;
                 self.lost = true;
             }
-            None => panic!("the group is tracked"),
+            other => panic!("unexpected page: {other:?}"),
         }
     }
 }

@@ -151,6 +151,29 @@ fn oldest_entry_is_evicted_across_groups() {
 }
 
 #[test]
+fn large_values_end_only_the_watches_that_need_them() {
+    let mut history = new_history(HistoryLimits { max_events: 100, max_bytes: 10_000 });
+    let value = "x".repeat(4000);
+    for index in 11..=20 {
+        let rows = [row_at_revision("a", index * 100, Some(&value))];
+        history.record_applied_entry(GROUP, LogIndex(index), &rows);
+    }
+    assert!(history.size_bytes() <= 10_000);
+    let own =
+        |prefix| history.changes_after(GROUP, LogIndex(10), &prefix_watch_target(prefix), 1000);
+    assert_eq!(own("a"), history_unavailable_page(18));
+    assert_eq!(own("b"), page_with_changes(vec![], 20));
+
+    let all = prefix_watch_target("");
+    let shared = |after| history.changes_or_keys_after(GROUP, LogIndex(after), &all, 1000);
+    let keys = Some(WatchPage::KeysOnly { keys: vec![Key::from("a")], through: LogIndex(20) });
+    assert_eq!(shared(9), history_unavailable_page(18));
+    assert_eq!(shared(10), keys);
+    assert_eq!(shared(18), keys);
+    assert_eq!(shared(19), history.changes_after(GROUP, LogIndex(19), &all, 1000));
+}
+
+#[test]
 fn newest_entry_is_never_evicted() {
     let mut history = new_history(HistoryLimits { max_events: 1, max_bytes: 10 });
     history.record_applied_entry(GROUP, LogIndex(11), &[row_at_revision("a", 1100, Some("x"))]);
