@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use coterie_net::bodies::ServiceFuture;
+use coterie_net::connections::ConnectionState;
 use futures_util::{StreamExt, stream};
 use hyper::body::Frame;
 use parking_lot::Mutex;
@@ -21,25 +22,35 @@ use tonic::{Response, Status};
 
 use crate::messages::PREFIX_BYTES;
 
+type BodyFactory = Box<dyn FnOnce(Arc<ConnectionState>) -> Body + Send>;
+
 /// The response extension that carries the body. Extensions must be `Clone` and `Sync`.
 #[derive(Clone)]
-struct AttachedBody(Arc<Mutex<Body>>);
+struct AttachedBody(Arc<Mutex<Option<BodyFactory>>>);
 
-/// Returns a response with `messages`. The server must pass it through [`use_attached_body`].
-pub(crate) fn respond<M: Message + 'static>(messages: BoxStream<M>) -> Response<BoxStream<M>> {
-    let body = Body::new(MessageFrames { messages: Some(messages) });
+/// Returns a response with the messages that `open` returns for the request's connection. The server
+/// must pass it through [`use_attached_body`].
+pub(crate) fn respond<M: Message + 'static>(
+    open: impl FnOnce(Arc<ConnectionState>) -> BoxStream<M> + Send + 'static,
+) -> Response<BoxStream<M>> {
+    let factory: BodyFactory =
+        Box::new(move |connection| Body::new(MessageFrames { messages: Some(open(connection)) }));
     let empty: BoxStream<M> = Box::pin(stream::empty());
     let mut response = Response::new(empty);
-    response.extensions_mut().insert(AttachedBody(Arc::new(Mutex::new(body))));
+    response.extensions_mut().insert(AttachedBody(Arc::new(Mutex::new(Some(factory)))));
     response
 }
 
 /// Replaces the body of a response from [`respond`] with its messages.
-pub(crate) fn use_attached_body(handler: ServiceFuture) -> ServiceFuture {
+pub(crate) fn use_attached_body(
+    handler: ServiceFuture,
+    connection: Arc<ConnectionState>,
+) -> ServiceFuture {
     Box::pin(async move {
         let mut response = handler.await?;
-        if let Some(AttachedBody(body)) = response.extensions_mut().remove::<AttachedBody>() {
-            std::mem::swap(response.body_mut(), &mut *body.lock());
+        let attached = response.extensions_mut().remove::<AttachedBody>();
+        if let Some(factory) = attached.and_then(|attached| attached.0.lock().take()) {
+            *response.body_mut() = factory(connection);
         }
         Ok(response)
     })

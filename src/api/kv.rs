@@ -161,10 +161,13 @@ grpc_service! { Kv for KvService as (node, origin),
         let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
         let selection = parse_watch_selection(selection)?;
         let from = (!from.is_empty()).then_some(from);
-        let watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
+        let mut watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
-        idle_streams::respond::<v1::WatchResponse>(Box::pin(watch_stream(watch, created)))
+        idle_streams::respond::<v1::WatchResponse>(move |connection| {
+            watch.set_connection(connection);
+            Box::pin(watch_stream(watch, created))
+        })
     }
 }
 

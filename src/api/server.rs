@@ -239,11 +239,7 @@ impl RequestRouter {
         let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());
         let message_limits = self.message_limits.get(head.uri.path());
         let is_get = head.uri.path() == GET_PATH;
-        let is_watch = head.uri.path() == WATCH_PATH;
         let call = |body: Body| match is_kv {
-            true if is_watch => idle_streams::use_attached_body(
-                self.kv.clone().call(Request::from_parts(head, body)),
-            ),
             true => self.kv.clone().call(Request::from_parts(head, body)),
             false => self.route_to_http_router(Request::from_parts(head, body), &limits.budget),
         };
@@ -313,10 +309,15 @@ impl ConnectionHandler for RequestRouter {
             (false, false) => &self.admin,
         };
         let is_pipeline = path == pipeline::PATH;
+        let is_watch = path == WATCH_PATH;
         let is_health_watch = path == health::WATCH_PATH;
         let overflow_error = oversized_response_error_builder(path);
         if is_pipeline || path == relay::PATH {
             request.extensions_mut().insert(MessageConsumedSignal::default());
+            request.extensions_mut().insert(Arc::clone(connection));
+        }
+        // A watch over HTTP needs its connection. Plain reads avoid this allocation.
+        if request.method() == Method::GET && request.uri().query().is_some() {
             request.extensions_mut().insert(Arc::clone(connection));
         }
         // Skip identifying the caller of a data request when both authentication and auditing are
@@ -379,7 +380,10 @@ impl ConnectionHandler for RequestRouter {
             Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
             let head = is_data.then(|| RequestHead::new(&self.node, &request));
-            let handler = self.call_service(request, limits);
+            let mut handler = self.call_service(request, limits);
+            if is_watch {
+                handler = idle_streams::use_attached_body(handler, Arc::clone(connection));
+            }
             match head {
                 Some(head) => head.record_rejection_by(handler),
                 None => handler,

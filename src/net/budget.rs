@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 /// The largest message that counts as small. Small messages may exceed the byte budget by up to
 /// 25%, so that a completed write can still be acknowledged while large messages are being
 /// rejected.
-const MAX_SMALL_MESSAGE_BYTES: usize = 16 << 10;
+pub const MAX_SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
 /// A limit on the total number of buffered bytes.
 #[derive(Debug)]

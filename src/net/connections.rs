@@ -179,7 +179,7 @@ pub struct ConnectionState {
     /// When a request last started or finished on this connection, in seconds since the port was
     /// opened.
     last_active: AtomicU64,
-    /// The number of response chunks that have not been written to the socket yet. Time is divided
+    /// The size of the response chunks that have not been written to the socket yet. Time is divided
     /// into periods of `MAX_UNREAD_SECONDS`: index 0 counts the chunks produced in even periods,
     /// and index 1 those produced in odd periods.
     unread: [AtomicUsize; 2],
@@ -584,6 +584,11 @@ impl ConnectionState {
         self.number < self.connections.reconnect_below.load(Ordering::Relaxed)
     }
 
+    /// Returns the size of the responses that have not been written to the socket yet.
+    pub fn unread_bytes(&self) -> usize {
+        self.unread.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
+    }
+
     /// Returns whether the connection has no requests in flight and no unread response chunks.
     fn is_idle(&self) -> bool {
         let counts = [&self.requests, &self.unread[0], &self.unread[1]];
@@ -712,7 +717,7 @@ impl RequestGuard {
     fn track_chunk(&self, chunk: Bytes, charge: impl Send + 'static) -> Bytes {
         let connection = Arc::clone(&self.connection);
         let period = unread_counter_index(connection.connections.seconds.load(Ordering::Relaxed));
-        connection.unread[period].fetch_add(1, Ordering::Relaxed);
+        connection.unread[period].fetch_add(chunk.len(), Ordering::Relaxed);
         let _request = self.charge.clone();
         Bytes::from_owner(UnreadResponseChunk {
             chunk,
@@ -751,6 +756,6 @@ impl<C> AsRef<[u8]> for UnreadResponseChunk<C> {
 
 impl<C> Drop for UnreadResponseChunk<C> {
     fn drop(&mut self) {
-        self.connection.unread[self.period].fetch_sub(1, Ordering::Relaxed);
+        self.connection.unread[self.period].fetch_sub(self.chunk.len(), Ordering::Relaxed);
     }
 }

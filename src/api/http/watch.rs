@@ -14,6 +14,7 @@ use bytes::Bytes;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
 use coterie_net::budget::ByteBudget;
+use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
@@ -55,7 +56,10 @@ pub(crate) async fn handle_watch_request(
             "a watch request requires GET, because a HEAD response has no body".to_owned();
         return Err(RequestError::Invalid { field: "watch", problem }.into());
     }
-    let watch = node.watches().watch(request, options).await?;
+    let mut watch = node.watches().watch(request, options).await?;
+    if let Some(connection) = parts.extensions.get::<Arc<ConnectionState>>() {
+        watch.set_connection(Arc::clone(connection));
+    }
     let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
     let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
     let updates = stream::unfold(Some((watch, memory)), next_watch_line);

@@ -4,11 +4,13 @@
 //! * `pollers`: one long poll of each log, for all watches of a keyspace on this node.
 //! * `hub`: wakes the watches whose keys are in a polled page.
 //! * `memory`: bounds the pages that are cached or being read.
+//! * `send_gate`: bounds the events that clients have not read.
 
 mod hub;
 mod memory;
 mod pollers;
 mod quorum;
+mod send_gate;
 mod shard_reader;
 mod strong;
 
@@ -27,8 +29,9 @@ use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
 use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
-use coterie_core::types::{Key, KeyspaceId, LogIndex, Moment, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, PartitionId};
 use coterie_net::budget::ByteBudget;
+use coterie_net::connections::ConnectionState;
 use tokio::sync::watch;
 
 use self::hub::Hubs;
@@ -67,12 +70,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Delay before a node's log of a quorum keyspace is polled again after a failure.
 const POLL_BACKOFF: Duration = Duration::from_millis(500);
-
-/// How long a watch with changes waits for memory to send them, before it ends with an error.
-const MAX_SEND_WAIT: Duration = Duration::from_secs(5);
-
-/// The first delay of a watch that waits for memory. Later delays double.
-const MIN_SEND_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -448,6 +445,16 @@ async fn fetch_start_point(
 }
 
 impl Watch {
+    /// Sets the connection that carries the watch. Its unread responses then pause this watch before
+    /// they affect those of other connections.
+    pub fn set_connection(&mut self, connection: Arc<ConnectionState>) {
+        match &mut self.source {
+            WatchSource::Strong(watch) => watch.gate.connection = Some(connection),
+            WatchSource::Quorum(watch) => watch.gate.connection = Some(connection),
+            WatchSource::OtherOrigin(_) => {}
+        }
+    }
+
     /// Returns the resume token for the current position.
     pub fn resume_token(&self) -> String {
         match &self.source {
@@ -523,36 +530,6 @@ struct WatchContext {
     responses: Arc<ByteBudget>,
     /// The memory to reserve for reading one page.
     max_page_bytes: usize,
-}
-
-/// Delays events while unread responses use three quarters of their budget, so that stalled
-/// consumers leave memory for other requests.
-#[derive(Default)]
-struct SendBackoff {
-    /// The sum of the delays since the watch could last send.
-    waited: Duration,
-    retry_at: Moment,
-}
-
-impl SendBackoff {
-    /// Returns when to check again, or `None` if events may be sent now.
-    fn check(&mut self, context: &WatchContext) -> Result<Option<Moment>, RequestError> {
-        let max = context.responses.max_bytes;
-        if context.responses.used_bytes() < max / 4 * 3 {
-            *self = SendBackoff::default();
-            return Ok(None);
-        }
-        let now = context.client.env.now();
-        if now >= self.retry_at {
-            if self.waited >= MAX_SEND_WAIT {
-                return Err(RequestError::Overloaded { limit: "--max-pending-bytes", max });
-            }
-            let delay = self.waited.max(MIN_SEND_BACKOFF);
-            self.waited += delay;
-            self.retry_at = now + delay;
-        }
-        Ok(Some(self.retry_at))
-    }
 }
 
 /// Why a watch sends its last message.

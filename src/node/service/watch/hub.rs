@@ -111,7 +111,7 @@ struct Subscriber<P: LogPage> {
 
 /// One watch's registration with a hub.
 pub(super) struct Subscription<P: LogPage> {
-    id: u64,
+    pub(super) id: u64,
     selection: KeySelection,
     owner: Arc<HubOwner<P>>,
     /// Notified when [`Subscription::next_step`] may have a new result.

@@ -154,7 +154,7 @@ pub(super) struct NodeHead {
     pub(super) position: LogPosition,
 }
 
-fn rows_size_bytes(rows: &[ChangedRow]) -> usize {
+pub(super) fn rows_size_bytes(rows: &[ChangedRow]) -> usize {
     let size = |row: &ChangedRow| {
         row.key.as_bytes().len() + row.record.as_ref().map_or(0, Record::value_len)
     };

@@ -27,10 +27,11 @@ use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
-use super::pollers::{NodeHead, NodePage, call_node, observe_ring, poll_node};
+use super::pollers::{NodeHead, NodePage, call_node, observe_ring, poll_node, rows_size_bytes};
+use super::send_gate::SendGate;
 use super::{
-    POLL_BACKOFF, PROGRESS_INTERVAL, RESPONSE_GRACE, RETRY_BACKOFF, SendBackoff, StepResult,
-    WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+    POLL_BACKOFF, PROGRESS_INTERVAL, RESPONSE_GRACE, RETRY_BACKOFF, StepResult, WatchContext,
+    WatchEnd, WatchLoss, WatchUpdate,
 };
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
 use crate::service::requests::AdmittedStream;
@@ -97,7 +98,7 @@ pub(super) struct QuorumWatch {
     checked_state: Weak<SystemState>,
     stalled_partitions: u32,
     versions: ByteReservation,
-    backoff: SendBackoff,
+    pub(super) gate: SendGate,
     reported_mark: Timestamp,
     last_progress_at: Moment,
 }
@@ -143,6 +144,7 @@ impl QuorumWatch {
         QuorumWatch {
             versions: setup.context.memory.versions.for_user(setup.context.user).new_reservation(),
             last_progress_at: setup.feeds.ownership.env.now(),
+            gate: SendGate::new(&setup.context.responses, setup.subscription.id),
             setup,
             tracker,
             snapshot: None,
@@ -151,7 +153,6 @@ impl QuorumWatch {
             read: None,
             checked_state: Weak::new(),
             stalled_partitions: 0,
-            backoff: SendBackoff::default(),
             reported_mark: Timestamp::default(),
         }
     }
@@ -210,15 +211,28 @@ impl QuorumWatch {
     /// Waits for the next update.
     pub(super) async fn next_update(&mut self) -> WatchUpdate {
         loop {
-            let step = match self.check_may_continue() {
-                Err(end) => Err(end),
-                Ok(()) if self.snapshot.is_some() => self.read_snapshot_page().await,
-                Ok(()) => self.follow_logs().await,
-            };
+            let step = self.step().await;
             self.reserve_versions();
             if let Some(result) = step.transpose() {
                 return result.unwrap_or_else(WatchEnd::into_update);
             }
+        }
+    }
+
+    async fn step(&mut self) -> StepResult {
+        self.check_may_continue()?;
+        if let Some(delay) = self.gate.next_delay() {
+            let env = &self.setup.feeds.ownership.env;
+            let progress_deadline = self.last_progress_at + PROGRESS_INTERVAL;
+            env.sleep_until(progress_deadline.min(env.now() + delay)).await;
+            let is_due = env.now() >= progress_deadline;
+            return Ok(
+                is_due.then(|| self.report_progress(self.reported_mark, self.stalled_partitions))
+            );
+        }
+        match self.snapshot {
+            Some(_) => self.read_snapshot_page().await,
+            None => self.follow_logs().await,
         }
     }
 
@@ -273,12 +287,12 @@ impl QuorumWatch {
         }
         let read = self.read_page(node, query, LIST_TIMEOUT);
         let cached = read.await.map_err(|_| WatchEnd::drained())?;
-        while let Some(retry_at) = self.backoff.check(&self.setup.context)? {
-            env.sleep_until(retry_at).await;
-        }
         // The caller may have lost its permission while the watch was waiting.
         self.check_may_continue()?;
         let Some(result) = cached.take() else { return Ok(None) };
+        if result.as_ref().is_ok_and(|page| !self.may_send(&page.rows)) {
+            return Ok(None);
+        }
         let Some(listings) = &mut self.snapshot else { return Ok(None) };
         let (Some(listing), Ok(page)) = (listings.remove(&node), result) else {
             self.tracker.on_listing_failed(node);
@@ -318,8 +332,8 @@ impl QuorumWatch {
         nodes.rotate_left(served);
         for node in nodes {
             let rows = match &self.read {
-                Some(read) if read.node == node => self.take_own_rows(now, &mut continue_at)?,
-                _ => self.take_shared_rows(node, now, &mut continue_at)?,
+                Some(read) if read.node == node => self.take_own_rows(now, &mut continue_at),
+                _ => self.take_shared_rows(node, now, &mut continue_at),
             };
             if !rows.is_empty() {
                 self.last_served = Some(node);
@@ -387,7 +401,7 @@ impl QuorumWatch {
         node: NodeId,
         now: Moment,
         continue_at: &mut Moment,
-    ) -> Result<Vec<ChangedRow>, WatchEnd> {
+    ) -> Vec<ChangedRow> {
         let log = self.logs.entry(node).or_default();
         let (incarnation, position) = self.tracker.position(node).unzip();
         let mut position = position.unwrap_or(LogPosition::ORIGIN);
@@ -412,16 +426,16 @@ impl QuorumWatch {
                 let rows = self.select_rows(&page).filter(|_| Some(page.head.epoch) >= epoch);
                 let Some(rows) = rows else {
                     self.logs.entry(node).or_default().needs_read = Some(page.head.clone());
-                    return Ok(Vec::new());
+                    return Vec::new();
                 };
-                if rows.is_empty() || self.may_send(continue_at)? {
+                *continue_at = now;
+                if self.may_send(&rows) {
                     self.apply_head(node, &page.head);
-                    *continue_at = now;
-                    return Ok(self.tracker.remove_duplicates(rows));
+                    return self.tracker.remove_duplicates(rows);
                 }
             }
         }
-        Ok(Vec::new())
+        Vec::new()
     }
 
     /// Returns the watched rows of a shared page, or `None` if the node might not have returned one
@@ -493,11 +507,8 @@ impl QuorumWatch {
         }
     }
 
-    /// Returns whether rows may be sent now. If not, lowers `continue_at` to the next attempt.
-    fn may_send(&mut self, continue_at: &mut Moment) -> Result<bool, WatchEnd> {
-        let Some(retry_at) = self.backoff.check(&self.setup.context)? else { return Ok(true) };
-        *continue_at = retry_at.min(*continue_at);
-        Ok(false)
+    fn may_send(&mut self, rows: &[ChangedRow]) -> bool {
+        rows.is_empty() || self.gate.admit(rows_size_bytes(rows))
     }
 
     /// Returns when the next read is due, and its node.
@@ -530,28 +541,25 @@ impl QuorumWatch {
     }
 
     /// Applies the watch's own read if it has finished, and returns the rows to deliver.
-    fn take_own_rows(
-        &mut self,
-        now: Moment,
-        continue_at: &mut Moment,
-    ) -> Result<Vec<ChangedRow>, WatchEnd> {
+    fn take_own_rows(&mut self, now: Moment, continue_at: &mut Moment) -> Vec<ChangedRow> {
         let Some(cached) = self.read.as_ref().and_then(|read| read.result.as_ref()) else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
-        let has_rows = matches!(cached.get().as_deref(), Some(Ok(page)) if !page.rows.is_empty());
-        if has_rows && !self.may_send(continue_at)? {
-            return Ok(Vec::new());
-        }
         *continue_at = now;
+        if let Some(Ok(page)) = cached.get().as_deref()
+            && !self.may_send(&page.rows)
+        {
+            return Vec::new();
+        }
         let Some(LogRead { node, head, result, .. }) = self.read.take() else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
-        let Some(result) = result.and_then(Cached::take) else { return Ok(Vec::new()) };
+        let Some(result) = result.and_then(Cached::take) else { return Vec::new() };
         let log = self.logs.entry(node).or_default();
         let Ok(page) = result else {
             log.due_at = now + POLL_BACKOFF;
             self.on_failure(node);
-            return Ok(Vec::new());
+            return Vec::new();
         };
         // A node makes no progress until it knows the floors of the watch's marks.
         let is_unchanged = self.tracker.position(node) == Some((page.incarnation, page.position));
@@ -560,7 +568,7 @@ impl QuorumWatch {
         let is_in_log = page.gap.is_none() || !is_unchanged;
         log.generation = is_in_log.then_some(head.generation);
         log.due_at = if is_stuck || !is_in_log { now + POLL_BACKOFF } else { now };
-        Ok(self.apply_page(node, page, &head))
+        self.apply_page(node, page, &head)
     }
 
     fn read_page(

@@ -22,12 +22,13 @@ use futures_util::future::FutureExt;
 use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
-use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
+use super::memory::{Cached, Page, PendingRead, ReadClass, wait_for_read};
 use super::pollers::{ShardError, ShardPage, ShardResult, poll_replica, poll_shard};
+use super::send_gate::SendGate;
 use super::shard_reader::ShardReader;
 use super::{
     LogEntryChanges, LostWatchPosition, MAX_MESSAGE_BYTES, PROGRESS_INTERVAL, RETRY_BACKOFF,
-    SendBackoff, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+    StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
 };
 use crate::replica::LocalNode;
 
@@ -56,7 +57,7 @@ pub(super) struct StrongWatch {
     read: Option<ShardRead>,
     /// The result of the last read, until it has been delivered.
     undelivered: Option<(PartitionId, Cached<ShardResult>)>,
-    backoff: SendBackoff,
+    pub(super) gate: SendGate,
     last_message_at: Moment,
 }
 
@@ -77,6 +78,8 @@ struct ShardRead {
 struct MessageBuilder {
     changes: Vec<LogEntryChanges>,
     capacity: MessageCapacity,
+    /// An upper bound of the size of the changes.
+    bytes: usize,
     /// When the watch has more to do, even if it is not woken.
     continue_at: Moment,
 }
@@ -92,13 +95,13 @@ impl StrongWatch {
         StrongWatch {
             last_message_at: setup.local.env.now(),
             shards: point.positions.keys().copied().collect(),
+            gate: SendGate::new(&setup.context.responses, setup.subscription.id),
             setup,
             point,
             snapshot_end: WatchPositions::new(),
             lagging: BTreeMap::new(),
             read: None,
             undelivered: None,
-            backoff: SendBackoff::default(),
         }
     }
 
@@ -122,6 +125,12 @@ impl StrongWatch {
 
     async fn step(&mut self) -> StepResult {
         self.check_may_continue()?;
+        if let Some(delay) = self.gate.next_delay() {
+            let env = &self.setup.local.env;
+            let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
+            env.sleep_until(progress_deadline.min(env.now() + delay)).await;
+            return Ok((env.now() >= progress_deadline).then_some(WatchUpdate::Progress));
+        }
         match self.point.snapshot.clone() {
             Some(progress) if !progress.pending.is_empty() => self.read_snapshot(progress).await,
             Some(_) if self.snapshot_end.is_empty() => {
@@ -161,11 +170,9 @@ impl StrongWatch {
             async move { reader.read_snapshot_page(&selection, progress).await }.boxed()
         });
         let cached = read.await.map_err(|_| WatchEnd::drained())?;
-        while let Some(retry_at) = self.backoff.check(context)? {
-            env.sleep_until(retry_at).await;
-        }
         self.check_may_continue()?;
         match cached.take() {
+            Some(Ok(page)) if !self.gate.admit(page.size_bytes()) => Ok(None),
             Some(Ok(page)) => {
                 self.point.snapshot = Some(page.progress);
                 Ok((!page.rows.is_empty()).then_some(WatchUpdate::Snapshot(page.rows)))
@@ -209,6 +216,7 @@ impl StrongWatch {
         let mut message = MessageBuilder {
             changes: Vec::new(),
             capacity: MessageCapacity::new(MAX_MESSAGE_BYTES),
+            bytes: 0,
             continue_at: progress_deadline,
         };
         // Everything that can end the watch precedes the first change of a message. The read is
@@ -218,7 +226,7 @@ impl StrongWatch {
             self.finish_read(result.ok_or_else(WatchEnd::drained)?);
         }
         self.start_read(now)?;
-        self.collect_changes(&mut message, now)?;
+        self.collect_changes(&mut message, now);
         if !message.changes.is_empty() {
             return Ok(Some(WatchUpdate::Changes(message.changes)));
         }
@@ -244,33 +252,29 @@ impl StrongWatch {
     }
 
     /// Fills a message from at most one page of each shard.
-    fn collect_changes(
-        &mut self,
-        message: &mut MessageBuilder,
-        now: Moment,
-    ) -> Result<(), WatchEnd> {
+    fn collect_changes(&mut self, message: &mut MessageBuilder, now: Moment) {
         for _ in 0..self.shards.len() {
             let shard = self.shards[0];
             let own = self.undelivered.as_ref().filter(|(other, _)| *other == shard);
             if let Some(result) = own.map(|(_, cached)| cached.get()) {
                 if let Some(Ok(page)) = result.as_deref()
-                    && !self.deliver(shard, page, message)?
+                    && !self.deliver(shard, page, message)
                 {
-                    return Ok(());
+                    return;
                 }
                 self.undelivered = None;
             }
             let mut through = self.position(shard);
             let step = self.setup.subscription.next_step(shard, &mut through, |_| true);
-            self.deliver(shard, &ShardPage { through, ..ShardPage::default() }, message)?;
+            self.deliver(shard, &ShardPage { through, ..ShardPage::default() }, message);
             // The hub does not report entries without watched keys, but a snapshot waits for them.
             let must_read = match step {
                 NextStep::Read(_) => true,
                 NextStep::Parked(_) | NextStep::Unavailable => self.is_catching_up(shard),
                 NextStep::Deliver(page) if self.watches_any(&page.omitted) => true,
                 NextStep::Deliver(page) => {
-                    if !self.deliver(shard, &page, message)? {
-                        return Ok(());
+                    if !self.deliver(shard, &page, message) {
+                        return;
                     }
                     message.continue_at = now;
                     false
@@ -284,7 +288,6 @@ impl StrongWatch {
             }
             self.shards.rotate_left(1);
         }
-        Ok(())
     }
 
     /// Adds the watched changes after the watch's position to a message, and advances the position.
@@ -294,10 +297,10 @@ impl StrongWatch {
         shard: PartitionId,
         page: &ShardPage,
         message: &mut MessageBuilder,
-    ) -> Result<bool, WatchEnd> {
+    ) -> bool {
         let position = self.position(shard);
         if page.through <= position {
-            return Ok(true);
+            return true;
         }
         let selection = &self.setup.context.watched.selection;
         let mut entries = Vec::new();
@@ -308,18 +311,16 @@ impl StrongWatch {
                 entries.push(WatchEntry { index: entry.index, revision: entry.revision, events });
             }
         }
-        if !entries.is_empty()
-            && message.changes.is_empty()
-            && let Some(retry_at) = self.backoff.check(&self.setup.context)?
-        {
-            message.continue_at = message.continue_at.min(retry_at);
-            return Ok(false);
+        message.bytes += entries.iter().map(WatchEntry::estimated_size_bytes).sum::<usize>();
+        if !entries.is_empty() && !self.gate.admit(message.bytes) {
+            message.continue_at = self.setup.local.env.now();
+            return false;
         }
         let mut rest = UndeliveredPage::new(shard, entries, page.through, &self.point);
         for entry in rest.take_changes(&mut message.capacity, &mut self.point) {
             message.changes.push(LogEntryChanges { partition: shard, entry });
         }
-        Ok(rest.is_empty())
+        rest.is_empty()
     }
 
     /// Returns when the next read is due, and its shard.
