@@ -30,7 +30,7 @@ pub(crate) async fn list_elements(
     let key = codec::parse_key_fields(&key, &key_bytes)?;
     let cursor = Some(cursor.as_str()).filter(|cursor| !cursor.is_empty());
     let limit = (limit > 0).then_some(limit);
-    let page = node.elements().list_elements(key, cursor, limit, range, options).await?;
+    let page = node.elements().list_elements(key, cursor, limit, range, false, options).await?;
     Ok(page.map(page_to_proto).unwrap_or_default())
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct ElementPageBody {
     #[schema(value_type = proto::Collection)]
     collection: v1::Collection,
     /// The elements. A list is in order from front to back, and a stream in the order of its IDs.
-    /// Other types are in no particular order.
+    /// Other types are in no particular order, except for a sorted set with `by_score`.
     elements: Vec<ElementBody>,
     /// The cursor from which a client requests the next page. Null on the last page.
     #[schema(required)]
@@ -113,7 +113,7 @@ impl From<v1::Element> for ElementBody {
 /// Responds with one page of the collection at the key in the path.
 pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let path = uri::parse_key_path(parts.uri.path())?;
-    let uri::QueryParams { options, listing, ids, .. } =
+    let uri::QueryParams { options, listing, ids, by_score, .. } =
         uri::parse_query(uri::ELEMENTS_QUERY, &parts.uri, node.limits())?;
     let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, uri::ELEMENTS_QUERY.name)?;
@@ -122,8 +122,14 @@ pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> Result<Response
     let keyspace = options.keyspace.clone();
     let cursor = listing.cursor.as_deref();
     let range = ids.parse(listing.reverse)?;
-    let page =
-        node.elements().list_elements(path.key.clone(), cursor, listing.limit, range, options);
+    let page = node.elements().list_elements(
+        path.key.clone(),
+        cursor,
+        listing.limit,
+        range,
+        by_score,
+        options,
+    );
     let Some(page) = page.await?.map(page_to_proto) else {
         let message = match cursor {
             None => error::not_found_message(keyspace.as_deref(), &path.key),

@@ -87,6 +87,7 @@ pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
         ELEMENTS_PARAM,
         "limit",
         "cursor",
+        "by_score",
         "from_id",
         "after_id",
         "to_id",
@@ -136,6 +137,8 @@ pub(crate) struct QueryParams {
     pub(crate) listing: ListRequest,
     /// The range of a read from a stream.
     pub(crate) ids: IdBounds,
+    /// Whether to list a sorted set in score order.
+    pub(crate) by_score: bool,
     /// Whether a range delete may cover the whole keyspace.
     pub(crate) all: bool,
     /// Whether a range delete must delete either all of its keys or none.
@@ -176,6 +179,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "start" => listing.bounds.start = bytes_param(uri, name),
             "end" => listing.bounds.end = bytes_param(uri, name),
             "reverse" => listing.reverse = parse_bool(name, &value)?,
+            "by_score" => params.by_score = parse_bool(name, &value)?,
             "from_id" => params.ids.from_id = value,
             "after_id" => params.ids.after_id = value,
             "to_id" => params.ids.to_id = value,

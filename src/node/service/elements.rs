@@ -41,7 +41,8 @@ impl ElementService {
     }
 
     /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
-    /// longer holds the collection that `cursor` refers to. A `range` requires a stream.
+    /// longer holds the collection that `cursor` refers to. A `range` requires a stream. With
+    /// `by_score`, a sorted set is read in score order.
     ///
     /// # Errors
     /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a read.
@@ -51,6 +52,7 @@ impl ElementService {
         cursor: Option<&str>,
         limit: Option<u32>,
         range: Option<EntryRange>,
+        by_score: bool,
         options: RequestOptions,
     ) -> Result<Option<CollectionPage>, RequestError> {
         let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
@@ -63,7 +65,8 @@ impl ElementService {
             RequestError::invalid_field("cursor", problem)
         };
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
-        let operation = ElementOperation::List { cursor: cursor.transpose()?, limit, range };
+        let operation =
+            ElementOperation::List { cursor: cursor.transpose()?, limit, range, by_score };
         match self
             .call(ElementRequest { key, operation, default_ttl_ms: None }, false, options)
             .await?

@@ -168,8 +168,13 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "elements" => (
             boolean(),
             "If `true`, return a page of the elements of a collection; `false` is rejected. Such \
-             a request accepts only `limit`, `cursor`, `timeout` and, for a stream, `from_id`, \
-             `after_id`, `to_id` and `reverse`. Strong keyspaces only.",
+             a request accepts only `limit`, `cursor`, `timeout`, `by_score` and, for a stream, \
+             `from_id`, `after_id`, `to_id` and `reverse`. Strong keyspaces only.",
+        ),
+        "by_score" => (
+            boolean(),
+            "List a sorted set from its lowest score. Set it for every page. Writes between two \
+             pages can then skip or repeat members. Ignored for other types.",
         ),
         "from_id" => (string(), "The lowest stream ID to return, or a time in Unix milliseconds."),
         "after_id" => (string(), "Return only higher stream IDs. An alternative to `from_id`."),

@@ -157,14 +157,6 @@ const ELEMENT_COLUMNS = {
   zset: { Member: memberCell, ">Score": ({ score }) => score },
 };
 
-const numericScore = ({ score }) => Number(score.replace("inf", "Infinity"));
-const memberHex = ({ member, member_hex }) =>
-  member_hex ?? Array.from(new TextEncoder().encode(member.slice(0, MAX_CELL_CHARS)), (byte) => byte.toString(16).padStart(2, "0")).join("");
-const compare = (a, b) => (a > b) - (a < b);
-
-// Orders the elements of a sorted set as ZRANGE does: by score, and then by the bytes of the member.
-const compareByScore = (a, b) => compare(numericScore(a), numericScore(b)) || compare(memberHex(a), memberHex(b));
-
 // Shows the elements of a collection, and loads one page at a time.
 function collectionViewer(path, initial) {
   const rows = [];
@@ -179,19 +171,15 @@ function collectionViewer(path, initial) {
     more.hidden = true;
     setContent(status, placeholder("Loading…"));
     try {
-      // The node lists a sorted set in no particular order, so load as much of it as can be shown.
-      const limit = collection.type === "zset" ? MAX_ELEMENTS - rows.length : PAGE_ELEMENTS;
-      const page = await getJson(path, { elements: true, limit, cursor });
+      const page = await getJson(path, { elements: true, by_score: true, limit: PAGE_ELEMENTS, cursor });
       for (const element of page.elements) rows.push({ ...element, index: rows.length });
       ({ collection, cursor } = page);
-      if (collection.type === "zset") rows.sort(compareByScore);
       setContent(output, table(rows, ELEMENT_COLUMNS[collection.type]));
       setContent(status, cursor && rows.length >= MAX_ELEMENTS && h("p", { class: "note" }, "Use ", h("code", {}, "coterie elements"), " to see all of them."));
     } catch (error) {
       setContent(status, errorMessage(error));
     }
-    const sample = collection.type === "zset" ? "a sample of " : "";
-    const shown = cursor ? `, showing ${sample}${rows.length}` : "";
+    const shown = cursor ? `, showing ${rows.length}` : "";
     setContent(summary, `A ${formatCollectionType(collection.type)} of ${plural(collection.length, "element")}${shown}`);
     more.hidden = !cursor || rows.length >= MAX_ELEMENTS;
   }

@@ -145,6 +145,31 @@ pub(super) fn read_stream_page(
     Ok(ElementPage { elements, next_cursor: next_id.map_or(0, u128::from) })
 }
 
+/// Like [`read_page`], for a sorted set in score order. The cursor is a rank, so writes between two
+/// pages can skip or repeat members.
+pub(super) fn read_page_by_score(
+    transaction: &ShardTransaction<'_>,
+    header: &CollectionHeader,
+    cursor: u128,
+    max_count: usize,
+    max_bytes: usize,
+) -> Result<ElementPage, CollectionError> {
+    let set = SortedSet::from_header(header.clone())?;
+    let start = set.len().min(cursor as u64);
+    let mut elements = Vec::new();
+    let mut page_bytes = 0;
+    for entry in set.iter(transaction, start..start + max_count as u64, Direction::Forward) {
+        let ScoredMember { member, score } = entry?;
+        page_bytes += member.len();
+        elements.push(Element::Scored { member, score });
+        if page_bytes >= max_bytes {
+            break;
+        }
+    }
+    let end = start + elements.len() as u64;
+    Ok(ElementPage { elements, next_cursor: if end < set.len() { end.into() } else { 0 } })
+}
+
 /// Pushes and pops do not invalidate the [cursor](List::first_cursor) of a list.
 fn read_list_page(
     transaction: &ShardTransaction<'_>,

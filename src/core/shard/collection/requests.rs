@@ -6,7 +6,9 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::codec::{DecodeError, Format, Reader, codec_discriminants, codec_enum, codec_structs};
-use crate::shard::collection::elements::{Element, append, read_page, read_stream_page};
+use crate::shard::collection::elements::{
+    Element, append, read_page, read_page_by_score, read_stream_page,
+};
 use crate::shard::collection::entries::{EntryRange, NewEntry};
 use crate::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
 use crate::shard::collection::stream::Stream;
@@ -16,7 +18,7 @@ use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 4 };
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 5 };
 const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 3 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
@@ -78,6 +80,8 @@ pub enum ElementOperation {
         limit: u32,
         /// The entries to read. If present, the key must hold a stream.
         range: Option<EntryRange>,
+        /// Whether to read a sorted set in score order. Ignored for other types.
+        by_score: bool,
     },
     /// Loads a part of a collection. Repeating it changes nothing.
     Put(ElementBatch),
@@ -154,8 +158,8 @@ fn execute_request(input: &Bytes, transaction: &mut ShardTransaction<'_>) -> Byt
     transaction.set_default_ttl_ms(default_ttl_ms);
     let savepoint = transaction.savepoint();
     let reply = match operation {
-        ElementOperation::List { cursor, limit, range } => {
-            list(transaction, &key, cursor, limit, range)
+        ElementOperation::List { cursor, limit, range, by_score } => {
+            list(transaction, &key, cursor, limit, range, by_score)
         }
         ElementOperation::Append(entry) => append_entry(transaction, &key, entry),
         ElementOperation::Put(batch) => put(transaction, &key, &batch),
@@ -173,6 +177,7 @@ fn list(
     cursor: Option<ElementCursor>,
     limit: u32,
     range: Option<EntryRange>,
+    by_score: bool,
 ) -> Result<ElementReply, CollectionError> {
     let Some(value) = transaction.get(key)? else { return Ok(ElementReply::Missing) };
     let header = match CollectionHeader::from_value(&value) {
@@ -193,6 +198,9 @@ fn list(
     let page = match range {
         Some(range) => {
             read_stream_page(transaction, &header, range, position, limit, MAX_PAGE_BYTES)?
+        }
+        None if by_score && header.collection_type == CollectionType::SortedSet => {
+            read_page_by_score(transaction, &header, position, limit, MAX_PAGE_BYTES)?
         }
         None => read_page(transaction, &header, position, limit, MAX_PAGE_BYTES)?,
     };
@@ -293,7 +301,7 @@ codec_structs! {
 codec_discriminants! { CollectionType }
 
 codec_enum! { ElementOperation {
-    0 => (ElementOperation::List { cursor, limit, range }) cursor, limit, range;
+    0 => (ElementOperation::List { cursor, limit, range, by_score }) cursor, limit, range, by_score;
     1 => (ElementOperation::Put(batch)) batch;
     2 => (ElementOperation::Append(entry)) entry;
 } }
@@ -371,7 +379,7 @@ mod tests {
     }
 
     fn list_from(shard: &mut MemoryShard, cursor: Option<ElementCursor>) -> ElementReply {
-        run(shard, ElementOperation::List { cursor, limit: 7, range: None })
+        run(shard, ElementOperation::List { cursor, limit: 7, range: None, by_score: false })
     }
 
     #[test]
