@@ -31,6 +31,7 @@ use self::calls::{
     served_routes,
 };
 use crate::enrollment::assert_node_refuses_to_start_in_plaintext;
+use crate::strong::idempotency::new_key;
 use crate::tls::{TlsFiles, connect_tls, create_certificates};
 
 /// A raw HTTP/2 connection to a node, for both gRPC and HTTP requests.
@@ -199,6 +200,7 @@ fn every_endpoint_enforces_permissions() {
         let mut connection = RawConnection::open(&cluster.nodes[0], &ca).await;
         check_endpoint_permissions(&mut connection, &tokens).await;
         check_sessions_are_per_user(&mut connection, &tokens).await;
+        check_idempotency_keys_are_per_user(&mut connection, &tokens).await;
         check_token_revocation_ends_streams(&mut connection, &root, client).await;
         check_transaction_permissions(&root, client).await;
         check_deny_list(&root, client).await;
@@ -420,6 +422,26 @@ async fn check_sessions_are_per_user(
         let rejected = is_rejected.then_some("9");
         let status_text = status.map(|status| status.to_str().expect("a number"));
         assert_eq!(status_text, rejected, "{user} {key} {sequence}");
+    }
+}
+
+/// Checks that a request with another user's idempotency key is neither a retry nor a reuse.
+async fn check_idempotency_keys_are_per_user(
+    connection: &mut RawConnection,
+    tokens: &BTreeMap<&str, String>,
+) {
+    let idempotency_key = new_key();
+    let cases = [("root", "a", 200), ("root", "b", 409), ("prefixed", "b", 200)];
+    for (user, key, status) in cases {
+        let uri = format!("https://coterie-node/v1/{STRONG}/user:once-{key}?timeout=30s");
+        let request = hyper::Request::delete(uri)
+            .header("authorization", format!("Bearer {}", tokens[user]))
+            .header("idempotency-key", idempotency_key.as_str())
+            .body(Body::empty())
+            .expect("a request");
+        connection.0.ready().await.expect("a connection");
+        let response = connection.0.send_request(request).await.expect("receive a response");
+        assert_eq!(response.status().as_u16(), status, "{user} {key}");
     }
 }
 

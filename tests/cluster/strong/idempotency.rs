@@ -18,7 +18,7 @@ fn key_created_at(ms: u64) -> String {
     format!("{:08x}-{:04x}-7000-8000-{number:012x}", ms >> 16, ms & 0xffff)
 }
 
-fn new_key() -> String {
+pub(crate) fn new_key() -> String {
     key_created_at(now_ms())
 }
 

@@ -5,7 +5,7 @@ mod crash;
 mod feed;
 mod grpc;
 mod http;
-mod idempotency;
+pub(crate) mod idempotency;
 mod lease;
 mod lock;
 mod placement;
