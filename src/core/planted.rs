@@ -304,6 +304,8 @@ pub enum PlantedBug {
     WatchGapIgnored,
     /// Bug: a parked watch skips to the head of a log, past the page that woke it.
     WokenWatchSkipsPage,
+    /// Bug: a watch skips a shared page that has one of its keys without the value.
+    WatchSkipsOmittedChange,
     /// Bug: the change feed has no row for an entry that only deletes keys.
     FeedOmitsDeletes,
     /// Bug: a replica serves a watch from its change feed without checking for missing rows.

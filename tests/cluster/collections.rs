@@ -484,3 +484,19 @@ fn removals_that_exceed_a_log_entry_succeed_and_are_reclaimed() {
         assert_eq!(database.run("ZREM zset member2000 member2001 member100000"), ":1");
     }
 }
+
+#[test]
+fn sorted_set_is_listed_by_score_across_pages() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let members: String = (0..SEVERAL_PAGES).map(|n| format!(" {n} member{n}")).collect();
+    Database::create(node, "data", 1).run(format!("ZADD zset{members}"));
+    let path = "/v1/data/zset?elements=true&by_score=true&limit=1000";
+    let first = node.get(path).json();
+    let cursor = first["cursor"].as_str().expect("a cursor");
+    let last = node.get(&format!("{path}&cursor={cursor}")).json();
+    assert_eq!(last["cursor"], Value::Null);
+    let pages = [&first, &last].map(|page| page["elements"].as_array().expect("elements").clone());
+    let element = |n: usize| json!({ "member": format!("member{n}"), "score": n.to_string() });
+    assert_eq!(pages.concat(), (0..SEVERAL_PAGES).map(element).collect::<Vec<_>>());
+}

@@ -34,6 +34,7 @@ fn one_connection_holds_more_than_a_thousand_watches() {
             let mut lines = response.lines().map(|line| line.expect("a line"));
             assert!(lines.by_ref().take(20).any(|line| line.contains("\"first\"")));
         }
+        write_past_stalled_watches(node, mode, 2);
     }
 }
 
@@ -55,20 +56,21 @@ fn ten_thousand_watches_survive_a_node_failure_and_stalled_consumers() {
             cluster.wait_until_formed();
         }
 
-        // Nothing reads the watches any more. Buffering these events would take 50 GiB.
+        // Buffering the events of these watches would take 50 GiB.
         let node = &cluster.nodes[0];
-        for _ in 0..20 {
-            put(node, mode, "hot", &"x".repeat(256 << 10));
-        }
-        wait_until("most stalled watches have ended", 4 * WAIT_TIMEOUT, || {
-            node.get(&format!("/v1/{mode}/hot")).expect_status(200);
-            let metrics = node.get("/metrics").text();
-            let open = metrics.lines().find_map(|line| line.strip_prefix("coterie_watches_open "));
-            let open: f64 = open.expect("a gauge").parse().expect("a number");
-            if open < 5000.0 { Ok(()) } else { Err(format!("{open} are open")) }
-        });
+        write_past_stalled_watches(node, mode, 20);
         let peak = peak_memory_mib(node);
         assert!(peak < MEMORY_MIB, "{mode}: the node used {peak} MiB");
+    }
+}
+
+/// Checks that a new connection receives large values while nothing reads the open watches.
+fn write_past_stalled_watches(node: &NodeProcess, keyspace: &str, count: usize) {
+    let mut lines = open_over_http(node, keyspace).lines().map(|line| line.expect("a line"));
+    for number in 0..count {
+        let label = format!("value {number}:");
+        put(node, keyspace, "hot", &format!("{label}{}", "x".repeat(256 << 10)));
+        assert!(lines.by_ref().take(20).any(|line| line.contains(&label)), "{label} is missing");
     }
 }
 

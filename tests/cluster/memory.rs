@@ -3,7 +3,7 @@
 //!
 //! Design decision 0034 lists the workloads under which a node can still exceed the limit.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use bytes::Bytes;
 use coterie_client::{ClientError, Keyspace};
 use coterie_proto::v1;
 use coterie_proto::v1::operation::Action;
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use futures_util::future::join_all;
 use tonic::Code;
 
@@ -71,27 +73,28 @@ fn lsm_node_stays_below_memory_limit() {
     assert_peak_memory_stays_below_limit("lsm", MEMORY_MIB, &WORKLOADS);
 }
 
-/// Regression test: when many watchers stop reading, the node must end some of their watches
-/// instead of exceeding its memory limit. The node used to buffer an event for every watcher
+/// Regression test: when many watchers stop reading, the node must stay below its memory limit
+/// and keep serving other watches. The node used to buffer an event for every watcher
 /// regardless of its memory use. The test writes a 1 MiB value that grows sixfold when it is
 /// encoded as JSON, so each event is large.
 #[test]
-fn stalled_watchers_are_terminated_before_memory_limit() {
+fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
     const WATCHERS: usize = 80;
     let cluster = start_node_with_keyspace("sled", MEMORY_MIB, "strong");
     let node = &cluster.nodes[0];
-    let watch = |_| {
+    let watch = |key: &str| {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
         socket
-            .write_all(b"GET /v1/much/k?watch=true HTTP/1.0\r\n\r\n")
+            .write_all(format!("GET /v1/much/{key}?watch=true HTTP/1.0\r\n\r\n").as_bytes())
             .expect("failed to send the request");
         let mut response = BufReader::new(socket);
         let mut lines = (&mut response).lines().map(|line| line.expect("a line"));
         assert!(lines.any(|line| line.contains("created")), "the watch was not created");
         response
     };
-    let mut watchers: Vec<_> = (0..WATCHERS).map(watch).collect();
+    let _stalled = ["k"; WATCHERS].map(watch);
+    let other = watch("other");
     // Ignore the status, because the response to the write may also exceed the memory budget.
     node.http_request(
         "PUT",
@@ -99,20 +102,14 @@ fn stalled_watchers_are_terminated_before_memory_limit() {
         &[("content-type", "application/octet-stream")],
         &[1; 1 << 20],
     );
-    // `was_terminated` reads a watcher's stream, skipping progress messages, and returns whether
-    // the next message ends the watch.
-    let was_terminated = |watcher: &mut BufReader<TcpStream>| {
-        loop {
-            let mut text = [0; 12];
-            watcher.read_exact(&mut text).expect("the start of the next line");
-            match &text[9..] {
-                b"pro" => watcher.skip_until(b'\n').expect("a progress line"),
-                kind => return kind == b"end",
-            };
-        }
-    };
-    let ended = watchers.iter_mut().map(was_terminated).filter(|has_ended| *has_ended).count();
-    assert!((1..WATCHERS).contains(&ended), "{ended} watches were terminated");
+    wait_until("unread events use half of --max-pending-bytes", WAIT_TIMEOUT, || {
+        let metrics = node.get("/metrics").text();
+        let pending = metrics.lines().find_map(|line| line.strip_prefix("coterie_pending_bytes "));
+        let pending: f64 = pending.expect("a gauge").parse().expect("a number");
+        if pending as u64 >= (MEMORY_MIB << 20) / 32 { Ok(()) } else { Err(pending.to_string()) }
+    });
+    node.put("/v1/much/other", "small").expect_status(200);
+    assert!(other.lines().take(3).any(|line| line.expect("a line").contains("small")));
     assert!(peak_memory_mib(node) < MEMORY_MIB, "the node used {} MiB", peak_memory_mib(node));
 }
 

@@ -17,6 +17,7 @@ use coterie_node::config::GroupOptions;
 use coterie_node::service::watch::{Watch, WatchRequest, WatchUpdate};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::future::{join, join_all};
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_applied_state;
@@ -79,12 +80,17 @@ struct Fixture {
 impl Fixture {
     /// Creates the keyspace, without waiting until its shards have leaders.
     async fn new(shards: u32) -> Fixture {
+        Fixture::with_replicas(shards, 3).await
+    }
+
+    async fn with_replicas(shards: u32, replicas: u32) -> Fixture {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
             cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        let spec = KeyspaceSpec { name: strong::KEYSPACE, shards: Some(shards), factor: Some(3) };
+        let spec =
+            KeyspaceSpec { name: strong::KEYSPACE, shards: Some(shards), factor: Some(replicas) };
         let mut create = spec.create_command();
         if let SystemCommand::CreateKeyspace { feed, .. } = &mut create {
             *feed = ONE_HOUR;
@@ -113,6 +119,10 @@ impl Fixture {
     async fn watch(&self, machine: usize, from: Option<&str>, snapshot: bool) -> Watch {
         let selection = KeySelection::Prefix(Bytes::new());
         let request = WatchRequest { selection, from: from.map(str::to_owned), snapshot };
+        self.open(machine, request).await
+    }
+
+    async fn open(&self, machine: usize, request: WatchRequest) -> Watch {
         let open = || async {
             let node = self.cluster.session(machine).ok_or("not started".to_owned())?.node;
             let watch = node.watches().watch(request.clone(), strong_options().into()).await;
@@ -264,6 +274,51 @@ fn watch_is_lost_at_a_forced_recovery_and_the_feed_continues() {
         assert_eq!(fixture.resume(0, &after).await, Resumed::with(5..8));
         assert_eq!(fixture.resume(0, &before).await, Resumed::lost_after(0..5));
         fixture.cluster.shut_down();
+    });
+}
+
+/// Two nodes poll the only replica over slow links, and it writes more than its history holds in one
+/// round trip. Every node watches a key from the burst, and one that is written after it.
+#[test]
+fn burst_ends_only_the_watches_of_its_keys() {
+    const BURST: usize = 20;
+    assert_detects_planted_bug(PlantedBug::WatchSkipsOmittedChange, async || {
+        let fixture = Fixture::with_replicas(1, 1).await;
+        let cluster = &fixture.cluster;
+        fixture.write(0..1).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        let replica = fixture.feed_row_counts().iter().position(|rows| *rows > 0).expect("a row");
+        alter_feed(cluster, FeedOptions { retention_ms: Some(0), max_bytes: None }).await;
+        let mut watches = Vec::new();
+        for machine in 0..SPEC.machines {
+            for number in [3, BURST] {
+                let selection = KeySelection::Key(key(number));
+                let request = WatchRequest { selection, from: None, snapshot: false };
+                watches.push((number, fixture.open(machine, request).await));
+            }
+            cluster.network.set_link_delay(replica, machine, Duration::from_millis(500));
+        }
+        let write = async {
+            cluster.scheduler.sleep(Duration::from_secs(2)).await;
+            let node = cluster.session(replica).expect("node is running").node;
+            for number in 0..=BURST {
+                let put = (key(number), Action::Put(vec![0; 128 << 10].into()));
+                node.transact(vec![put], strong_options()).await.expect("the replica is local");
+            }
+        };
+        let is_notified = async |(number, mut watch): (usize, Watch)| match watch
+            .next()
+            .await
+            .expect("a message")
+            .update
+        {
+            WatchUpdate::Changes(changes) => changes[0].entry.events[0].key == key(number),
+            WatchUpdate::Lost(_) => number < BURST,
+            _ => false,
+        };
+        let ((), notified) = join(write, join_all(watches.into_iter().map(is_notified))).await;
+        cluster.shut_down();
+        !notified.contains(&false)
     });
 }
 

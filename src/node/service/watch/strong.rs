@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
+use coterie_core::plant;
 use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::shard::watch::token::{self, ResumePoint, SnapshotProgress, WatchPositions};
@@ -198,6 +199,7 @@ impl StrongWatch {
     }
 
     fn watches_any(&self, keys: &[Key]) -> bool {
+        plant!(WatchSkipsOmittedChange, return false);
         keys.iter().any(|key| self.setup.context.watched.selection.contains(key))
     }
 
