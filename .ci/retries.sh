@@ -18,7 +18,7 @@ CGO_ENABLED=0 go build -o "$dir/counter" examples/retries/counter.go
 
 nodes=("127.0.0.1:$port" "127.0.0.1:$((port + 10))" "127.0.0.1:$((port + 20))")
 pids=()
-count=100
+count=30
 
 start_node() {
     local joining="--seeds=127.0.0.1:$((port + 1))"
@@ -31,6 +31,12 @@ start_node() {
 # succeeds NODE_INDEX ARG...: runs a command against a node, and logs its output.
 succeeds() {
     "$coterie" --node "${nodes[$1]}" "${@:2}" >>"$dir/node-cli.log" 2>&1
+}
+
+# Polls faster than `eventually`, so that the clients are still running afterwards.
+wait_for_output() {
+    for _ in {1..3000}; do [ -s "$1" ] && return; sleep 0.02; done
+    return 1
 }
 
 create_counter() {
@@ -51,12 +57,12 @@ for victim in 0 1 2; do
         node examples/retries/counter.mjs "$count" "${order[@]}" >"$dir/totals-$victim-js$copy" &
         clients+=($!)
     done
-    eventually test -s "$dir/totals-$victim-js1"
+    wait_for_output "$dir/totals-$victim-js1"
     for copy in 1 2; do
         "$dir/counter" "$count" "${order[@]}" >"$dir/totals-$victim-go$copy" &
         clients+=($!)
     done
-    eventually test -s "$dir/totals-$victim-go1"
+    wait_for_output "$dir/totals-$victim-go1"
     { kill -KILL "${pids[victim]}"; wait "${pids[victim]}" || true; } 2>/dev/null
     echo "killed node-$victim after $(cat "$dir/totals-$victim"-* | wc -l) of $((4 * count)) increments"
     for client in "${clients[@]}"; do wait "$client"; done

@@ -17,7 +17,9 @@ POLICY = (REPOSITORY / "proto/service_config.json").read_text()
 
 
 def connect(*addresses: str) -> grpc.Channel:
-    return grpc.insecure_channel("ipv4:" + ",".join(addresses), [("grpc.service_config", POLICY)])
+    # A list of addresses is not a valid HTTP/2 authority.
+    options = [("grpc.service_config", POLICY), ("grpc.default_authority", addresses[0])]
+    return grpc.insecure_channel("ipv4:" + ",".join(addresses), options)
 
 
 def new_key() -> str:
