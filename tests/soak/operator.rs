@@ -63,6 +63,9 @@ impl<'a> Operator<'a> {
         first.configure("join", None);
         first.start();
         self.members = vec![first];
+        self.wait_for("the node has a certificate", || {
+            Ok(fs::metadata(first.disk.data.join("keys/node.pem"))?)
+        })?;
         let as_node = format!("--as-node {0} --as-node-key {0}.key", first.name);
         let token = self.run(&format!("{as_node} token create admin"))?;
         write_secret(&cluster.dir.join("admin.token"), &token)?;

@@ -29,6 +29,11 @@ impl RegionNetwork {
             run_ip(&format!("-n {backbone} link add name {port} up master switch {pair}"));
             run_ip(&format!("-n {namespace} address add {}/24 dev peers", peer_ip(region)));
             run_ip(&format!("-n {namespace} link set peers up"));
+            // A node joins a secure cluster through the client port of a member.
+            for other in (0..regions).filter(|other| *other != region) {
+                let route = format!("{} via {}", client_ip(other), peer_ip(other));
+                run_ip(&format!("-n {namespace} route add {route}"));
+            }
 
             let link = format!("cot{}r{region}", process::id());
             run_ip(&format!(
