@@ -127,8 +127,12 @@ impl Session {
             .map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
 
-    fn user(&self) -> UserId {
-        UserId(self.id.user)
+    /// Returns the share of the table that the session counts against.
+    ///
+    /// A user's idempotency keys count as a separate user. They fill the table under any sustained
+    /// load, and would otherwise evict the sessions of that user's other clients.
+    fn share(&self) -> UserId {
+        UserId(if self.can_grow() { self.id.user } else { !self.id.user })
     }
 
     fn can_grow(&self) -> bool {
@@ -188,9 +192,9 @@ pub(super) enum SessionDecision {
 pub(super) struct SessionTable {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Session>,
-    /// The sessions of each user, in least recently used order.
-    by_last_use: BTreeSet<(UserId, Revision, ClientId)>,
-    /// The estimated memory use of each user's sessions, in bytes.
+    /// The sessions of each [share](Session::share), in least recently used order.
+    by_last_use: BTreeSet<(UserId, Revision, SessionId)>,
+    /// The estimated memory use of each share, in bytes.
     shares: Shares,
     /// The total size of all cached replies.
     replies_bytes: usize,
@@ -224,10 +228,11 @@ impl SessionTable {
         sessions.min_by_key(|session| (session.last_used, session.id))
     }
 
-    fn lru_session_of(&self, user: UserId) -> Option<&Session> {
-        let first = self.by_last_use.range((user, Revision(0), ClientId(0))..).next();
-        let (_, _, client) = first.filter(|(owner, ..)| *owner == user)?;
-        self.sessions.get(&SessionId { client: *client, user: user.0 })
+    fn lru_session_of(&self, share: UserId) -> Option<&Session> {
+        let lowest_id = SessionId { client: ClientId(0), user: 0 };
+        let first = self.by_last_use.range((share, Revision(0), lowest_id)..).next();
+        let (_, _, id) = first.filter(|(owner, ..)| *owner == share)?;
+        self.sessions.get(id)
     }
 
     /// Returns the session to evict when the table is too large.
@@ -379,8 +384,8 @@ impl SessionTable {
         if !session.can_grow() {
             session.replies.free_spare_capacity();
         }
-        self.by_last_use.insert((session.user(), session.last_used, session.id.client));
-        self.shares.add(session.user(), session.estimated_bytes());
+        self.by_last_use.insert((session.share(), session.last_used, session.id));
+        self.shares.add(session.share(), session.estimated_bytes());
         self.replies_bytes += session.replies.reply_bytes();
         self.digest += session.digest();
         self.sessions.insert(session.id, session);
@@ -388,9 +393,9 @@ impl SessionTable {
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
-        let was_listed = self.by_last_use.remove(&(session.user(), session.last_used, id.client));
+        let was_listed = self.by_last_use.remove(&(session.share(), session.last_used, id));
         debug_assert!(was_listed, "invariant: a session is listed under its last use");
-        self.shares.remove(session.user(), session.estimated_bytes());
+        self.shares.remove(session.share(), session.estimated_bytes());
         self.replies_bytes -= session.replies.reply_bytes();
         self.digest -= session.digest();
         debug_assert!(

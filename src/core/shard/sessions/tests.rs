@@ -256,6 +256,22 @@ fn flood_of_sessions_evicts_only_those_of_its_own_user() {
 }
 
 #[test]
+fn idempotency_keys_do_not_evict_the_sessions_of_their_user() {
+    for user in ["", "app"] {
+        let mut table = empty_table(SessionLimits { max_sessions: 8, ..SessionLimits::default() });
+        let idle = tag_with_fingerprint(user, "k", tag_for_first_command(1));
+        table.record_reply(idle, &written_reply(1), Revision(1));
+        let key = tag_with_fingerprint(user, "k", session_tag(LAST_SEQUENCE, LAST_SEQUENCE - 1));
+        for client in 2..100 {
+            let tag = SessionTag { client: ClientId(client), ..key };
+            table.record_reply(tag, &written_reply(client), Revision(client));
+        }
+        assert_eq!(table.len(), 8);
+        assert_eq!(table.check_command(idle), Ok(SessionDecision::Duplicate(written_reply(1))));
+    }
+}
+
+#[test]
 fn total_size_of_cached_replies_is_limited() {
     let bytes = CachedReply { request: None, reply: written_reply(1) }.encoded_len();
     let limits = SessionLimits { max_replies_bytes: 3 * bytes, ..SessionLimits::default() };
