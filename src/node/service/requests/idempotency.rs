@@ -42,33 +42,28 @@ pub(in crate::service) async fn claim_key(
     }
     let now_ms = admitted.service.local.clock.corrected_wall_ms();
     let max_age = admitted.service.config.groups.sessions.idle_timeout;
-    check_creation_time(key.created_ms(), now_ms, max_age)?;
+    let created_ms = key.created_ms();
+    // This check only makes expiry predictable. Safety rests on the shards' session watermarks.
+    if Duration::from_millis(now_ms.saturating_sub(created_ms)) > max_age {
+        return Err(RequestError::IdempotencyKeyExpired { created_ms });
+    }
     plant!(IdempotencyKeyNotClaimed, return Ok(()));
     let session = key.claim_session().with_fingerprint(admitted.user, &digest.0);
     let strong = admitted.strong_coordinator(keyspace);
     let claimed = strong.open_session(&key.claim_location(), session, admitted.deadline).await;
-    claimed.map_err(|error| to_key_error(error, key))
-}
-
-/// Rejects a key that is too old or too new by this node's clock. This makes errors predictable,
-/// but safety rests on the shards' session watermarks.
-fn check_creation_time(
-    created_ms: u64,
-    now_ms: u64,
-    max_age: Duration,
-) -> Result<(), RequestError> {
     let lead_ms = created_ms.saturating_sub(now_ms);
-    if lead_ms > MAX_START_LEAD_MS {
-        let problem = format!(
-            "the key's creation time is {lead_ms} ms ahead of the cluster's time, and the limit is \
-             {MAX_START_LEAD_MS} ms; synchronize the client's clock"
-        );
-        return Err(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem));
-    }
-    if Duration::from_millis(now_ms.saturating_sub(created_ms)) > max_age {
-        return Err(RequestError::IdempotencyKeyExpired { created_ms });
-    }
-    Ok(())
+    claimed.map_err(|error| match to_key_error(error, key) {
+        // This error implies that no attempt was executed, so the shard must confirm it. A node
+        // with a faster clock may have accepted the key already.
+        RequestError::ShardTimeBehind if lead_ms > MAX_START_LEAD_MS => {
+            let problem = format!(
+                "the key's creation time is {lead_ms} ms ahead of the cluster's time, and the \
+                 limit is {MAX_START_LEAD_MS} ms; synchronize the client's clock"
+            );
+            RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem)
+        }
+        error => error,
+    })
 }
 
 /// Converts the rejection of a session that was derived from `key`. Other errors are unchanged.
@@ -77,27 +72,9 @@ pub(in crate::service) fn to_key_error(error: RequestError, key: IdempotencyKey)
         RequestError::Session(SessionError::Unknown { .. }) => {
             RequestError::IdempotencyKeyExpired { created_ms: key.created_ms() }
         }
-        // This node has accepted the key's time, so the shard's time is behind, for example because
-        // its leader has just restarted.
+        // A shard's time can lag, for example if its leader has just restarted.
         RequestError::Session(SessionError::StartInFuture { .. }) => RequestError::ShardTimeBehind,
         RequestError::Session(_) => RequestError::IdempotencyKeyReused,
         error => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn creation_time_must_be_recent() {
-        let check = |created_ms| {
-            let checked = check_creation_time(created_ms, 10_000, Duration::from_secs(5));
-            checked.map_err(|error| error.code())
-        };
-        assert_eq!(check(4_999), Err("idempotency_key_expired"));
-        assert_eq!(check(5_000), Ok(()));
-        assert_eq!(check(12_000), Ok(()));
-        assert_eq!(check(12_001), Err("invalid_argument"));
     }
 }
