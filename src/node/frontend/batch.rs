@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::digest::RequestDigest;
+use coterie_core::kv::idempotency::IdempotencyKey;
 use coterie_core::kv::{Operation, Outcome, Reply, Request, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
@@ -151,7 +152,8 @@ pub async fn execute_batch<E: BatchEncoder>(
     let budget = ResponseBudget::new(node.limits(), &memory);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
     let arrived_at = node.local.env.now();
-    let idempotent = options.idempotency_key.map(|key| IdempotentBatch::new(key, digest(&items)));
+    let idempotent =
+        options.idempotency_key.map(|key| idempotent_batch(key, &items)).transpose()?;
     let start = |index: usize| {
         let item =
             execute_item::<E>(node, &items[index], index, options, &budget, idempotent.as_ref());
@@ -167,9 +169,21 @@ pub async fn execute_batch<E: BatchEncoder>(
     Ok(results.collect())
 }
 
-fn digest(items: &[BatchItem]) -> RequestDigest {
+/// Prepares a batch that has an idempotency key.
+///
+/// Rejects writes that return a value. They run only if the response has space left, so one attempt
+/// could apply a write that another reports as rejected.
+fn idempotent_batch(
+    key: IdempotencyKey,
+    items: &[BatchItem],
+) -> Result<IdempotentBatch, RequestError> {
+    if items.iter().any(|item| returns_value(&item.operation) && !is_read(&item.operation)) {
+        let problem = "a batch with an idempotency key cannot contain get-and-set; send that \
+                       operation separately, or use a transaction";
+        return Err(RequestError::invalid_field("operations", problem));
+    }
     let items: Vec<_> = items.iter().map(|item| (&item.key, &item.operation)).collect();
-    RequestDigest::of_batch(&items)
+    Ok(IdempotentBatch::new(key, RequestDigest::of_batch(&items)))
 }
 
 fn to_request(item: &BatchItem, options: &RequestOptions) -> Request {
