@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_proto::v1;
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_test_support::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::backups::run_expecting_success;
@@ -22,14 +24,33 @@ pub(crate) fn new_key() -> String {
     key_created_at(now_ms())
 }
 
-/// Sends a request of the form `METHOD PATH [BODY]` until it gets a final response, and returns the
-/// response's body.
-fn send(node: &NodeProcess, key: &str, request: &str) -> Value {
+fn with_key<T>(message: T, key: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("idempotency-key", key.parse().expect("ASCII"));
+    request
+}
+
+/// Sends a request of the form `METHOD PATH [BODY]`.
+fn send_once(node: &NodeProcess, key: &str, request: &str) -> HttpReply {
     let (method, rest) = request.split_once(' ').expect("a method and a path");
     let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
     let headers = [("content-type", "application/json"), ("idempotency-key", key)];
+    node.http_request(method, path, &headers, body.as_bytes())
+}
+
+/// Sends a request with new keys until the response contains `error`, and returns the last key.
+fn provoke_error(node: &NodeProcess, request: &str, error: &str) -> String {
+    wait_for(error, WAIT_TIMEOUT, || {
+        let key = new_key();
+        let text = send_once(node, &key, request).text();
+        if text.contains(error) { Ok(key) } else { Err(text) }
+    })
+}
+
+/// Retries a request until it gets a final response, and returns the response's body.
+fn send(node: &NodeProcess, key: &str, request: &str) -> Value {
     wait_for(request, WAIT_TIMEOUT, || {
-        let reply = node.http_request(method, path, &headers, body.as_bytes());
+        let reply = send_once(node, key, request);
         let text = reply.text();
         // The items of a batch have their own statuses.
         let is_transient = reply.status >= 429
@@ -117,15 +138,20 @@ fn key_is_shared_by_protocols_and_rejected_where_it_cannot_work() {
     assert_eq!(send(node, &key, INCREMENT)["value"], "1");
     let grpc = node.grpc_clients();
     let retried = wait_for("a retry over gRPC", WAIT_TIMEOUT, || {
-        let mut request = tonic::Request::new(v1::IncrementRequest {
+        let request = v1::IncrementRequest {
             keyspace: NAME.to_owned(),
             key: "count".to_owned(),
             ..v1::IncrementRequest::default()
-        });
-        request.metadata_mut().insert("idempotency-key", key.parse().expect("ASCII"));
-        grpc.block_on(grpc.kv().increment(request))
+        };
+        grpc.block_on(grpc.kv().increment(with_key(request, &key)))
     });
     assert_eq!(retried.into_inner().total, 1);
+    let calls = with_key(tokio_stream::empty::<v1::PipelineRequest>(), &key);
+    let rejection = grpc.block_on(grpc.kv().pipeline(calls)).err();
+    assert_eq!(rejection.map(|status| status.code()), Some(tonic::Code::InvalidArgument));
+    let swap = json!({ "operations": [{ "op": "get-and-set", "key": "count", "value": "9" }] });
+    let rejection = send(node, &new_key(), &format!("POST /v1/lists?op=batch {swap}"));
+    assert!(rejection.to_string().contains("cannot contain get-and-set"), "{rejection}");
 
     const DAY_MS: u64 = 86_400_000;
     for (key, code) in [
@@ -172,4 +198,96 @@ fn keys_from_before_a_restore_are_rejected() {
         assert_eq!(send(node, &key, INCREMENT)["code"], "idempotency_key_expired");
     }
     assert_eq!(send(node, &new_key(), INCREMENT)["value"], "2");
+}
+
+#[test]
+fn retry_returns_the_first_result_although_the_data_has_changed() {
+    let cluster = start_single_node();
+    let node = &cluster.nodes[0];
+    let mut writes = vec![
+        "POST /v1/lists/count?op=increment&max=1".to_owned(),
+        r#"POST /v1/lists/count?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#.to_owned(),
+    ];
+    // The first key selects the home shard, so some of the checks run in a participant.
+    for number in 0..8 {
+        let add = json!({ "key": format!("t{number}"), "add": 1 });
+        let check = json!({ "key": "count", "check": { "absent": true } });
+        writes.push(format!("POST /v1/lists {}", json!({ "operations": [add, check] })));
+    }
+    for write in &writes {
+        send(node, &new_key(), INCREMENT);
+        let rejected_key = new_key();
+        let rejected = send(node, &rejected_key, write);
+        assert!(rejected["code"].is_string(), "{write}: {rejected}");
+        send(node, &new_key(), "DELETE /v1/lists/count");
+        assert_eq!(send(node, &rejected_key, write), rejected);
+
+        let applied_key = new_key();
+        let applied = result_of(send(node, &applied_key, write));
+        assert!(applied["code"].is_null(), "{write}: {applied}");
+        send(node, &new_key(), r#"PUT /v1/lists/count {"value":"1"}"#);
+        assert_eq!(result_of(send(node, &applied_key, write)), applied);
+    }
+
+    let grpc = node.grpc_clients();
+    let load = v1::PutElementsRequest {
+        keyspace: NAME.to_owned(),
+        key: "loaded".to_owned(),
+        r#type: "set".to_owned(),
+        elements: vec![v1::Element { member: Some("m".into()), ..v1::Element::default() }],
+        ..v1::PutElementsRequest::default()
+    };
+    let key = new_key();
+    for deleted in [1, 0] {
+        wait_for("the set is loaded", WAIT_TIMEOUT, || {
+            grpc.block_on(grpc.kv().put_elements(with_key(load.clone(), &key)))
+        });
+        assert_eq!(send(node, &new_key(), "DELETE /v1/lists?prefix=loaded")["deleted"], deleted);
+    }
+}
+
+#[test]
+fn retried_batch_keeps_the_order_of_writes_to_one_key() {
+    let cluster = start_single_node();
+    let node = &cluster.nodes[0];
+    send(node, &new_key(), INCREMENT);
+    // A keyspace that is over its quota rejects the put, but would accept the delete.
+    run_expecting_success(node, &format!("keyspace alter {NAME} --quota 1"));
+    let put = json!({ "op": "put", "key": "k", "value": "v" });
+    let operations = json!({ "operations": [put, { "op": "delete", "key": "k" }] });
+    let batch = format!("POST /v1/lists?op=batch {operations}");
+    let key = provoke_error(node, &batch, "quota_exceeded");
+    run_expecting_success(node, &format!("keyspace alter {NAME} --quota 0"));
+    let retried = send(node, &key, &batch);
+    assert!(!retried.to_string().contains("error"), "{retried}");
+    assert_eq!(send(node, &key, "GET /v1/lists/k")["code"], "not_found");
+}
+
+#[test]
+fn partly_applied_range_delete_is_finished_after_its_shards_have_moved() {
+    let mut cluster = Cluster::start_with(3, &["--partitions", "8"]);
+    let create = format!("keyspace create {NAME} --mode strong --shards 4 -n 1");
+    run_expecting_success(&cluster.nodes[0], &create);
+    wait_until_serving(&cluster.nodes[0]);
+    let increments: Vec<Value> =
+        (0..32).map(|number| json!({ "op": "increment", "key": format!("k{number}") })).collect();
+    let fill = format!("POST /v1/lists?op=batch {}", json!({ "operations": increments }));
+    let fill_key = new_key();
+    let filled = result_of(send(&cluster.nodes[0], &fill_key, &fill));
+
+    cluster.nodes[2].kill();
+    let delete = "DELETE /v1/lists?all=true";
+    let delete_key = provoke_error(&cluster.nodes[0], delete, "only some shards");
+    cluster.nodes[2].start();
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    run_expecting_success(node, "cluster leave n2 --force --wait");
+
+    let finished = send(node, &delete_key, delete);
+    assert!(finished["deleted"].as_u64() > Some(0), "{finished}");
+    assert_eq!(result_of(send(node, &fill_key, &fill)), filled);
+    assert_eq!(send(node, &new_key(), "GET /v1/lists?timeout=20s")["count"], 0);
+    send(node, &new_key(), &fill);
+    assert_eq!(send(node, &delete_key, delete), finished);
+    assert_eq!(send(node, &new_key(), "GET /v1/lists?timeout=20s")["count"], 32);
 }

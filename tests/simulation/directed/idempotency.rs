@@ -18,7 +18,7 @@ use crate::directed::sessions::start_cluster;
 use crate::disk::UnsyncedDataSurvival;
 use crate::invariants::idempotency_keys_apply_once;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::run::wait_until;
+use crate::run::{run_in_virtual_time, wait_until};
 use crate::strong::group_of;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,9 +34,9 @@ struct KeyedAppend {
 }
 
 impl KeyedAppend {
-    fn new(cluster: &Cluster, marker: u8) -> KeyedAppend {
-        let now_ms = cluster.machine(0).wall_ms();
-        let text = format!("{:08x}-{:04x}-7000-8000-{marker:012x}", now_ms >> 16, now_ms & 0xffff);
+    fn new(created_ms: u64, marker: u8) -> KeyedAppend {
+        let text =
+            format!("{:08x}-{:04x}-7000-8000-{marker:012x}", created_ms >> 16, created_ms & 0xffff);
         KeyedAppend { key: text.parse().expect("a UUIDv7"), marker, acknowledged: Vec::new() }
     }
 
@@ -70,7 +70,7 @@ async fn keys_apply_once(policy: SessionPolicy) -> bool {
     cluster.crash(LAGGING, UnsyncedDataSurvival::Everything);
     let mut writes = Vec::new();
     for marker in 0..16 {
-        let mut write = KeyedAppend::new(&cluster, marker);
+        let mut write = KeyedAppend::new(cluster.machine(0).wall_ms(), marker);
         write.send(&cluster, &targets).await;
         writes.push(write);
         cluster.scheduler.sleep(Duration::from_millis(500)).await;
@@ -112,4 +112,17 @@ fn evicted_key_is_not_executed_again() {
     const TINY: SessionPolicy = SessionPolicy { max_bytes: 2000, ..SessionPolicy::DEFAULT };
     let scenario = async || keys_apply_once(TINY).await;
     assert_detects_planted_bug(PlantedBug::SessionWatermarkIgnored, scenario);
+}
+
+/// The key is within the limit on future keys for two nodes, but not for the third.
+#[test]
+fn nodes_with_different_clocks_agree_on_a_future_key() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(SessionPolicy::DEFAULT).await;
+        cluster.machine(2).set_skew_ms(-450);
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        let mut write = KeyedAppend::new(cluster.machine(0).wall_ms() + 1700, 0);
+        assert_eq!(write.send(&cluster, &[Key::from("key")]).await, 3);
+        cluster.shut_down();
+    });
 }
