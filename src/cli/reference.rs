@@ -292,7 +292,8 @@ fn write_schema(page: &mut String, level: &str, name: &str, schema: &Value) {
     if schema["anyOf"].is_array() {
         let _ = writeln!(page, "\nEither {}.", schema_type(schema));
     }
-    for variant in items(&schema["oneOf"]) {
+    let inline = items(&schema["anyOf"]).filter(|variant| variant["title"].is_string());
+    for variant in items(&schema["oneOf"]).chain(inline) {
         write_schema(page, "####", text(&variant["title"]), variant);
     }
     if schema["properties"].is_object() {

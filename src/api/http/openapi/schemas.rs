@@ -70,10 +70,24 @@ pub(super) fn simplify(document: &mut Value) {
     }
     for name in in_responses.difference(&in_requests) {
         visit_objects(&mut schemas[name], &mut remove_null_from_omitted_fields);
+        use_any_of_for_scalars(&mut schemas[name]);
     }
     let used = in_requests.union(&in_responses).map(|name| (name.clone(), schemas[name].clone()));
     document["components"]["schemas"] = used.collect();
     visit_objects(document, &mut set_number_format);
+}
+
+/// Replaces a `oneOf` that includes a scalar with `anyOf`. A generated Go client passes each choice
+/// of a `oneOf` to a validation library, some versions of which reject everything but objects.
+fn use_any_of_for_scalars(schema: &mut Value) {
+    let is_scalar = |choice: &Value| {
+        matches!(choice["type"].as_str(), Some("string" | "integer" | "number" | "boolean"))
+    };
+    if schema["oneOf"].as_array().is_some_and(|choices| choices.iter().any(is_scalar))
+        && let Some(choices) = schema.as_object_mut().and_then(|object| object.remove("oneOf"))
+    {
+        schema["anyOf"] = choices;
+    }
 }
 
 /// Declares a number as 64 bits wide. Without a format, client generators assume 32 bits.
