@@ -23,7 +23,7 @@ pub(crate) fn errors_are_explained(
 ) -> Result<usize> {
     for (index, operation) in records.operations.iter().enumerate().skip(first) {
         let Operation { workload, period, error } = operation;
-        let near = period.start.saturating_sub(EXPLANATION_MARGIN)..period.end + EXPLANATION_MARGIN;
+        let near = with_margin(period);
         if near.end > now {
             return Ok(index);
         }
@@ -32,6 +32,17 @@ pub(crate) fn errors_are_explained(
         }
     }
     Ok(records.operations.len())
+}
+
+/// Counts the seconds before `end` in which any error would have failed the run. On a host that is
+/// overloaded throughout, there are none.
+pub(crate) fn seconds_without_explanation(records: &Records, end: Duration) -> usize {
+    let seconds = (0..end.as_secs()).map(Duration::from_secs);
+    seconds.filter(|&at| !has_explanation(records, &with_margin(&(at..at)))).count()
+}
+
+fn with_margin(period: &Range<Duration>) -> Range<Duration> {
+    period.start.saturating_sub(EXPLANATION_MARGIN)..period.end + EXPLANATION_MARGIN
 }
 
 fn has_explanation(records: &Records, near: &Range<Duration>) -> bool {

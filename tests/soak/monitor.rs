@@ -18,6 +18,8 @@ const PROCESS_INTERVAL: Duration = Duration::from_secs(5);
 const HOST_INTERVAL: Duration = Duration::from_millis(250);
 /// A request needs several syncs in sequence, so a longer delay can make it time out.
 const MAX_HOST_DELAY: Duration = Duration::from_millis(400);
+/// The percentage of time with a thread waiting for a CPU, above which requests can time out.
+const MAX_CPU_PRESSURE: f64 = 90.0;
 
 /// Text that no server log may contain.
 const FORBIDDEN_MESSAGES: [&str; 2] = ["panicked", "a task blocked an async worker"];
@@ -73,6 +75,9 @@ fn watch_processes(cluster: &Cluster) -> Result<()> {
                 cluster.timeline.records().resources.push(sample);
             }
         }
+        if let Some(percent) = cpu_pressure().filter(|percent| *percent > MAX_CPU_PRESSURE) {
+            cluster.timeline.record_disturbance(format_args!("the host stalled {percent}% on CPU"));
+        }
         if is_last_round {
             return Ok(());
         }
@@ -89,6 +94,12 @@ fn sample_resources(machine: &Machine, at: Duration) -> Option<ResourceSample> {
         disk_bytes: machine.disk_bytes().ok()?,
         descriptors: fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
     })
+}
+
+/// Returns the host's CPU pressure over the last ten seconds, if the kernel reports it.
+fn cpu_pressure() -> Option<f64> {
+    let text = fs::read_to_string("/proc/pressure/cpu").ok()?;
+    text.strip_prefix("some avg10=")?.split(' ').next()?.parse().ok()
 }
 
 /// Records stalls of the real CPU and disk. They are faults that the test did not plan.

@@ -61,6 +61,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
         timeline.report_failure("the run", result.unwrap_or(Ok(())));
         timeline.end();
     });
+    let ended = timeline.now();
     if timeline.has_failed() {
         save_diagnostics(&operator)?;
         // A client without a timeout would wait for a paused node forever.
@@ -70,6 +71,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
 
     let records = std::mem::take(&mut *timeline.records());
     report::write(&dir.join("report"), &plan.title, &records);
+    println!(
+        "{} operations and {} actions; no error was permitted during {} of {} seconds",
+        records.operations.len(),
+        records.actions.len(),
+        checks::seconds_without_explanation(&records, ended),
+        ended.as_secs(),
+    );
     for Violation { at, check, message } in &records.violations {
         println!("{:>6} s  VIOLATION of {check}: {message}", at.as_secs());
     }
