@@ -9,8 +9,9 @@
 //! * The lease is lost with its last key, so the holder of an expired lease cannot write again, no
 //!   matter how long the holder was paused.
 //!
-//! After a write with an unknown outcome, the version is unknown too. The next transaction then
-//! checks the values instead.
+//! The lease must therefore learn the version of each write, so writes are retried in their session
+//! and never canceled. If a write is applied but never confirmed, the next check fails and the lease
+//! is lost. Comparing values instead would be unsafe, because another client can write the same one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,14 +22,14 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use crate::clock::{Deadline, now};
-use crate::error::{ClientError, Outcome, Result};
+use crate::error::{ClientError, Result};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
 use crate::write::Condition;
 
-/// Maximum timeout of one lease write. Without this cap, a write that hangs could use up the whole
-/// of a long TTL and leave no time for a retry.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum timeout of one lease write, including its retries. It outlasts a failover, because an
+/// unknown outcome can end the lease.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Keyspace {
     /// Creates a lease: a group of keys that is renewed in the background and expires `ttl` after
@@ -75,11 +76,8 @@ impl Keyspace {
             return Err(state.mark_lost());
         }
         let state = Arc::new(state);
-        let renewed = Arc::clone(&state);
-        let revoked = Arc::clone(&state);
-        let renewal = async move { renewed.renew_until_lost().await };
-        let revocation =
-            async move { revoked.run_lease_transaction(&LeaseWrite::Revocation).await };
+        let renewal = Arc::clone(&state).renew_until_lost();
+        let revocation = Arc::clone(&state).write(LeaseWrite::Revocation);
         // A lease has no fencing token.
         Ok(Lease { state, guard: LockGuard::new(0, valid_until, renewal, revocation) })
     }
@@ -104,9 +102,8 @@ impl Lease {
     /// Returns [`ClientError::ConditionFailed`] if the lease has expired, in which case nothing was
     /// written. Returns [`ClientError::Invalid`] if `key` is not in the lease's shard.
     ///
-    /// If the put fails with an unknown outcome, call this method again. The value may have been
-    /// written without being added to the lease's renewals, and would then expire before the lease
-    /// does.
+    /// If the put fails with an unknown outcome, call this method again. That call either adds the
+    /// key to the lease or reports that the lease is lost.
     ///
     /// # Examples
     ///
@@ -125,9 +122,7 @@ impl Lease {
             let problem = format!("{key:?} must have the same hash tag as the lease {name:?}");
             return Err(ClientError::invalid_argument("key", problem));
         }
-        let state = Arc::clone(&self.state);
-        let write = LeaseWrite::Put(key, value.into());
-        run_to_completion(async move { state.run_lease_transaction(&write).await }).await
+        Arc::clone(&self.state).write(LeaseWrite::Put(key, value.into())).await
     }
 
     /// Returns whether the lease is still valid, according to the local clock and the last renewal.
@@ -190,18 +185,9 @@ struct LeaseState {
 /// The keys of a lease as of its last write.
 #[derive(Debug, Default)]
 struct LeaseKeys {
-    entries: Vec<LeaseKey>,
-    /// The version of the lease's last write, which all its keys have. `None` if it is unknown.
-    version: Option<String>,
-}
-
-#[derive(Debug)]
-struct LeaseKey {
-    name: String,
-    /// The value of the last confirmed put.
-    value: Bytes,
-    /// The values of later puts whose outcome is unknown.
-    unconfirmed: Vec<Bytes>,
+    names: Vec<String>,
+    /// The version of the lease's last confirmed write, which all its keys have.
+    version: String,
 }
 
 /// The kind of change that a lease transaction makes: renew the lease, put a key, or revoke the
@@ -225,6 +211,11 @@ impl LeaseState {
         ClientError::ConditionFailed { operation_index: 0, current: None, message }
     }
 
+    /// Applies `change`, and records its result even if the returned future is dropped.
+    async fn write(self: Arc<Self>, change: LeaseWrite) -> Result<Receipt> {
+        run_to_completion(async move { self.run_lease_transaction(&change).await }).await
+    }
+
     /// Runs one transaction on all keys of the lease. A renewal extends their expiry. A put does
     /// the same and also writes the new value. A revocation deletes the keys.
     async fn run_lease_transaction(&self, change: &LeaseWrite) -> Result<Receipt> {
@@ -235,20 +226,17 @@ impl LeaseState {
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
-            if keys.entries.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
-                self.valid_until.send_replace(Deadline::after(self.ttl).at);
+            if keys.names.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
+                // A first put is unconditional, so it must not run after the revocation.
+                let is_revoked = matches!(change, LeaseWrite::Revocation);
+                let valid_until = if is_revoked { sent_at } else { Deadline::after(self.ttl).at };
+                self.valid_until.send_replace(valid_until);
                 return Ok(Receipt::default());
             }
-            // The version stays unknown if this future is dropped while the write is in flight.
-            let version = keys.version.take();
             let mut transaction = self.keyspace.transact().timeout(remaining.min(WRITE_TIMEOUT));
             // Add exactly two operations per key, which maps a failed operation's index to its key.
-            for LeaseKey { name, value, unconfirmed } in &keys.entries {
-                let condition = match &version {
-                    Some(version) => Condition::Version(version.clone()),
-                    None => Condition::Value(unconfirmed.last().unwrap_or(value).clone()),
-                };
-                transaction = transaction.check(name, condition);
+            for name in &keys.names {
+                transaction = transaction.check(name, Condition::Version(keys.version.clone()));
                 transaction = match change {
                     LeaseWrite::Revocation => transaction.delete(name),
                     LeaseWrite::Renewal | LeaseWrite::Put(..) => transaction.ttl(name, self.ttl),
@@ -271,95 +259,35 @@ impl LeaseState {
                     // Measure the TTL from before the request was sent, so that the client
                     // considers the lease expired no later than the cluster does.
                     self.valid_until.send_replace(sent_at + granted_ttl);
-                    keys.on_success(change, receipt.version.clone());
+                    keys.version.clone_from(&receipt.version);
+                    if let LeaseWrite::Put(key, _) = change
+                        && !keys.names.contains(key)
+                    {
+                        keys.names.push(key.clone());
+                    }
                     return Ok(receipt);
                 }
                 Err(ClientError::ConditionFailed { operation_index, .. }) => {
-                    keys.version = version;
-                    if !keys.on_conflict(operation_index as usize / 2) {
+                    // The key has expired or changed, so it leaves the lease.
+                    let index = operation_index as usize / 2;
+                    if keys.names.len() == 1 || index >= keys.names.len() {
                         return Err(self.mark_lost());
                     }
+                    keys.names.remove(index);
                 }
-                Err(error) => {
-                    if error.outcome() == Outcome::Unknown {
-                        keys.on_unknown_outcome(change);
-                    } else {
-                        keys.version = version;
-                    }
-                    return Err(error);
-                }
+                Err(error) => return Err(error),
             }
         }
     }
 
     /// Renews the lease periodically, and does not return until the lease is lost.
-    async fn renew_until_lost(&self) {
+    async fn renew_until_lost(self: Arc<Self>) {
         while !self.remaining_ttl().is_zero() {
             // Sleep for at most half of the remaining TTL, because a slow previous write may have
             // used up most of it.
             sleep((self.ttl / RENEWALS_PER_TTL).min(self.remaining_ttl() / 2)).await;
             // Ignore errors, because the loop retries the renewal until the lease expires.
-            let _renewed = self.run_lease_transaction(&LeaseWrite::Renewal).await;
+            let _renewed = Arc::clone(&self).write(LeaseWrite::Renewal).await;
         }
-    }
-}
-
-impl LeaseKeys {
-    fn on_success(&mut self, change: &LeaseWrite, version: String) {
-        self.version = Some(version);
-        for key in &mut self.entries {
-            // The transaction has checked that the key has this value.
-            if let Some(value) = key.unconfirmed.pop() {
-                key.value = value;
-                key.unconfirmed.clear();
-            }
-        }
-        if let LeaseWrite::Put(name, value) = change {
-            self.entries.retain(|key| key.name != *name);
-            self.entries.push(LeaseKey {
-                name: name.clone(),
-                value: value.clone(),
-                unconfirmed: Vec::new(),
-            });
-        }
-    }
-
-    fn on_unknown_outcome(&mut self, change: &LeaseWrite) {
-        if let LeaseWrite::Put(name, value) = change
-            && let Some(key) = self.entries.iter_mut().find(|key| key.name == *name)
-        {
-            key.unconfirmed.push(value.clone());
-        }
-    }
-
-    /// Handles a failed check of the key at `index`. Returns `false` if the lease is lost.
-    fn on_conflict(&mut self, index: usize) -> bool {
-        let Some(key) = self.entries.get_mut(index) else { return false };
-        if key.unconfirmed.pop().is_none() {
-            // The key has expired, or another client has changed it.
-            self.entries.remove(index);
-        }
-        !self.entries.is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn key_leaves_the_lease_once_it_has_none_of_the_written_values() {
-        let put = |name: &str, value: &'static str| LeaseWrite::Put(name.to_owned(), value.into());
-        let mut keys = LeaseKeys::default();
-        keys.on_success(&put("a", "old"), "1".to_owned());
-        keys.on_success(&put("b", "old"), "2".to_owned());
-        keys.on_unknown_outcome(&put("a", "applied"));
-        keys.on_unknown_outcome(&put("a", "lost"));
-        assert!(keys.on_conflict(0));
-        keys.on_success(&LeaseWrite::Renewal, "3".to_owned());
-        assert_eq!(keys.entries[0].value, "applied");
-        assert!(keys.on_conflict(0));
-        assert_eq!(keys.entries[0].name, "b");
-        assert!(!keys.on_conflict(0), "the lease is lost with its last key");
     }
 }

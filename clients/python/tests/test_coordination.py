@@ -166,24 +166,34 @@ def test_lease_renews_and_deletes_only_its_own_keys(strong: Keyspace) -> None:
     assert (taken.text, taken.expires_at_ms) == ("2", None)
 
 
-@pytest.mark.parametrize("is_applied", [True, False])
-def test_lease_survives_a_write_with_an_unknown_outcome(
-    proxy: Proxy, proxied: Client, is_applied: bool
-) -> None:
+def test_lease_survives_lost_responses(proxy: Proxy, proxied: Client) -> None:
     keyspace = proxied.keyspace("strong")
-    unknown = (
-        lose_response if is_applied else reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
-    )
-    expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
-    with keyspace.lease("{unknown}", ttl=TIMEOUT) as lease:
-        # The first put, and then a put that changes the only key.
+    with keyspace.lease("{retried}", ttl=10 * TIMEOUT) as lease:
         for value in ("1", "2"):
-            proxy.faults = [unknown, expired]
-            with pytest.raises(CoterieError) as raised:
-                lease.put("{unknown}key", value)
-            assert raised.value.outcome == "unknown"
-            lease.put("{unknown}key", value)
-    assert not keyspace.exists("{unknown}key")
+            proxy.faults = [lose_response, lose_response]
+            lease.put("{retried}key", value)
+    assert not keyspace.exists("{retried}key")
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_lease_leaves_an_identical_value_after_an_unknown_outcome(
+    proxy: Proxy, proxied: Client, strong: Keyspace, is_applied: bool
+) -> None:
+    timeout = reject(StatusCode.DEADLINE_EXCEEDED, "timeout", "unknown")
+    expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
+    with proxied.keyspace("strong").lease("{unknown}", ttl=10 * TIMEOUT) as lease:
+        lease.put("{unknown}own", "online")
+        lease.put("{unknown}taken", "online")
+        proxy.faults = [lose_response if is_applied else timeout, expired]
+        with pytest.raises(CoterieError) as raised:
+            lease.put("{unknown}own", "away")
+        assert raised.value.outcome == "unknown"
+        strong.put("{unknown}taken", "online")
+        was_held = lease.release()
+    assert strong.exists("{unknown}taken")
+    # A write that is applied but never confirmed ends the lease, whose keys then expire.
+    assert was_held is not is_applied
+    assert strong.exists("{unknown}own") is is_applied
 
 
 def test_leases_and_locks_store_only_the_named_keys(client: Client) -> None:

@@ -18,7 +18,6 @@ from coterie._errors import (
     CoterieError,
     LockLostError,
     LockTimeoutError,
-    Outcome,
     UnavailableError,
 )
 from coterie._model import Condition, Key, Value, to_bytes
@@ -35,6 +34,8 @@ RENEWALS_PER_TTL = 3
 TTL_ROUNDING = 0.002
 # The maximum timeout of one write, in seconds. A write that hangs must leave time for another one.
 MAX_WRITE_TIMEOUT = 5.0
+# The write of a lease is retried for longer, because an unknown outcome can end the lease.
+MAX_LEASE_WRITE_TIMEOUT = 30.0
 # A client that waits for a lock watches its key. It also reads the key at this interval, in case
 # the watch is not available.
 POLL_INTERVAL = 2.0
@@ -135,12 +136,12 @@ class Renewable(ABC):
         """Returns the time until which a write that is sent now can be relied on."""
         return Deadline(self._ttl - TTL_ROUNDING)
 
-    def _keyspace_until(self, deadline: Deadline) -> "Keyspace":
+    def _keyspace_until(self, deadline: Deadline, max_timeout: float) -> "Keyspace":
         """Returns a handle whose calls end by `deadline`, after which a response is useless."""
         remaining = deadline.remaining()
         if not remaining:
             raise self._lost_error()
-        return self._keyspace.with_timeout(min(remaining, MAX_WRITE_TIMEOUT))
+        return self._keyspace.with_timeout(min(remaining, max_timeout))
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(f"{self._description} has expired or was deleted")
@@ -227,7 +228,7 @@ class Lock(Renewable):
             watch.close()
 
     async def _write(self, condition: Condition, deadline: Deadline) -> str:
-        keyspace = self._keyspace_until(deadline)
+        keyspace = self._keyspace_until(deadline, MAX_WRITE_TIMEOUT)
         valid_until = self._start_ttl()
         receipt = await keyspace.put(self._key, self._value, ttl=self._ttl, condition=condition)
         self._valid_until = valid_until
@@ -260,12 +261,12 @@ class Lease(Renewable):
         super().__init__(keyspace, f'lease "{name}"', ttl)
         self._core = core
         self._name = to_bytes(name)
-        # Held during each write. Protects `_values` and `_version`.
+        # Held during each write. Protects `_keys` and `_version`.
         self._mutex = Mutex()
-        # The confirmed value of each key, followed by those of puts with an unknown outcome.
-        self._values: dict[bytes, list[Value]] = {}
-        # The version of the last write, which all keys have. `None` if it is unknown.
-        self._version: str | None = None
+        self._keys: list[bytes] = []
+        # The version of the last confirmed write, which all keys have. Only the version identifies
+        # a key as this lease's, because another client can write the same value.
+        self._version = ""
 
     async def put(self, key: Key, value: Value) -> None:
         """Writes a value that expires with the lease.
@@ -288,13 +289,9 @@ class Lease(Renewable):
             async with self._mutex:
                 if not self.is_held:
                     raise self._lost_error()
-                try:
-                    await self._transact(operations)
-                except CoterieError as error:
-                    if error.outcome is Outcome.UNKNOWN and key in self._values:
-                        self._values[key].append(value)
-                    raise
-                self._values[key] = [value]
+                await self._transact(operations)
+                if key not in self._keys:
+                    self._keys.append(key)
 
         await run_to_completion(write)
 
@@ -306,8 +303,12 @@ class Lease(Renewable):
         self._valid_until = self._start_ttl()
 
     async def _renew(self) -> None:
-        async with self._mutex:
-            await self._transact([])
+        async def write() -> None:
+            async with self._mutex:
+                await self._transact([])
+
+        # The deletion needs the version of this write.
+        await run_to_completion(write)
 
     async def _delete(self) -> bool:
         async with self._mutex:
@@ -320,41 +321,25 @@ class Lease(Renewable):
     async def _transact(self, extra: list[op.Operation], delete: bool = False) -> None:
         """Renews or deletes all keys, and then applies `extra`. The caller holds the mutex."""
         while True:
-            keyspace = self._keyspace_until(self._valid_until)
+            keyspace = self._keyspace_until(self._valid_until, MAX_LEASE_WRITE_TIMEOUT)
             valid_until = self._start_ttl()
-            if not self._values and not extra:
+            if not self._keys and not extra:
                 self._valid_until = valid_until
                 return
-            # The version stays unknown unless the outcome of this write becomes known. The next
-            # write then recognizes the keys by their values.
-            version = self._version
-            self._version = None
             operations = []
-            for key, values in self._values.items():
-                condition = Condition.version(version) if version else Condition.equals(values[-1])
-                operations.append(op.check(key, condition))
+            for key in self._keys:
+                operations.append(op.check(key, Condition.version(self._version)))
                 operations.append(op.delete(key) if delete else op.expire(key, self._ttl))
             try:
                 result = await keyspace.transact(*operations, *extra)
             except ConditionFailedError as error:
-                self._version = version
-                self._on_conflict(list(self._values)[error.operation_index // 2])
-            except CoterieError as error:
-                if error.outcome is not Outcome.UNKNOWN:
-                    self._version = version
-                raise
+                # The key has expired or changed, so it leaves the lease.
+                del self._keys[error.operation_index // 2]
+                if not self._keys:
+                    self._valid_until = Deadline(0)
+                    self._ended.set()
+                    raise self._lost_error() from None
             else:
-                self._values = {key: values[-1:] for key, values in self._values.items()}
                 self._version = result.receipt.version
                 self._valid_until = valid_until
                 return
-
-    def _on_conflict(self, key: bytes) -> None:
-        self._values[key].pop()
-        if not self._values[key]:
-            # The key has expired, or another client has changed it.
-            del self._values[key]
-        if not self._values:
-            self._valid_until = Deadline(0)
-            self._ended.set()
-            raise self._lost_error() from None
