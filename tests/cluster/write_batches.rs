@@ -83,7 +83,8 @@ fn check_failed_update(node: &NodeProcess, keyspace: &str) {
     let error = post_batch(node, keyspace, &operations).json();
     assert_eq!(error["code"], "wrong_value", "{keyspace}: {error}");
     let message = error["error"].as_str().expect("a message");
-    assert!(message.contains(r#"the operation to key "{t}order""#), "{keyspace}: {message}");
+    assert!(message.contains(r#"to key "{t}order""#), "{keyspace}: {message}");
+    assert!(keyspace != "strong" || message.contains("operation 1 "), "{message}");
     read(node, keyspace, "new").expect_status(404);
 }
 

@@ -45,6 +45,12 @@ def test_ttl_in_a_transaction_keeps_the_indexes_of_operations(strong: Keyspace) 
     assert [bool(entry.expires_at_ms) for entry in strong.scan("timed/")] == [True, False]
 
 
+def test_no_ttl_in_a_transaction_overrides_the_default(client: Client) -> None:
+    keyspace = client.create_keyspace("lasting", mode="strong", shards=1, default_ttl=3600)
+    keyspace.transact(op.put("a", "x", ttl=NO_TTL), op.put("b", "x"))
+    assert [bool(entry.expires_at_ms) for entry in keyspace.scan()] == [False, True]
+
+
 def test_elements_are_loaded_in_several_calls(client: Client) -> None:
     keyspace = client.create_keyspace("loaded", mode="strong", shards=1, default_ttl=3600)
     items = [Element(value=b"a"), Element(value=b"")]

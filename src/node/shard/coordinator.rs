@@ -148,7 +148,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 Operation::WriteBatch(writes) => {
                     let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
                     // The caller may lack the permission to read the results.
-                    let receipt = self.write(&write).await.map_err(to_batch_error)?.receipt;
+                    let receipt = self.write(&write).await?.receipt;
                     let receipt = Receipt { expires_at: None, ..receipt };
                     return Ok(Reply { receipt, ..Reply::default() });
                 }
@@ -816,14 +816,6 @@ fn add_operation_details(mut error: RequestError, command: &Command) -> RequestE
         && let Some(operation) = command.operation.ops().get(*index)
     {
         *target = Some(format!("key {}", operation.key.quoted()));
-    }
-    error
-}
-
-/// Removes the operation index, because one write of a batch can become several operations.
-fn to_batch_error(mut error: RequestError) -> RequestError {
-    if let RequestError::WrongValue { operation_index, .. } = &mut error {
-        *operation_index = None;
     }
     error
 }
