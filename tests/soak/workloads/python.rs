@@ -58,6 +58,8 @@ impl Default for Python {
         let interpreter = std::env::var_os(INTERPRETER_VARIABLE).unwrap_or("python3".into());
         let mut command = Command::new(interpreter);
         command.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        // redis-py would otherwise parse all CAs of the system for every connection.
+        command.env("SSL_CERT_FILE", "/dev/null");
         let mut child = command.spawn().expect("start Python");
         let replies = BufReader::new(child.stdout.take().expect("a pipe"));
         Python { child, replies, access: None }
