@@ -30,12 +30,12 @@ def create(kind, name, spec):
 
 
 def wait_until(description, check):
-    """Repeats `check` until its commands succeed and it returns a true value. Returns that value."""
+    """Repeats `check` until its commands succeed and it returns a true value."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         try:
             if outcome := check():
-                return outcome
+                return
         except CommandError as error:
             outcome = error
         if time.monotonic() > deadline:

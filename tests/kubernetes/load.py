@@ -18,7 +18,9 @@ class Client(http.client.HTTPConnection):
     def __init__(self, address, ca_file, token):
         super().__init__(address, 7400, timeout=2 * REQUEST_TIMEOUT_SECONDS)
         self.tls = ssl.create_default_context(cafile=ca_file)
-        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self.headers = dict.fromkeys(("Accept", "Content-Type"), "application/octet-stream")
+        if token:
+            self.headers["Authorization"] = f"Bearer {token}"
 
     def connect(self):
         super().connect()

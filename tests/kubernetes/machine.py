@@ -20,6 +20,7 @@ from commands import create, run, wait_until
 from images import import_image
 
 ADDRESS = "10.200.0.1"
+API_SERVER = f"https://{ADDRESS}:6443"
 POD_NETWORK = "10.201.0.0/24"
 SERVICE_NETWORK = "10.202.0.0/24"
 NAMESPACE = "shop"
@@ -107,9 +108,7 @@ def start_control_plane():
         --service-account-issuer https://kubernetes.default.svc
         --service-account-key-file {key} --service-account-signing-key-file {key}
     """)
-    run(
-        f"kubectl config set-cluster test --server https://{ADDRESS}:6443 --insecure-skip-tls-verify"
-    )
+    run(f"kubectl config set-cluster test --server {API_SERVER} --insecure-skip-tls-verify")
     run("kubectl config set-credentials admin --token test")
     run(f"kubectl config set-context test --cluster test --user admin --namespace {NAMESPACE}")
     run("kubectl config use-context test")

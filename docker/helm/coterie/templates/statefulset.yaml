@@ -86,6 +86,7 @@ spec:
           startupProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /healthz }
             periodSeconds: 2
+            timeoutSeconds: 5
             failureThreshold: 302400
           livenessProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /healthz }
