@@ -12,9 +12,12 @@ use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat, columns};
 use crate::cli::positive_duration;
+
+/// How often `backup schedule --wait` repeats its request.
+const SCHEDULE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
@@ -74,6 +77,9 @@ pub(crate) struct ScheduleArgs {
     /// Remove the schedule for this destination. Existing backups are kept.
     #[arg(long, group = "how", requires = "destination")]
     drop: bool,
+    /// Retry until the cluster is available and every node can use the destination.
+    #[arg(long, requires = "every")]
+    wait: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -200,13 +206,26 @@ pub(crate) async fn run(
                 ..v1::BackupSchedule::default()
             });
             let request = v1::ScheduleBackupsRequest { schedule, drop: args.drop };
-            let schedules = cluster.call(request).await?.schedules;
+            let schedules = loop {
+                match cluster.call(request.clone()).await {
+                    Err(failure) if args.wait && may_end_with_rollout(&failure) => {
+                        output::print_diagnostic(format!("waiting: {}", failure.message));
+                        tokio::time::sleep(SCHEDULE_RETRY_INTERVAL).await;
+                    }
+                    result => break result?.schedules,
+                }
+            };
             out.print_result(
                 || json!({ "schedules": schedules }),
                 || format_schedules_table(&schedules),
             )
         }
     }
+}
+
+/// Returns whether `failure` can be caused by nodes that are still being started or reconfigured.
+fn may_end_with_rollout(failure: &Failure) -> bool {
+    failure.exit == CliExitCode::Unavailable || failure.code == "unfinished"
 }
 
 fn backup_request_for_action(action: &str) -> v1::BackupRequest {

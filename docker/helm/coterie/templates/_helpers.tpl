@@ -67,13 +67,6 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end -}}
 
-{{/* The server uses these variables, and they also let the CLI authenticate as a node. */}}
-{{- define "coterie.tlsVariables" -}}
-- { name: COTERIE_TLS_CA, value: /tls/ca.crt }
-- { name: COTERIE_TLS_CERT, value: /tls/tls.crt }
-- { name: COTERIE_TLS_KEY, value: /tls/tls.key }
-{{- end -}}
-
 {{- define "coterie.nodeVariables" -}}
 - name: POD_IP
   valueFrom:
@@ -87,7 +80,10 @@ securityContext:
     fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
 # The volume root is owned by root, so the node uses a subdirectory.
 - { name: COTERIE_DATA_DIR, value: /data/node }
-{{ include "coterie.tlsVariables" . }}
+# These also let the CLI in the pod authenticate as a node.
+- { name: COTERIE_TLS_CA, value: /tls/ca.crt }
+- { name: COTERIE_TLS_CERT, value: /tls/tls.crt }
+- { name: COTERIE_TLS_KEY, value: /tls/tls.key }
 {{- end -}}
 
 {{/* None of these depends on the number of replicas, so scaling restarts no pod. */}}

@@ -14,8 +14,8 @@ metadata:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # Retries until the cluster has formed, and every pod can access the destination.
-  backoffLimit: 10
+  # Waits until the cluster has formed, and every pod can access the destination.
+  activeDeadlineSeconds: 7200
   template:
     metadata:
       labels:
@@ -28,13 +28,15 @@ spec:
           {{- include "coterie.container" . | nindent 10 }}
           args:
             - --node={{ include "coterie.name" . }}:7400
+            - --ca=/tls/ca.crt
+            - --cert=/tls/tls.crt
+            - --cert-key=/tls/tls.key
             - backup
             - schedule
             - {{ .Values.backups.schedule.destination | quote }}
+            - --wait
             - --every={{ .Values.backups.schedule.every }}
             - --keep={{ .Values.backups.schedule.keep }}
-          env:
-            {{- include "coterie.tlsVariables" . | nindent 12 }}
           volumeMounts:
             - { name: tls, mountPath: /tls, readOnly: true }
       volumes:
