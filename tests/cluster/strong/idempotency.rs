@@ -61,10 +61,12 @@ fn send(node: &NodeProcess, key: &str, request: &str) -> Value {
     })
 }
 
-/// Reduces receipts to their versions. Their other fields describe one attempt.
+/// Removes the fields that describe the shard at the time of one attempt.
 fn result_of(mut body: Value) -> Value {
-    if let Some(receipt) = body.get_mut("receipt") {
-        *receipt = receipt["version"].clone();
+    if let Some(fields) = body.as_object_mut() {
+        for name in ["leader", "replicas", "required", "under_replicated"] {
+            fields.remove(name);
+        }
     }
     if let Some(Value::Array(results)) = body.get_mut("results") {
         *results = std::mem::take(results).into_iter().map(result_of).collect();
