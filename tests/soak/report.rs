@@ -13,7 +13,7 @@ use crate::timeline::{ActionKind, OPEN_END, Operation, Records, ResourceSample};
 
 /// The maximum number of points in a line, and the minimum time that each covers.
 const MAX_INTERVALS: u32 = 180;
-const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// Writes the report to `directory`. To publish it, copy the files to `docs/performance`.
@@ -25,7 +25,10 @@ pub(crate) fn write(directory: &Path, title: &str, records: &Records) {
     let report = Report { records, duration, intervals };
 
     std::fs::create_dir_all(directory).expect("create the report's directory");
-    let mut blocks = vec!["# Soak test report".to_owned(), title.to_owned(), report.summary()];
+    let introduction = format!(
+        "The [soak test](../internals/testing.md#soak-test) wrote this report for `{title}`."
+    );
+    let mut blocks = vec!["# Soak test report".to_owned(), introduction, report.summary()];
     blocks.push(format!(
         "## Charts\n\nEach point covers {:.0?}. The clients pause between requests, so the \
          throughput is not the cluster's capacity.",
@@ -113,9 +116,9 @@ impl Report<'_> {
             },
             Chart {
                 name: "errors",
-                title: "Errors per second",
+                title: "Errors per minute",
                 scale: Scale::Linear,
-                series: vec![series("All workloads", &|interval| rate(interval.errors))],
+                series: vec![series("All workloads", &|interval| rate(60 * interval.errors))],
             },
         ]
     }
