@@ -11,11 +11,14 @@ use crate::timeline::{Operation, Records};
 /// How far apart an error and its explanation may be. The status needs this long to detect a
 /// fault, and the monitor to query every node.
 pub(crate) const EXPLANATION_MARGIN: Duration = Duration::from_secs(10);
+/// A call that fails sooner than this has not timed out.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks the operations from the index `first`, and returns the index at which to continue.
 ///
 /// An error is explained by a status that is not OK, by the start of a fault, or by a rollback. A
-/// fault that continues explains nothing, because the status must report it.
+/// fault that continues explains nothing, because the status must report it. A slowdown explains
+/// only timeouts.
 pub(crate) fn errors_are_explained(
     records: &Records,
     first: usize,
@@ -27,15 +30,17 @@ pub(crate) fn errors_are_explained(
         if near.end > now {
             return Ok(index);
         }
-        if let Some(error) = error.as_ref().filter(|_| !has_explanation(records, &near)) {
+        let Some(error) = error else { continue };
+        let is_timeout = period.end - period.start >= MIN_TIMEOUT;
+        let is_slow = is_timeout && records.slowdowns.iter().any(|at| near.contains(at));
+        if !is_slow && !has_explanation(records, &near) {
             bail!("{workload} failed during {period:.1?}, although the status was OK: {error}");
         }
     }
     Ok(records.operations.len())
 }
 
-/// Counts the seconds before `end` in which any error would have failed the run. On a host that is
-/// overloaded throughout, there are none.
+/// Counts the seconds before `end` in which nothing but a slowdown could explain an error.
 pub(crate) fn seconds_without_explanation(records: &Records, end: Duration) -> usize {
     let seconds = (0..end.as_secs()).map(Duration::from_secs);
     seconds.filter(|&at| !has_explanation(records, &with_margin(&(at..at)))).count()
@@ -139,6 +144,16 @@ mod tests {
         assert!(errors_are_explained(&records, 0, at(200)).is_err());
         records.health.push(HealthSample { at: at(105), problem: Some("down".to_owned()) });
         assert_eq!(errors_are_explained(&records, 0, at(200)).unwrap(), 1);
+    }
+
+    #[test]
+    fn slowdown_explains_only_timeouts() {
+        let mut records = Records::default();
+        records.slowdowns.push(at(100));
+        records.operations.push(call(100..105, Some("timeout")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_ok());
+        records.operations.push(call(105..105, Some("rejected")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_err());
     }
 
     #[test]

@@ -96,12 +96,17 @@ impl Cluster {
     /// Fails unless `machine` reports that the cluster is OK, apart from the `ignored` findings.
     ///
     /// The reminder after a CA rotation never counts. It lasts for a week, and would explain every
-    /// error in the rest of the run.
+    /// error in the rest of the run. Slow nodes depend on the host, and are recorded as slowdowns.
     pub(crate) fn check_ok(&self, machine: &Machine, ignored: &[&str]) -> Result<()> {
         let overview = self.get_json(machine, "/overview")?;
         for finding in elements(&overview["findings"]) {
             let kind = finding["kind"].as_str().unwrap_or_default();
-            let is_ignored = kind == "ca_rotation" || ignored.contains(&kind);
+            let is_slowdown = matches!(kind, "slow" | "disk_slow");
+            if is_slowdown {
+                let now = self.timeline.now();
+                self.timeline.records().slowdowns.push(now);
+            }
+            let is_ignored = is_slowdown || kind == "ca_rotation" || ignored.contains(&kind);
             ensure!(is_ignored, "{} reports {kind}: {}", machine.name, finding["text"]);
         }
         ensure!(overview["health"] != "outage", "{} reports an outage", machine.name);

@@ -76,7 +76,9 @@ fn watch_processes(cluster: &Cluster) -> Result<()> {
             }
         }
         if let Some(percent) = cpu_pressure().filter(|percent| *percent > MAX_CPU_PRESSURE) {
-            cluster.timeline.record_disturbance(format_args!("the host stalled {percent}% on CPU"));
+            cluster.timeline.log(format_args!("the host stalled {percent}% on CPU"));
+            let now = cluster.timeline.now();
+            cluster.timeline.records().slowdowns.push(now);
         }
         if is_last_round {
             return Ok(());

@@ -204,8 +204,7 @@ impl<'a> Operator<'a> {
         self.wait_for("the cluster is healthy", || {
             for member in &self.members {
                 self.cluster.request(member, "GET", "/readyz")?;
-                // These findings describe the machine that runs the test.
-                self.cluster.check_ok(member, &["slow", "disk_slow"])?;
+                self.cluster.check_ok(member, &[])?;
                 let status = self.cluster.get_json(member, "/status")?;
                 ensure!(status["ring"]["moving"] == 0, "partitions are moving");
             }

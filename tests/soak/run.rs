@@ -72,7 +72,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
     let records = std::mem::take(&mut *timeline.records());
     report::write(&dir.join("report"), &plan.title, &records);
     println!(
-        "{} operations and {} actions; no error was permitted during {} of {} seconds",
+        "{} operations and {} actions; the cluster was undisturbed for {} of {} seconds",
         records.operations.len(),
         records.actions.len(),
         checks::seconds_without_explanation(&records, ended),

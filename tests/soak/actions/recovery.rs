@@ -69,9 +69,8 @@ pub(super) fn lose_engine(operator: &mut Operator) -> Result<()> {
     machine.kill()?;
     fs::remove_dir_all(machine.disk.data.join("engine"))?;
     machine.start();
-    operator.wait_for("the node has refilled", || {
-        operator.cluster.check_ok(machine, &["data_lost", "slow", "disk_slow"])
-    })?;
+    operator
+        .wait_for("the node has refilled", || operator.cluster.check_ok(machine, &["data_lost"]))?;
     // Only a restart clears the warning.
     operator.restart(machine)
 }
