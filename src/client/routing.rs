@@ -208,9 +208,14 @@ impl RoutingTable {
         let attempt_count = |node: &KnownNode| attempts.get(&node.address).copied().unwrap_or(0);
         let candidates = self.nodes.iter().enumerate();
         let candidates = candidates.filter(|(_, node)| self.is_in_scope(node, scope));
-        let (index, node) = candidates.min_by_key(|(index, node)| {
+        let best = candidates.min_by_key(|(index, node)| {
             (in_backoff(node), attempt_count(node), node.proximity, distance(*index))
-        })?;
+        });
+        let Some((index, node)) = best else {
+            // No attempt is made, so no failure would prompt a search for the region's new nodes.
+            self.members_may_be_stale = true;
+            return None;
+        };
         // Continue after the chosen node. Advancing by one would favor a node that follows several
         // remote ones. Until the members are known, the seed nodes are tried in the configured
         // order, which makes the adopted region predictable.

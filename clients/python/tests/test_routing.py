@@ -68,6 +68,17 @@ def test_local_request_has_no_node_until_one_is_known_to_be_in_the_region() -> N
     assert choose_four(discover(Locality("ap")), True) == {None: 4}
 
 
+def test_members_are_refreshed_soon_while_the_region_has_no_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("coterie._routing.MIN_MEMBERS_AGE", 0)
+    routing = discover(Locality("ap"))
+    routing.claim_refresh()
+    routing.update_members(report_from(EU_A))
+    assert routing.choose_node(None, Counter(), is_local=True) is None
+    assert routing.claim_refresh()
+
+
 def test_region_requires_discovery() -> None:
     with pytest.raises(ValueError, match="require discovery"):
         Client(EU_A, region="eu", discovery=False)

@@ -291,6 +291,14 @@ fn region_of_first_seed_is_kept_while_it_has_members() {
 }
 
 #[test]
+fn member_list_is_refreshed_soon_while_the_region_has_no_node() {
+    let now = now();
+    let mut routing = two_region_routing_table(in_region("ap"), now);
+    assert!(choose_four(&mut routing, RequestScope::Region, now).is_empty());
+    assert!(routing.needs_refresh(now + MIN_MEMBERS_AGE * 2));
+}
+
+#[test]
 fn local_request_has_no_node_until_one_is_known_to_be_in_the_region() {
     let now = now();
     let mut routing = RoutingTable::new([EU_A.to_owned()], RetryPolicy::UntilDeadline);

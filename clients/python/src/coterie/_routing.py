@@ -130,6 +130,8 @@ class RoutingTable:
                 for node in self._candidates(is_local)
             }
             if not ranks:
+                # No attempt is made, so no failure would prompt a search for new nodes.
+                self._max_members_age = MIN_MEMBERS_AGE
                 return None
             best_rank = min(ranks.values())
             best = [node for node, rank in ranks.items() if rank == best_rank]
