@@ -193,7 +193,7 @@ impl BatchEncoder for OutcomeEncoder {
 
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
 
-    fn encode_reply(_: &Key, _: &Operation, _: Reply) -> Self::Encoded {
+    fn encode_reply(_: Option<&str>, _: &Key, _: &Operation, _: Reply) -> Self::Encoded {
         Ok(())
     }
 
