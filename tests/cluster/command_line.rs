@@ -67,7 +67,7 @@ fn serve_help_shows_common_settings_and_the_manual_shows_all() {
     let directory = tempfile::tempdir().expect("a directory");
     run_to_completion(coterie_command().arg("man").arg(directory.path()), b"");
     let manual = std::fs::read_to_string(directory.path().join("coterie-serve.1")).expect("a page");
-    assert!(manual.contains("COTERIE_HINT_WINDOW") && !help.contains("COTERIE_HINT_WINDOW"));
+    assert!(manual.contains(r"hint\-window") && !help.contains("hint-window"));
 }
 
 #[test]
