@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -156,7 +157,9 @@ impl Machine {
                 self.node.lock().process.exit_status().context("it is still running")
             })?;
         self.node.lock().process.kill();
-        ensure!(status.success(), "{} stopped with {status}", self.name);
+        // A process that a fault has just restarted may not handle signals yet.
+        let is_clean = status.success() || status.signal() == Some(libc::SIGTERM);
+        ensure!(is_clean, "{} stopped with {status}", self.name);
         Ok(())
     }
 
