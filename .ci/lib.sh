@@ -21,7 +21,7 @@ trap clean_up EXIT
 
 # eventually COMMAND...: retries the command until it succeeds, for at least a minute.
 eventually() {
-    for _ in {1..300}; do "$@" && return; sleep 0.2; done
+    for _ in {1..300}; do "$@" && return 0; sleep 0.2; done
     return 1
 }
 
