@@ -4,9 +4,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use coterie_test_support::disk::FaultyDisk;
-use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
-};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 
 const KEYS: usize = 20;
 
@@ -34,7 +32,7 @@ fn assert_serves_all_rows(node: &mut NodeProcess, engine: &str) {
     node.wait_ready();
     let status = node.status().expect("a status");
     assert_eq!(status["engine"]["name"], engine, "{status}");
-    assert!(!status.to_string().contains("data_lost"), "{status}");
+    assert!(node.get("/metrics").text().contains(r#"condition="data_lost",member=""} 0"#));
     for key in 0..KEYS {
         assert_eq!(
             node.get(&format!("/kv/{key}")).expect_status(200).json()["value"],
@@ -97,7 +95,7 @@ fn node_keeps_its_engine_and_warns_if_the_copy_cannot_be_written() {
         start_with_engine(node, "lsm");
         assert_serves_all_rows(node, "sled");
         wait_until("the status and the metric report the failure", WAIT_TIMEOUT, || {
-            let status = run_coterie_cli(node, &["status", "--output=json"]).1;
+            let status = node.status().expect("a status")["warnings"].to_string();
             let metrics = node.get("/metrics").text();
             let is_set =
                 |line: &str| line.contains("engine_rewrite_failed") && line.ends_with(" 1");
