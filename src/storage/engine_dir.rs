@@ -53,17 +53,20 @@ const MIN_GAIN_DIVISOR: u64 = 3;
 pub enum RewriteError {
     /// The disk cannot hold both engines.
     #[error(
-        "the copy needs at least {} MiB of free disk space, but {} MiB are free; add or free disk \
+        "the copy needs about {} MiB of free disk space, but {} MiB are free; add or free disk \
          space",
         .needed_bytes.div_ceil(1 << 20),
         .free_bytes >> 20
     )]
     NoSpace {
-        /// A lower bound on the free space that the rewrite needs.
+        /// An estimate of the free space that the rewrite needs.
         needed_bytes: u64,
         /// The free space before the rewrite.
         free_bytes: u64,
     },
+    /// The copy exceeded the estimate, or another process used the free space.
+    #[error("the disk ran low on space during the copy; add or free disk space")]
+    DiskFilled,
     /// The process ended during each of the previous attempts.
     #[error(
         "the node was stopped during the last {MAX_ATTEMPTS} attempts; raise the start timeout or \

@@ -22,6 +22,9 @@ const CHECKPOINT_BYTES: u64 = 16 << 20;
 /// The copy is abandoned below this much free disk space, while its buffered rows still fit.
 const MIN_FREE_BYTES: u64 = 3 * CHECKPOINT_BYTES;
 
+/// New sled files take up to this multiple of the size of their rows.
+const SLED_SPACE_FACTOR: u64 = 3;
+
 /// Progress is logged after this many bytes of rows.
 const PROGRESS_BYTES: u64 = 256 << 20;
 
@@ -31,7 +34,6 @@ pub(super) struct EngineCopy<'a> {
     path: &'a Path,
     kind: EngineKind,
     options: StorageOptions,
-    initial_free_bytes: u64,
     min_free_bytes: u64,
 }
 
@@ -45,7 +47,7 @@ struct RowSummary {
 }
 
 impl<'a> EngineCopy<'a> {
-    /// Prepares a copy of `source` into the directory `path`. Fails if the rows clearly do not fit.
+    /// Prepares a copy of `source` into the directory `path`. Fails if it is unlikely to fit.
     pub(super) fn plan(
         source: &'a dyn Engine,
         path: &'a Path,
@@ -61,12 +63,13 @@ impl<'a> EngineCopy<'a> {
         let min_free_bytes =
             options.disk_reserve_bytes.saturating_sub(stats.disk_bytes).max(MIN_FREE_BYTES);
         let row_bytes = stats.stored_bytes.unwrap_or(u64::MAX).min(stats.disk_bytes);
-        let needed_bytes = row_bytes.saturating_add(min_free_bytes);
+        let factor = if kind == EngineKind::Sled { SLED_SPACE_FACTOR } else { 1 };
+        let needed_bytes = row_bytes.saturating_mul(factor).saturating_add(min_free_bytes);
         let initial_free_bytes = free_bytes(path)?;
         if initial_free_bytes < needed_bytes {
             return Err(RewriteError::NoSpace { needed_bytes, free_bytes: initial_free_bytes });
         }
-        Ok(EngineCopy { source, path, kind, options, initial_free_bytes, min_free_bytes })
+        Ok(EngineCopy { source, path, kind, options, min_free_bytes })
     }
 
     /// Writes, verifies and closes the copy. Returns its statistics.
@@ -115,13 +118,10 @@ impl<'a> EngineCopy<'a> {
     }
 
     fn check_free_space(&self) -> Result<(), RewriteError> {
-        match self.min_free_bytes.saturating_sub(free_bytes(self.path)?) {
-            0 => Ok(()),
-            shortfall => Err(RewriteError::NoSpace {
-                needed_bytes: self.initial_free_bytes + shortfall,
-                free_bytes: self.initial_free_bytes,
-            }),
+        if free_bytes(self.path)? < self.min_free_bytes {
+            return Err(RewriteError::DiskFilled);
         }
+        Ok(())
     }
 }
 

@@ -95,6 +95,20 @@ fn compaction_needs_the_setting_and_space_to_reclaim() {
 }
 
 #[test]
+fn space_estimate_allows_for_the_overhead_of_sled() {
+    const RESERVE_BYTES: u64 = 1 << 60;
+    let dir = dir_with_sample_rows(Lsm);
+    let mut engine_dir = engine_dir(&dir, Some(Sled));
+    engine_dir.options.disk_reserve_bytes = RESERVE_BYTES;
+    let old_bytes = engine_dir.open().unwrap().0.stats().disk_bytes;
+    let Some(RewriteError::NoSpace { needed_bytes, .. }) = rewrite(&engine_dir) else {
+        panic!("the copy must not fit");
+    };
+    assert!(needed_bytes > RESERVE_BYTES + old_bytes, "{needed_bytes}");
+    assert_contains_sample_rows(&dir, Lsm);
+}
+
+#[test]
 fn symlinked_engine_directory_is_kept() {
     let elsewhere = dir_with_sample_rows(Sled);
     let dir = tempfile::tempdir().unwrap();
