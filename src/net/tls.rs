@@ -174,7 +174,12 @@ impl NodeTls {
             _ => format!("{hours} hours"),
         };
         let file = self.options.cert.as_ref()?.display();
-        Some(format!("certificate {file} expires in {left}; replace the file"))
+        // Every joining node has this warning until its provisional certificate is renewed.
+        let remedy = match self.node_name() {
+            Some(_) => "the node renews it once it reaches a member that has the CA key",
+            None => "replace the file",
+        };
+        Some(format!("certificate {file} expires in {left}; {remedy}"))
     }
 
     /// Returns a connector for connections to peers. When TLS is optional, the connector falls back

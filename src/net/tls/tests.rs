@@ -411,9 +411,10 @@ proptest! {
 fn expiring_certificate_causes_a_warning() {
     let trusted_ca = TestCa::new();
     let mut warnings = Vec::new();
-    for days in [0, 3, 300] {
+    let provisional = "0a795e7441c08f23.3426eaa2fbeb0fb9.coterie-node";
+    for (days, name) in [(0, NODE_NAME), (3, NODE_NAME), (300, NODE_NAME), (1, provisional)] {
         let key = KeyPair::generate().expect("generate key");
-        let mut params = CertificateParams::new([NODE_NAME.to_owned()]).expect("create params");
+        let mut params = CertificateParams::new([name.to_owned()]).expect("create params");
         let expiry = Duration::from_secs(UnixTime::now().as_secs() + days * 86_400 + 1_800);
         params.not_after = (SystemTime::UNIX_EPOCH + expiry).into();
         let certificate = params.signed_by(&key, &trusted_ca.issuer).expect("sign certificate");
@@ -428,6 +429,8 @@ fn expiring_certificate_causes_a_warning() {
     };
     assert!(mentions(&warnings[0], "0 hours") && mentions(&warnings[1], "3 days"), "{warnings:?}");
     assert_eq!(warnings[2], None);
+    let needs_operator = |index: usize| warnings[index].as_ref().unwrap().contains("replace");
+    assert!(needs_operator(1) && !needs_operator(3), "{warnings:?}");
 }
 
 #[test]
