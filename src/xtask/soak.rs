@@ -27,7 +27,7 @@ pub(crate) fn run(variables: &[(&str, String)]) -> Result {
 /// Runs the test for about three minutes, with the build that the other tests use.
 pub(crate) fn run_briefly() -> Result {
     prepare(SOAK_TESTS)?
-        .env("COTERIE_SOAK_HOURS", "0.04")
+        .env("COTERIE_SOAK_HOURS", "0.035")
         .env("COTERIE_SOAK_SEED", "1")
         .env("COTERIE_SOAK_ACTIONS", SHORT_RUN_ACTIONS)
         .run_tests()

@@ -59,9 +59,10 @@ fn planted_bugs_are_caught() -> Result<()> {
     for (bug, check) in [("OldTallyKept", "records"), ("FeedOmitsDeletes", "strong feed")] {
         let violations = run::run(&Plan {
             title: format!("planted bug {bug}"),
-            duration: Duration::from_secs(180),
+            duration: Duration::from_secs(300),
             seed: 1,
-            actions: Some("kill,partition,kill-all".to_owned()),
+            // Watches read the change feed from disk only after a restart.
+            actions: Some("upgrade".to_owned()),
             planted_bug: Some(bug),
         })?;
         let is_caught = violations.iter().any(|violation| violation.check == check);

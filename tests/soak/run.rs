@@ -112,19 +112,20 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
     }
     operator.wait_until_healthy()?;
     operator.start_workloads(plan.seed)?;
+    let end = timeline.now() + plan.duration;
 
     // A restart hides a leak, so a long run keeps all processes during its last third.
     let has_steady_phase = plan.actions.is_none() && plan.duration / 3 >= MIN_STEADY_PHASE;
     let steady_phase = if has_steady_phase { plan.duration / 3 } else { Duration::ZERO };
     let rng = SimRng::new(plan.seed).fork("schedule");
     let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause: PAUSE, rng };
-    schedule.run_until(operator, plan.duration - steady_phase)?;
+    schedule.run_until(operator, end - steady_phase)?;
     if has_steady_phase {
         timeline.log("the steady phase begins");
         let started = timeline.now();
         schedule.actions.retain(|action| action.is_steady);
         schedule.pause = STEADY_PAUSE;
-        schedule.run_until(operator, plan.duration)?;
+        schedule.run_until(operator, end)?;
         let period = started..timeline.now();
         checks::usage_levels_off(&timeline.records(), &period)?;
     }

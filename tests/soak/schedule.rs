@@ -28,18 +28,21 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Runs all actions in rounds, and starts none after the time `end`.
+    /// Runs all actions in rounds, and starts none after the time `end`. Actions in a fixed order
+    /// all run at least once, however slow the host is.
     pub(crate) fn run_until(&mut self, operator: &mut Operator, end: Duration) -> Result<()> {
+        let mut may_end = self.is_shuffled;
         loop {
             let mut round = self.actions.clone();
             while !round.is_empty() {
-                if operator.cluster.timeline.now() >= end {
+                if may_end && operator.cluster.timeline.now() >= end {
                     return Ok(());
                 }
                 let index = if self.is_shuffled { self.rng.random_index(round.len()) } else { 0 };
                 let action = round.remove(index);
                 self.run_step(operator, action).context(action.name)?;
             }
+            may_end = true;
         }
     }
 
