@@ -155,27 +155,34 @@ impl Workloads {
         let environment = Arc::new(Environment::new(timeline, access));
         let mut workloads =
             Workloads { runners: Vec::new(), threads: Vec::new(), is_stopping: Arc::default() };
-        let mut spawn = |name, keyspace, workload: Box<dyn Workload>| {
+        let mut runners = Vec::new();
+        let mut add = |name, keyspace, workload: Box<dyn Workload>| {
             let rng = SimRng::new(seed).fork(name);
             let context = Context::new(Arc::clone(&environment), name, keyspace, rng);
-            workloads.spawn(Runner { workload, context });
+            runners.push(Runner { workload, context });
         };
-        spawn("quorum values", "values", Box::new(Values::permanent()));
-        spawn("quorum TTLs", "values", Box::new(Values::expiring()));
-        spawn("quorum feed", "values", Box::new(Feed::quorum()));
-        spawn("records", "records", Box::<Records>::default());
-        spawn("bank", "bank", Box::<Bank>::default());
-        spawn("strong TTLs", "coordination", Box::new(Values::expiring()));
-        spawn("strong feed", "coordination", Box::new(Feed::strong()));
-        spawn("locks", "coordination", Box::<Locks>::default());
-        spawn("collections", "redis-0", Box::new(Collections::new("transaction")));
-        spawn("scripts", "redis-0", Box::new(Collections::new("script")));
-        spawn("job queue", "redis-0", Box::<Jobs>::default());
+        add("quorum values", "values", Box::new(Values::permanent()));
+        add("quorum TTLs", "values", Box::new(Values::expiring()));
+        add("quorum feed", "values", Box::new(Feed::quorum()));
+        add("records", "records", Box::<Records>::default());
+        add("bank", "bank", Box::<Bank>::default());
+        add("strong TTLs", "coordination", Box::new(Values::expiring()));
+        add("strong feed", "coordination", Box::new(Feed::strong()));
+        add("locks", "coordination", Box::<Locks>::default());
+        add("collections", "redis-0", Box::new(Collections::new("transaction")));
+        add("scripts", "redis-0", Box::new(Collections::new("script")));
+        add("job queue", "redis-0", Box::<Jobs>::default());
+        thread::scope(|scope| {
+            for runner in &mut runners {
+                scope
+                    .spawn(|| runner.complete("start", |workload, context| workload.step(context)));
+            }
+        });
+        runners.into_iter().for_each(|runner| workloads.spawn(runner));
         workloads
     }
 
-    fn spawn(&mut self, mut runner: Runner) {
-        runner.complete("start", |workload, context| workload.step(context));
+    fn spawn(&mut self, runner: Runner) {
         let pause = runner.workload.pause() / SCALE;
         let runner = Arc::new(Mutex::new(runner));
         self.runners.push(Arc::clone(&runner));

@@ -15,7 +15,8 @@ use super::python::Python;
 use super::{Failure, Workload};
 use crate::timeline::Rollback;
 
-const MAX_PENDING_JOBS: usize = 8;
+/// A longer backlog would look like a lack of progress on a slow machine.
+const MAX_QUEUED_JOBS: usize = 2;
 /// How long the worker may have a job before it counts as abandoned.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the blocking pop of a killed worker can still take a job.
@@ -98,7 +99,7 @@ impl Workload for Jobs {
 
     fn step(&mut self, context: &mut Context) -> Result<(), Failure> {
         self.supervise_worker(context)?;
-        if self.pending.len() < MAX_PENDING_JOBS {
+        if self.pending.values().filter(|job| job.taken_at.is_none()).count() < MAX_QUEUED_JOBS {
             self.last_number += 1;
             let number = self.last_number;
             let job = Job { enqueued_at: context.now(), taken_at: None };
