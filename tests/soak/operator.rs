@@ -253,6 +253,8 @@ impl<'a> Operator<'a> {
     /// Stops a node once the others can serve without it.
     pub(crate) fn stop_safely(&self, machine: &Machine) -> Result<()> {
         self.run(&format!("node check-stop {} --wait", machine.name))?;
+        // A stop closes Redis connections, and a quick restart can fall between two status samples.
+        self.cluster.timeline.record_disturbance(format_args!("{} may stop", machine.name));
         machine.stop()
     }
 
