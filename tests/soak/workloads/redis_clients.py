@@ -153,7 +153,9 @@ class Application:
             raise Violation(f"{job.id} has the status {status} after {runs} runs")
         if status == b"finished":
             expect(f"runs of {job.id}", runs, b"1")
-            expect(f"result of {job.id}", job.return_value(), 2 * number)
+            # A worker that misses the reply to its result adds a failure, so check the oldest one.
+            results = [result.return_value for result in job.results()]
+            expect(f"result of {job.id}", results[-1:], [2 * number])
             return "finished"
         if status == b"queued":
             expect(f"queue entries of {job.id}", (queued + taken).count(job.id.encode()), 1)
