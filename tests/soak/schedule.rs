@@ -11,18 +11,18 @@ use crate::checks;
 use crate::operator::Operator;
 use crate::timeline::{ActionKind, ActionRecord, OPEN_END, Timeline};
 
-/// How many procedures overlap with a fault.
+/// The share of procedures that overlap with a fault.
 const OVERLAP_PER_MILLE: u64 = 600;
 /// The longest time by which a fault starts before or after the procedure that it overlaps.
 const MAX_OFFSET_MS: u64 = 4000;
-/// How many actions are followed at once by the health probe.
+/// The share of actions that are immediately followed by the health probe.
 const PROBE_PER_MILLE: u64 = 200;
 
 pub(crate) struct Schedule {
     pub(crate) actions: Vec<Action>,
     /// Whether each round runs the actions in a new random order.
     pub(crate) is_shuffled: bool,
-    /// The time between two actions, in which the status is OK and no request may fail.
+    /// The time between the recovery from one action and the start of the next.
     pub(crate) pause: Duration,
     pub(crate) rng: SimRng,
 }
