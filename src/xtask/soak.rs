@@ -24,11 +24,12 @@ pub(crate) fn run(variables: &[(&str, String)]) -> Result {
     variables.iter().fold(test, |test, (name, value)| test.env(name, value)).run_tests()
 }
 
-/// Runs the test for about three minutes, with the build that the other tests use.
+/// Runs each of [`SHORT_RUN_ACTIONS`] once, with the build that the other tests use. The seed makes
+/// faults overlap with procedures.
 pub(crate) fn run_briefly() -> Result {
     prepare(SOAK_TESTS)?
-        .env("COTERIE_SOAK_HOURS", "0.035")
-        .env("COTERIE_SOAK_SEED", "1")
+        .env("COTERIE_SOAK_HOURS", "0")
+        .env("COTERIE_SOAK_SEED", "4")
         .env("COTERIE_SOAK_ACTIONS", SHORT_RUN_ACTIONS)
         .run_tests()
 }

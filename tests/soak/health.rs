@@ -30,6 +30,7 @@ pub(crate) fn probe(operator: &mut Operator) -> Result<()> {
     let mut ready: Vec<&Machine> = operator.members.clone();
     ready
         .retain(|node| node.name != victim.name && cluster.request(node, "GET", "/readyz").is_ok());
+    ensure!(!ready.is_empty(), "{} may fail, but no other node is ready", victim.name);
     victim.kill()?;
     let claim = format!("keys are writable without {}, as {} claimed", victim.name, viewer.name);
     for node in ready {

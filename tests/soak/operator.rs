@@ -164,6 +164,7 @@ impl<'a> Operator<'a> {
         let deadline = timeline.now() + STEP_TIMEOUT;
         let mut is_retry = false;
         loop {
+            timeline.check_running()?;
             let started = timeline.now();
             let (code, output, errors) = self.execute(line, input);
             if code == 0 || (is_retry && already_done.is_some_and(|text| errors.contains(text))) {

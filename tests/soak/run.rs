@@ -21,8 +21,10 @@ use crate::workloads::KEYSPACES;
 
 /// A shorter steady phase would end before the retention periods of the nodes have passed.
 const MIN_STEADY_PHASE: Duration = Duration::from_secs(10 * 60);
-/// The pause between two actions before the steady phase.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The pause between two actions. It is long enough that neither explains an error in its middle.
+const PAUSE: Duration = Duration::from_secs(25);
+/// The pause between actions that were selected by name, to reproduce a failure or in CI.
+const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
@@ -118,7 +120,8 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
     let has_steady_phase = plan.actions.is_none() && plan.duration / 3 >= MIN_STEADY_PHASE;
     let steady_phase = if has_steady_phase { plan.duration / 3 } else { Duration::ZERO };
     let rng = SimRng::new(plan.seed).fork("schedule");
-    let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause: PAUSE, rng };
+    let pause = if plan.actions.is_none() { PAUSE } else { SHORT_PAUSE };
+    let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause, rng };
     schedule.run_until(operator, end - steady_phase)?;
     if has_steady_phase {
         timeline.log("the steady phase begins");

@@ -35,7 +35,7 @@ impl RegionNetwork {
                 run_ip(&format!("-n {namespace} route add {route}"));
             }
 
-            let link = format!("cot{}r{region}", process::id());
+            let link = client_link(region);
             run_ip(&format!(
                 "link add name {link} up type veth peer name clients netns {namespace}"
             ));
@@ -76,6 +76,10 @@ impl RegionNetwork {
 
 impl Drop for RegionNetwork {
     fn drop(&mut self) {
+        // The kernel deletes a namespace's links later, when the next network may need their names.
+        for link in (0..self.regions).map(client_link) {
+            let _ = Command::new("ip").args(["link", "delete", &link]).output();
+        }
         for namespace in (0..self.regions).map(region_namespace).chain([backbone_namespace()]) {
             // The namespace does not exist if the setup failed early.
             let _ = Command::new("ip").args(["netns", "delete", &namespace]).output();
@@ -97,6 +101,10 @@ pub fn client_ip(region: u8) -> Ipv4Addr {
 /// (RFC 2544). The subnet depends on the process ID, so that concurrent runs rarely collide.
 fn client_subnet_ip(region: u8, host: u8) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, process::id().to_le_bytes()[0], 4 * region + host)
+}
+
+fn client_link(region: u8) -> String {
+    format!("cot{}r{region}", process::id())
 }
 
 fn backbone_namespace() -> String {
