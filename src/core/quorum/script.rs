@@ -140,10 +140,15 @@ pub(super) fn parse_node(word: Option<&str>) -> NodeId {
     NodeId(word.and_then(|word| word.parse().ok()).expect("node ID"))
 }
 
+/// Returns the name of the variant, without its fields.
+pub(super) fn rejection_name(rejection: ReplicaRejection) -> String {
+    format!("{rejection:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+}
+
 pub(super) fn parse_rejection(word: Option<&str>) -> ReplicaRejection {
     let name = word.expect("rejection name");
     let known =
-        ReplicaRejection::ALL.into_iter().find(|rejection| format!("{rejection:?}") == name);
+        ReplicaRejection::ALL.into_iter().find(|rejection| rejection_name(*rejection) == name);
     known.expect("known rejection name")
 }
 

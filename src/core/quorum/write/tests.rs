@@ -420,15 +420,13 @@ fn hint_for_failed_send_is_stored_only_after_an_ack() {
 fn rejection_reason_decides_whether_hint_is_stored() {
     for rejection in ReplicaRejection::ALL {
         let never = ["Overloaded", "Expired", "ClockOffset", "KeyspaceDropped"];
-        let (hint, hinted) = if never.contains(&format!("{rejection:?}").as_str()) {
-            ("-", "")
-        } else {
-            ("hint 3", " hinted [3]")
-        };
+        let name = rejection_name(rejection);
+        let (hint, hinted) =
+            if never.contains(&name.as_str()) { ("-", "") } else { ("hint 3", " hinted [3]") };
         run_write_script(&format!(
             "primaries 1 2 3 w 2 > send 1; send 2; send 3
              ack 1 > -
-             reject 3 {rejection:?} > {hint}
+             reject 3 {name} > {hint}
              ack 2 > ok [1 2]{hinted}; done
              deadline > -"
         ));
