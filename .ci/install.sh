@@ -67,6 +67,12 @@ sidekiq)
     sidekiq --version 2>/dev/null | grep -v 'Sidekiq 6' || install_sidekiq "$PWD/target/sidekiq"
     ;;
 venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
+openapi-go)
+    install_debian go golang-go
+    install_debian java default-jre-headless
+    [ -d /usr/share/gocode/src/gopkg.in/validator.v2 ] ||
+        install_debian validator.v2 --no-install-recommends golang-gopkg-validator.v2-dev
+    ;;
 iproute) install_debian ip iproute2 ;;
 nftables) install_debian nft nftables ;;
 systemd) install_debian systemd-analyze systemd ;;
@@ -85,9 +91,18 @@ peers)
     "$peers/bin/valkey-server" --version
     "$peers/bin/etcd" --version
     ;;
-yaml)
-    python3 -c 'import yaml' 2>/dev/null || python3 -m pip install -q pyyaml ||
-        apt-get install -qq -y python3-yaml
+kubernetes)
+    tools=$PWD/target/kubernetes/tools
+    [ -x "$tools/bin/kubelet" ] || micromamba create -q -y -p "$tools" -c conda-forge \
+        kubernetes-{server,node,client}=1.34 kubernetes-helm etcd coredns
+    # Only unpacked, because installing containerd could replace or restart the one that Docker uses.
+    if [ ! -d "$tools/debian" ]; then
+        cd "$dir"
+        apt-get update -qq
+        apt-get download -qq containerd runc containernetworking-plugins
+        for package in ./*.deb; do dpkg-deb --extract "$package" debian; done
+        mv debian "$tools/"
+    fi
     ;;
 *) echo "unknown software: $1" >&2; exit 1 ;;
 esac

@@ -7,7 +7,8 @@
 //!   node.
 //! * 504 means that the request timed out or that its outcome is unknown. In gRPC, a timeout is
 //!   `DEADLINE_EXCEEDED`, and a failed quorum with an unknown outcome is `UNKNOWN`, which client
-//!   libraries do not retry automatically.
+//!   libraries do not retry automatically. The exception is an expired idempotency key. It is 409
+//!   despite its unknown outcome, because no retry can succeed.
 //! * `RESOURCE_EXHAUSTED` always comes with a retry delay, in the trailers [`RETRY_AFTER_TRAILER`]
 //!   and [`PUSHBACK_TRAILER`] or in the `Retry-After` header.
 //! * `FAILED_PRECONDITION` means that the request is valid but conflicts with the current state.
@@ -20,6 +21,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::{Receipt, RequestError};
 use coterie_core::types::Key;
 use coterie_proto::CODE_TRAILER;
@@ -111,18 +113,20 @@ pub(crate) fn retry_delay_ms(delay: Duration) -> u64 {
 
 /// Returns the `NOT_FOUND` status for a key that has no value. If `receipt` has a causal context,
 /// such as the version of a tombstone, the context is attached as a trailer.
-pub(crate) fn key_not_found_status(key: &Key, receipt: &Receipt) -> Status {
+pub(crate) fn key_not_found_status(keyspace: Option<&str>, key: &Key, receipt: &Receipt) -> Status {
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(NOT_FOUND));
     let context = receipt.causal_token().and_then(|seen| AsciiMetadataValue::try_from(seen).ok());
     if let Some(context) = context {
         trailers.insert(CONTEXT_TRAILER, context);
     }
-    Status::with_metadata(Code::NotFound, not_found_message(key), trailers)
+    Status::with_metadata(Code::NotFound, not_found_message(keyspace, key), trailers)
 }
 
-pub(crate) fn not_found_message(key: &Key) -> String {
-    format!("key {} not found", key.quoted())
+/// Describes a key that has no value. `keyspace` is `None` if the request named no keyspace.
+pub(crate) fn not_found_message(keyspace: Option<&str>, key: &Key) -> String {
+    let keyspace = keyspace.unwrap_or(DEFAULT_KEYSPACE_NAME);
+    format!("key {} not found in keyspace {keyspace:?}", key.quoted())
 }
 
 /// Converts an error to the per-item error of a batch response.
@@ -238,13 +242,14 @@ mod tests {
         let acknowledged = SessionError::Acknowledged { sequence: 1, acknowledged: 1 };
         let exceeded = SessionError::WindowExceeded { sequence: 99, acknowledged: 1 };
         let reused = SessionError::Reused { sequence: 1 };
+        let expired_key = RequestError::IdempotencyKeyExpired { created_ms: 1 };
+        let reused_key = RequestError::IdempotencyKeyReused;
         let session = |error, error_code| {
             (RequestError::Session(error), Code::FailedPrecondition, 409, error_code)
         };
         let outcome_unknown =
             RequestError::OutcomeUnknown { group: "orders/1".to_owned(), waited_ms: 5 };
-        let wrong_value =
-            RequestError::WrongValue { operation_index: None, problem: ValueError::IsCollection };
+        let wrong_value = RequestError::wrong_value(ValueError::IsCollection);
         vec![
             (condition_failed_error(), Code::FailedPrecondition, 412, "condition_failed"),
             (wrong_value, Code::FailedPrecondition, 409, "wrong_value"),
@@ -252,6 +257,8 @@ mod tests {
             session(acknowledged, "session_acknowledged"),
             session(exceeded, "session_window_exceeded"),
             session(reused, "session_reused"),
+            (expired_key, Code::FailedPrecondition, 409, "idempotency_key_expired"),
+            (reused_key, Code::FailedPrecondition, 409, "idempotency_key_reused"),
             (outcome_unknown, Code::DeadlineExceeded, 504, "timeout"),
         ]
     }
@@ -276,6 +283,7 @@ mod tests {
         let at_quota = RequestError::QuotaExceeded { keyspace: "orders".to_owned() };
         vec![
             (busy, Code::ResourceExhausted, 429, "overloaded"),
+            (RequestError::ShardTimeBehind, Code::Unavailable, 503, "not_serving"),
             (full, Code::ResourceExhausted, 507, "disk_full"),
             (at_quota, Code::ResourceExhausted, 507, "quota_exceeded"),
             (several, Code::FailedPrecondition, 409, "several_siblings"),
@@ -364,7 +372,7 @@ mod tests {
             if code == Code::Unavailable || http == 503 {
                 assert_eq!(error.outcome(), Outcome::NotAttempted, "{error:?}");
             }
-            if error.outcome() == Outcome::Unknown {
+            if error.outcome() == Outcome::Unknown && error.code() != "idempotency_key_expired" {
                 assert_eq!(http, 504, "{error:?}");
             }
         }
@@ -379,7 +387,7 @@ mod tests {
         assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 8]);
         assert_eq!(
             outcomes(raft_group_errors()),
-            [Failed, Failed, Failed, Failed, Failed, Failed, Unknown]
+            [Failed, Failed, Failed, Failed, Failed, Failed, Unknown, Failed, Unknown]
         );
     }
 
@@ -423,16 +431,16 @@ mod tests {
 
     #[test]
     fn not_found_status_includes_key_and_context() {
-        let status = key_not_found_status(&Key::from("a/b"), &Receipt::default());
+        let status = key_not_found_status(None, &Key::from("a/b"), &Receipt::default());
         assert_eq!(status.code(), Code::NotFound);
-        assert_eq!(status.message(), "key \"a/b\" not found");
+        assert_eq!(status.message(), "key \"a/b\" not found in keyspace \"default\"");
         assert!(status.metadata().get(CONTEXT_TRAILER).is_none());
         let receipt = Receipt { version: Some(Revision(7).into()), ..Receipt::default() };
-        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
+        let deleted = key_not_found_status(None, &Key::from("a/b"), &receipt);
         let context = deleted.metadata().get(CONTEXT_TRAILER).expect("a context");
         assert_eq!(context, "0000000000000007-0000000000000000");
         let receipt = Receipt { siblings: Some(0), context: Some("seen".to_owned()), ..receipt };
-        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
+        let deleted = key_not_found_status(None, &Key::from("a/b"), &receipt);
         assert_eq!(deleted.metadata().get(CONTEXT_TRAILER).expect("a context"), "seen");
     }
 }

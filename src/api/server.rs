@@ -23,6 +23,7 @@ use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use coterie_core::kv::RequestError;
+use coterie_core::kv::idempotency::IDEMPOTENCY_KEY_HEADER;
 use coterie_core::types::trace::TraceParent;
 use coterie_net::bodies::{
     BodyLimits, DroppedResponse, LimitExceeded, LimitedBody, MessageConsumedSignal, ReadOnlyMarker,
@@ -73,16 +74,19 @@ use crate::messages::{
     ElementMemory, MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES,
 };
 use crate::rejections::RequestHead;
-use crate::{audit, auth, batch, http, pipeline, relay};
+use crate::{audit, auth, batch, http, idle_streams, pipeline, relay};
 
 /// The request path of the unary gRPC method `Get`.
 const GET_PATH: &str = "/coterie.v1.Kv/Get";
 
+/// The request path of the gRPC method `Watch`.
+const WATCH_PATH: &str = "/coterie.v1.Kv/Watch";
+
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
 /// shorter than the ten seconds after which container runtimes kill the process.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(5);
-/// Maximum concurrent requests per HTTP/2 connection. Hyper's default of 200 would throttle a busy
-/// client.
+/// Maximum concurrent requests per HTTP/2 connection, in addition to `--max-watches`. Hyper's
+/// default of 200 would throttle a busy client.
 const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
 /// Maximum number of HTTP/2 streams per connection that the client may reset before the node has
 /// accepted them.
@@ -146,6 +150,7 @@ pub async fn serve(
 
 /// Configures the HTTP/1 and HTTP/2 limits and timeouts.
 fn configure_http(limits: &Limits) -> HttpServerBuilder {
+    let max_watches = u32::try_from(limits.max_watches).unwrap_or(u32::MAX);
     let mut protocol = HttpServerBuilder::new(CheckedExecutor);
     protocol
         .http1()
@@ -155,7 +160,7 @@ fn configure_http(limits: &Limits) -> HttpServerBuilder {
     protocol
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
+        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION.saturating_add(max_watches))
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -304,10 +309,15 @@ impl ConnectionHandler for RequestRouter {
             (false, false) => &self.admin,
         };
         let is_pipeline = path == pipeline::PATH;
+        let is_watch = path == WATCH_PATH;
         let is_health_watch = path == health::WATCH_PATH;
         let overflow_error = oversized_response_error_builder(path);
         if is_pipeline || path == relay::PATH {
             request.extensions_mut().insert(MessageConsumedSignal::default());
+            request.extensions_mut().insert(Arc::clone(connection));
+        }
+        // A watch over HTTP needs its connection. Plain reads avoid this allocation.
+        if request.method() == Method::GET && request.uri().query().is_some() {
             request.extensions_mut().insert(Arc::clone(connection));
         }
         // Skip identifying the caller of a data request when both authentication and auditing are
@@ -344,6 +354,7 @@ impl ConnectionHandler for RequestRouter {
         }
         let cluster = self.node.local.identity.cluster_id();
         let reports_cluster = !is_public && !request.headers().contains_key(CLUSTER_ID_HEADER);
+        let is_last_request = request.version() < Version::HTTP_2 && connection.should_reconnect();
         // Reject cross-site requests, requests for another cluster, unauthorized callers, and data
         // requests to a drained or overloaded node before reading the request body. The cluster is
         // checked before the caller, so that a client of another cluster tries its next node.
@@ -359,13 +370,20 @@ impl ConnectionHandler for RequestRouter {
             error_reply(rejection, &request)
         } else if is_data && let Err(rejection) = check_connection_limit(&self.node, connection) {
             error_reply(rejection, &request)
+        } else if is_pipeline && request.headers().contains_key(IDEMPOTENCY_KEY_HEADER) {
+            let problem = "identifies one write, but a pipeline carries many; use unary calls, or \
+                           set session in each call";
+            error_reply(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem), &request)
         } else if is_pipeline {
             let read = |body| MessageReader::new(body, &self.message_limits[pipeline::PATH]);
             let calls = LimitedBody::wrap(request, limits, None).map(read);
             Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
             let head = is_data.then(|| RequestHead::new(&self.node, &request));
-            let handler = self.call_service(request, limits);
+            let mut handler = self.call_service(request, limits);
+            if is_watch {
+                handler = idle_streams::use_attached_body(handler, Arc::clone(connection));
+            }
             match head {
                 Some(head) => head.record_rejection_by(handler),
                 None => handler,
@@ -373,6 +391,9 @@ impl ConnectionHandler for RequestRouter {
         };
         if reports_cluster && let Some(cluster) = cluster {
             reply = with_cluster_id(reply, cluster);
+        }
+        if is_last_request {
+            reply = with_connection_close(reply);
         }
         // The health watch of an authenticated client lasts as long as its connection. It has its
         // own limit, because such watches would otherwise leave no memory for new connections.
@@ -407,14 +428,21 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     // node. HTTP/2 has no `Connection` header, so the node instead closes HTTP/2 connections once
     // they are idle.
     let closes = matches!(error, RequestError::NotServing { .. });
-    let mut response = match is_grpc(request.headers()) {
+    let response = match is_grpc(request.headers()) {
         true => error_to_status(error).into_http(),
         false => HttpError::from(error).into_response().map(Body::new),
     };
-    if closes && request.version() < Version::HTTP_2 {
+    let reply = immediate_reply(response, request);
+    if closes && request.version() < Version::HTTP_2 { with_connection_close(reply) } else { reply }
+}
+
+/// Makes a response the last one on its HTTP/1 connection.
+fn with_connection_close(reply: ServiceFuture) -> ServiceFuture {
+    Box::pin(async move {
+        let mut response = reply.await?;
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
-    immediate_reply(response, request)
+        Ok(response)
+    })
 }
 
 /// Returns a response that bypasses the router.
@@ -475,7 +503,7 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
         LimitExceeded::Budget { max } => memory_budget_exhausted_error(max),
         LimitExceeded::Size { .. } => invalid("body", excess.to_string()),
         LimitExceeded::Time { max } => {
-            let limit = format!("--max-request-timeout ({} ms)", max.as_millis());
+            let limit = format!("the maximum timeout ({} ms)", max.as_millis());
             invalid("body", format!("the request was not fully received within {limit}"))
         }
     };

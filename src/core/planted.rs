@@ -293,12 +293,19 @@ pub enum PlantedBug {
     DedupeOnlyBeforePropose,
     /// Bug: a retry opens its session again after the group has forgotten the session.
     SessionWatermarkIgnored,
+    /// Bug: only the shard that a request writes records its idempotency key, so the key can be
+    /// used again in another shard.
+    IdempotencyKeyNotClaimed,
     /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
     /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
     ReusedReplicaId,
     /// Bug: a replica serves a watch even though it lacks some of the entries after the watch's
     /// position. Planted in the watch history.
     WatchGapIgnored,
+    /// Bug: a parked watch skips to the head of a log, past the page that woke it.
+    WokenWatchSkipsPage,
+    /// Bug: a watch skips a shared page that has one of its keys without the value.
+    WatchSkipsOmittedChange,
     /// Bug: the change feed has no row for an entry that only deletes keys.
     FeedOmitsDeletes,
     /// Bug: a replica serves a watch from its change feed without checking for missing rows.
@@ -435,6 +442,11 @@ thread_local! {
     static PLANTED: std::cell::Cell<Option<PlantedBug>> = const { std::cell::Cell::new(None) };
 }
 
+/// The name of a bug that is enabled on all threads. The soak test sets it for real nodes.
+#[allow(clippy::disallowed_methods, reason = "a test has no other way to reach another process")]
+static PLANTED_IN_PROCESS: std::sync::LazyLock<Option<String>> =
+    std::sync::LazyLock::new(|| std::env::var("TEST_PLANTED_BUG").ok());
+
 impl PlantedBug {
     /// Enables a bug, or disables all bugs, on the calling thread. Has no effect in release builds.
     pub fn set(bug: Option<PlantedBug>) {
@@ -442,12 +454,13 @@ impl PlantedBug {
     }
 }
 
-/// Returns whether the bug is enabled on this thread.
+/// Returns whether the bug is enabled on this thread, or named by `TEST_PLANTED_BUG`.
 ///
 /// Always false in release builds. Cargo enables the `testing` feature for benchmarks too, and they
 /// must not pay for the check.
 pub fn planted(bug: PlantedBug) -> bool {
-    cfg!(debug_assertions) && PLANTED.get() == Some(bug)
+    let is_named = || PLANTED_IN_PROCESS.as_ref().is_some_and(|name| *name == format!("{bug:?}"));
+    cfg!(debug_assertions) && (PLANTED.get() == Some(bug) || is_named())
 }
 
 /// Injects a [`PlantedBug`] if the current thread has enabled it.

@@ -42,7 +42,17 @@ pub fn threads_per_node(nodes: usize) -> usize {
 
 /// Settings that must have the same value on all nodes, because each node assumes that its peers
 /// use the same value that it does.
-const CLUSTER_WIDE_SETTINGS: [&str; 2] = ["lease-reads", "max-clock-offset"];
+const CLUSTER_WIDE_SETTINGS: [&str; 1] = ["lease-reads"];
+
+/// The number of virtual nodes that a node with a capacity of 1 claims on the ring.
+pub(crate) const VNODES_PER_CAPACITY: u32 = 128;
+
+/// The maximum tolerated offset between the clocks of two nodes.
+///
+/// A node does not advance its hybrid logical clock to a received timestamp that is more than this
+/// offset in the future. If a node's wall clock differs from its peers' clocks by more than this
+/// offset, the node uses the peers' time instead.
+pub(crate) const MAX_CLOCK_OFFSET: Duration = Duration::from_millis(500);
 
 /// Declares structs with a default value next to each field, and implements `Default` for them.
 macro_rules! with_defaults {
@@ -109,6 +119,9 @@ with_defaults! {
         /// The host names under which a node without TLS may be addressed, in addition to those
         /// that public DNS cannot resolve.
         pub allowed_hosts: Vec<String> = Vec::new(),
+        /// How long a node that drains or leaves keeps serving after it has become unready. Load
+        /// balancers must notice within the first half. Clients are asked to reconnect in the second.
+        pub drain_delay: Duration = Duration::ZERO,
         /// The node's region: a group of zones with low latency between them, such as a data
         /// center. Empty if none is configured.
         pub region: String = String::new(),
@@ -118,9 +131,6 @@ with_defaults! {
         /// The artificial delay of peer messages from other regions. Zero except in tests and in
         /// `coterie dev --latency`.
         pub simulated_region_latency: Duration = Duration::ZERO,
-        /// The number of virtual nodes that this node claims on the ring when `capacity` is 1. The
-        /// actual number is scaled by `capacity`.
-        pub vnodes: u32 = 128,
         /// This node's share of the data, relative to other nodes.
         pub capacity: f64 = 1.0,
         /// The number of partitions (Q), a power of two up to 32768. Used only by the bootstrap
@@ -175,6 +185,7 @@ with_defaults! {
         /// demand.
         pub interval: Duration = Duration::from_secs(600),
         /// How often all rows of a partition are read and verified. Zero disables scrubbing.
+        /// Only simulations change it.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
@@ -248,22 +259,16 @@ with_defaults! {
         /// The maximum number of client requests that the node coordinates concurrently.
         pub max_requests_in_flight: usize = 4096,
         /// The maximum number of client connections.
-        pub max_connections: usize = 10_000,
+        pub max_connections: usize = 16_384,
         /// The maximum total size of partially received requests and of responses that clients have
         /// not read yet. The effective limit is at least twice `max_value_bytes`.
         pub max_pending_bytes: usize = 256 << 20,
         /// The maximum number of open watches.
-        pub max_watches: usize = 256,
+        pub max_watches: usize = 16_384,
         /// The timeout of requests that do not specify one.
         pub request_timeout: Duration = Duration::from_secs(2),
         /// The maximum timeout that a request can specify.
         pub max_request_timeout: Duration = Duration::from_secs(60),
-        /// The maximum tolerated offset between the clocks of two nodes.
-        ///
-        /// A node does not advance its hybrid logical clock to a received timestamp that is more
-        /// than this offset in the future. If a node's wall clock differs from its peers' clocks by
-        /// more than this offset, the node uses the peers' time instead.
-        pub max_clock_offset: Duration = Duration::from_millis(500),
     }
 
     /// Options for clients that use the Redis protocol.
@@ -276,8 +281,6 @@ with_defaults! {
         pub scripts: bool = true,
         /// The maximum CPU time of a script.
         pub script_timeout: Duration = Duration::from_secs(1),
-        /// The maximum size of a script's Lua heap.
-        pub script_memory_bytes: u64 = 64 << 20,
         /// Which of a connection's pipelined commands take effect in the order in which they were
         /// sent.
         pub pipeline_order: PipelineOrder = PipelineOrder::Partition,

@@ -8,6 +8,7 @@ use std::{env, fs};
 
 use crate::commands::{CARGO_TEST, cargo_test, command, is_installed, is_root, run_script};
 use crate::error::{Error, Result};
+use crate::soak;
 
 /// One CI step.
 pub(crate) struct Step {
@@ -129,6 +130,8 @@ pub(crate) const STEPS: &[Step] = &[
         })
     })
     .skip_if(needs_root),
+    Step::new("integration", "soak", "Run the soak test for three minutes", soak::run_briefly)
+        .skip_if(needs_root),
     Step::new("integration", "s3", "Store backups in an S3 server", || {
         command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
             .run_tests()
@@ -169,6 +172,11 @@ pub(crate) const STEPS: &[Step] = &[
         run_script("python-client.sh")
     })
     .skip_if(|| needs_debian_tool("python3", "needs python3")),
+    Step::new("integration", "retries", "Run the Go and JavaScript examples under kills", || {
+        build_binary()?;
+        run_script("retries.sh")
+    })
+    .skip_if(|| needs_conda_tools(&["go", "node"], "needs micromamba, or go and node")),
     Step::new(
         "integration",
         "deployment",
@@ -184,12 +192,6 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--test cluster page:: -- --ignored").run_tests()
     })
     .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
-    // The test of the Helm chart runs in the `containers` step, concurrently with the
-    // other tests. This step prepares it, and reports in the summary if it has to be left out.
-    Step::new("chaos", "pods", "Install the tools for running containers as pods", || {
-        run_script("install.sh yaml")
-    })
-    .skip_if(|| docker_is_disabled().or_else(needs_root_and_helm)),
     Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
         command("docker version").run()?;
         run_script("install.sh compose")?;
@@ -197,10 +199,7 @@ pub(crate) const STEPS: &[Step] = &[
         for filter in env_or("COTERIE_CHAOS_SKIP", "").split_whitespace() {
             arguments += &format!(" --skip {filter}");
         }
-        if needs_root_and_helm().is_some() {
-            return cargo_test(&format!("{arguments} --skip kubernetes")).run_tests();
-        }
-        command(&format!("bash .ci/with-helm.sh {CARGO_TEST} {arguments}")).run_tests()
+        cargo_test(&arguments).run_tests()
     })
     .skip_if(docker_is_disabled),
     Step::new("nightly", "advisories", "Check for security advisories", || {
@@ -209,6 +208,13 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "openapi-go", "Generate, compile and run a Go client", || {
+        run_script("install.sh venv")?;
+        run_script("install.sh openapi-go")?;
+        build_binary()?;
+        run_script("openapi-go.sh")
+    })
+    .skip_if(|| needs_debian_tool("go", "needs go")),
     Step::new("nightly", "large-removals", "Remove more elements than a log entry holds", || {
         cargo_test("--test cluster collections::removals -- --ignored").run_tests()
     }),
@@ -248,6 +254,9 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--release --test cluster rolling_restart:: -- --ignored --nocapture")
             .run_tests()
     }),
+    Step::new("nightly", "many-watches", "Serve 10,000 watches from one node", || {
+        cargo_test("--release --test cluster many_watches:: -- --ignored").run_tests()
+    }),
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
     }),
@@ -257,12 +266,22 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test(&format!("--release --test cluster redis::large_values:: -- {options}"))
             .run_tests()
     }),
+    Step::new("nightly", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs)
+        .skip_if(needs_root),
     Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
     Step::new("nightly", "install", "Install the Debian package and form a cluster", || {
         run_script("install.sh debootstrap")?;
         run_script("package.sh")
     })
     .skip_if(|| docker_is_disabled().or_else(needs_root)),
+    Step::new("nightly", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
+        for software in ["iproute", "nftables"] {
+            run_script(&format!("install.sh {software}"))?;
+        }
+        build_binary()?;
+        run_script("kubernetes.sh")
+    })
+    .skip_if(needs_root),
     Step::new("dist", "packages", "Build the tarball and the Debian package", || {
         run_script("dist.sh")
     }),

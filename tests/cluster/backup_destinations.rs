@@ -134,6 +134,27 @@ fn clusters_that_share_a_schedule_and_destination_keep_their_own_backups() {
     run_expecting_failure(&clusters[0].0.nodes[0], &verify, "backups of several clusters");
 }
 
+/// Regression test: a schedule was accepted in the middle of the rolling restart that added its
+/// destination, and its first backup failed.
+#[test]
+fn schedule_is_rejected_until_every_member_can_use_the_destination() {
+    let mut cluster = Cluster::prepare(2, &["--partitions=4"]);
+    cluster.nodes[1].spec.arguments.push("--backup-destinations=s3://other".to_owned());
+    for node in &mut cluster.nodes {
+        node.start();
+    }
+    cluster.wait_until_formed();
+    let path = create_directory(&cluster.root.path().join("backups"));
+    let schedule = format!("backup schedule {path} --every 1d");
+    run_expecting_failure(&cluster.nodes[0], &schedule, "--backup-destinations allows only");
+
+    cluster.nodes[1].kill();
+    cluster.nodes[1].spec.arguments.pop();
+    cluster.nodes[1].start();
+    cluster.wait_until_formed();
+    run_expecting_success(&cluster.nodes[0], &schedule);
+}
+
 #[test]
 fn incremental_backup_is_full_if_its_base_cannot_be_restored() {
     let (cluster, path) = start_node_with_destination();

@@ -62,7 +62,10 @@ fn check_grpc(node: &NodeProcess) {
     let found = get("", KEYS[0]).expect("found");
     assert_eq!((found.key.as_str(), &found.key_bytes[..]), ("", KEYS[0]));
     assert_eq!(get("k", KEYS[0]).expect_err("two keys").code(), Code::InvalidArgument);
-    assert_eq!(get("", b"\xfd").expect_err("missing").message(), "key 0xfd not found");
+    assert_eq!(
+        get("", b"\xfd").expect_err("missing").message(),
+        "key 0xfd not found in keyspace \"default\""
+    );
 
     let keys_bytes = vec![Bytes::from_static(b"\x80"), Bytes::from("text")];
     let item = |key: &Bytes| v1::BatchPutItem {
@@ -127,7 +130,7 @@ fn check_command_line(node: &NodeProcess) {
     assert_eq!(written["key_hex"], "81");
     assert!(run("transact -k lists --hex-keys read fe00").starts_with("0xfe00\tsecond\n"));
     assert!(run("inspect --hex-key ff00").contains("key 0xff00 in keyspace default"));
-    assert!(run("ring --hex-key ff00").starts_with("key 0xff00: token"));
+    assert!(run("inspect --owners --hex-key ff00").starts_with("key 0xff00: token"));
     run_expecting_failure(node, "get --hex-key f", "is not hexadecimal");
 
     let mut import = coterie_command();

@@ -6,6 +6,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::{env, io, ptr};
 
+use coterie_proto::v1;
 use coterie_test_support::binary::{coterie_command, isolated_command};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for,
@@ -17,6 +18,78 @@ use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_secure
 
 fn run(node: &NodeProcess, line: &str) -> (i32, String, String) {
     run_coterie_cli(node, &line.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs a command that ends before it contacts a node.
+fn run_offline(line: &str) -> (i32, String, String) {
+    run_to_completion(coterie_command().args(line.split(' ')), b"")
+}
+
+#[test]
+fn unknown_command_suggests_its_equivalent() {
+    for (line, suggestion) in [
+        ("set k v", "`coterie put`"),
+        ("--timeout 1s DEL status", "`coterie delete`"),
+        ("keyspace describe orders", "`coterie keyspace list NAME`"),
+    ] {
+        let (code, _, err) = run_offline(line);
+        assert!(code == 2 && err.contains(suggestion), "{line}: {code} {err}");
+    }
+    assert!(!run_offline("keyspace set").2.contains("coterie put"));
+}
+
+#[test]
+fn flags_that_a_request_would_ignore_are_rejected() {
+    for line in [
+        "put k v --expect-absent --expect-value old",
+        "put k v --expect-absent --ttl 1h",
+        "put k v --expect-absent --level all",
+        "put k v --append --expect-absent",
+        "put k v --append --print-previous",
+        "put k v --append -w 2",
+        "put k v --print-previous --ttl 1h",
+        "delete k --expect-value old --context 01",
+        "get k --exists --field f",
+        "update k --add a --remove b",
+        "token create alice --join",
+        "token create alice --nodes 3",
+    ] {
+        let (code, _, err) = run_offline(line);
+        assert!(code == 2 && err.contains("cannot be"), "{line}: {code} {err}");
+    }
+}
+
+#[test]
+fn serve_help_shows_common_settings_and_the_manual_shows_all() {
+    let (_, help, _) = run_offline("serve --help");
+    assert_eq!(help.matches("[env: ").count(), 17, "{help}");
+    assert!(help.contains("--seeds") && help.contains("man coterie-serve"), "{help}");
+    let directory = tempfile::tempdir().expect("a directory");
+    run_to_completion(coterie_command().arg("man").arg(directory.path()), b"");
+    let manual = std::fs::read_to_string(directory.path().join("coterie-serve.1")).expect("a page");
+    assert!(manual.contains(r"hint\-window") && !help.contains("hint-window"));
+}
+
+#[test]
+fn missing_key_error_names_the_keyspace_in_every_interface() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(run(node, "keyspace create s --mode strong --shards 1 --timeout 60s").0, 0);
+    let expected = r#"key "k" not found in keyspace "s""#;
+    for line in ["get k", "get k --exists", "expire k 1h", "elements k"] {
+        let (code, _, err) = run(node, &format!("{line} -k s --timeout 20s"));
+        assert!(code == 3 && err.contains(expected), "{line}: {code} {err}");
+    }
+    for path in ["/v1/s/k", "/v1/s/k?elements=true"] {
+        assert_eq!(node.get(path).json()["error"], expected, "{path}");
+    }
+    let batch = br#"{"operations":[{"op":"get","key":"k"}]}"#;
+    let headers = [("content-type", "application/json")];
+    let reply = node.http_request("POST", "/v1/s?op=batch", &headers, batch);
+    assert_eq!(reply.json()["results"][0]["error"], expected);
+    let grpc = node.grpc_clients();
+    let request = v1::GetRequest { key: "k".into(), keyspace: "s".into(), ..Default::default() };
+    assert_eq!(grpc.block_on(grpc.kv().get(request)).expect_err("missing").message(), expected);
 }
 
 #[test]

@@ -76,7 +76,7 @@ pub(crate) fn create_join_token(cluster: &Cluster, nodes: &str) -> String {
     let created = run_with_node_certificate(
         bootstrap_node,
         bootstrap_node,
-        &["cluster", "token", "--nodes", nodes],
+        &["token", "create", "--join", "--nodes", nodes],
     );
     assert_eq!(created.0, 0, "{created:?}");
     created.1.trim().to_owned()
@@ -244,7 +244,7 @@ fn rejected_token_is_reported_while_a_member_is_down() {
     node.start();
     wait_until("the node logs both errors", WAIT_TIMEOUT, || {
         let log = node.read_log();
-        let is_reported = log.contains("create a new one with `coterie cluster token`")
+        let is_reported = log.contains("create a new one with `coterie token create --join`")
             && log.contains("cannot reach");
         if is_reported { Ok(()) } else { Err(log) }
     });
@@ -450,7 +450,7 @@ fn member_created_on_loopback_does_not_start_in_plaintext_on_the_network() {
         wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or(node.read_log()));
     let log = node.read_log();
     assert!(!exit_status.success(), "{log}");
-    for text in ["cannot accept plaintext from the network", "enable-tls.md", "add --insecure"] {
+    for text in ["cannot accept plaintext from the network", "certificates.md", "add --insecure"] {
         assert!(log.contains(text), "{text:?} is missing from {log}");
     }
     node.kill();

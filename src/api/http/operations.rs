@@ -317,6 +317,7 @@ async fn run_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, H
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let options = uri::parse_query(BATCH_QUERY, &parts.uri, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
+    let options = condition::apply_write_headers(&parts.headers, options)?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
@@ -336,8 +337,13 @@ impl BatchEncoder for JsonEncoder {
     // Escapes and hexadecimal digits can make a value several times larger in JSON.
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
 
-    fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
-        let body = kv::build_response_body(operation, key, &mut reply);
+    fn encode_reply(
+        keyspace: Option<&str>,
+        key: &Key,
+        operation: &Operation,
+        mut reply: Reply,
+    ) -> String {
+        let body = kv::build_response_body(operation, keyspace, key, &mut reply);
         let status = body.status().as_u16();
         encode_result(&BatchSuccess { status, body: body.with_receipt(&reply.receipt).0 })
     }

@@ -87,6 +87,7 @@ pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
         ELEMENTS_PARAM,
         "limit",
         "cursor",
+        "by_score",
         "from_id",
         "after_id",
         "to_id",
@@ -136,6 +137,8 @@ pub(crate) struct QueryParams {
     pub(crate) listing: ListRequest,
     /// The range of a read from a stream.
     pub(crate) ids: IdBounds,
+    /// Whether to list a sorted set in score order.
+    pub(crate) by_score: bool,
     /// Whether a range delete may cover the whole keyspace.
     pub(crate) all: bool,
     /// Whether a range delete must delete either all of its keys or none.
@@ -176,6 +179,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "start" => listing.bounds.start = bytes_param(uri, name),
             "end" => listing.bounds.end = bytes_param(uri, name),
             "reverse" => listing.reverse = parse_bool(name, &value)?,
+            "by_score" => params.by_score = parse_bool(name, &value)?,
             "from_id" => params.ids.from_id = value,
             "after_id" => params.ids.after_id = value,
             "to_id" => params.ids.to_id = value,
@@ -313,6 +317,18 @@ pub(crate) fn is_quorum_check_requested(uri: &Uri) -> Result<bool> {
     }
 }
 
+/// Returns the name of a parameter in the OpenAPI document. Requests may use either name.
+///
+/// Generated clients name their variables after the parameters, and a single letter can collide
+/// with their own variables.
+pub(crate) fn long_param_name(name: &str) -> &str {
+    match name {
+        "r" => "read_quorum",
+        "w" => "write_quorum",
+        _ => name,
+    }
+}
+
 /// Calls `visit` for each query parameter. Rejects parameters that are not in `allowed`, and
 /// duplicates of any parameter except [`FIELD_PARAM`].
 fn for_each_param(
@@ -323,7 +339,8 @@ fn for_each_param(
 ) -> Result<()> {
     let mut seen: Vec<&'static str> = Vec::new();
     for (name, value) in query_pairs(uri)? {
-        let Some(known) = allowed.iter().find(|known| **known == name) else {
+        let long_name = long_param_name(&name);
+        let Some(known) = allowed.iter().find(|known| long_param_name(known) == long_name) else {
             let hint = format!("{request_name} accepts {}", allowed.join(", "));
             return Err(invalid("query", format!("unknown parameter {name:?}; {hint}")));
         };
@@ -405,7 +422,7 @@ fn parse_timeout(value: &str, limits: &Limits) -> Result<Duration> {
     }
     let max = limits.max_request_timeout;
     if requested > max {
-        let limit = format!("exceeds --max-request-timeout ({} ms)", max.as_millis());
+        let limit = format!("exceeds the maximum timeout ({} ms)", max.as_millis());
         return Err(invalid("timeout", format!("{value:?} {limit}; use a shorter timeout")));
     }
     Ok(deadline::server_timeout(requested))
@@ -685,7 +702,7 @@ mod tests {
         let error = parse_query_string(READ_QUERY, "?timeout=61s").expect_err("above").to_string();
         assert_eq!(
             error,
-            "timeout: \"61s\" exceeds --max-request-timeout (60000 ms); use a shorter timeout"
+            "timeout: \"61s\" exceeds the maximum timeout (60000 ms); use a shorter timeout"
         );
         assert!(parse_query_string(READ_QUERY, "?timeout=60s").is_ok());
     }

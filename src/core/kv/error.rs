@@ -264,11 +264,14 @@ pub enum RequestError {
     },
     /// The key's value has the wrong type for the operation, or the result would not be a valid
     /// value. Nothing was changed.
-    #[error("cannot apply {} to the key's value: {problem}", format_operation_label(*operation_index))]
+    #[error("cannot apply {} to {}: {problem}", format_operation_label(*operation_index), target.as_deref().unwrap_or("the key's value"))]
     WrongValue {
         /// The zero-based index of the operation in the transaction, or `None` outside a
         /// transaction.
         operation_index: Option<usize>,
+        /// The field or key, such as `field "age" of key "ann"`. `None` if the request concerns
+        /// the whole value of a single key.
+        target: Option<String>,
         /// What is wrong with the value.
         problem: ValueError,
     },
@@ -296,6 +299,29 @@ pub enum RequestError {
     /// number. This attempt had no effect.
     #[error("session: {0}")]
     Session(SessionError),
+    /// The keyspace may have forgotten the write's idempotency key. This attempt was not executed,
+    /// but an earlier one may have been.
+    #[error(
+        "the idempotency key was created at {created_ms} (Unix milliseconds) and has expired, \
+         because of --session-timeout, --max-session-memory or a restore; check whether an earlier \
+         attempt was applied before you use a new key, and check the client's clock"
+    )]
+    IdempotencyKeyExpired {
+        /// The creation time in the key, in Unix milliseconds.
+        created_ms: u64,
+    },
+    /// The write's idempotency key belongs to a different request.
+    #[error(
+        "this request was not executed, because its idempotency key was already used for a \
+         different request; generate a new key for each write, and send retries unchanged"
+    )]
+    IdempotencyKeyReused,
+    /// A shard cannot accept a new idempotency key until its time has advanced.
+    #[error(
+        "the shard's time is behind the creation time of the idempotency key; retry with the same \
+         key, and if this persists, reconnect or remove the members that are down"
+    )]
+    ShardTimeBehind,
     /// No leader of the Raft group could be reached before the deadline. The request
     /// was not started.
     #[error("{} has no leader: {reason}; safe to retry", format_group(group))]
@@ -551,6 +577,11 @@ impl RequestError {
         RequestError::Invalid { field, problem: problem.to_string() }
     }
 
+    /// Returns the error for an operation that does not apply to the value of the request's key.
+    pub fn wrong_value(problem: ValueError) -> RequestError {
+        RequestError::WrongValue { operation_index: None, target: None, problem }
+    }
+
     /// Returns the error for a node that cannot serve requests, for example because it has not
     /// joined its cluster yet or is shutting down. `reason` is included in the error message.
     pub fn not_serving(reason: impl ToString) -> RequestError {
@@ -775,7 +806,7 @@ kinds! {
     E::NotAvailable { .. } => NOT_AVAILABLE, NOT_ATTEMPTED, FailedPrecondition, 400, EXIT_USAGE;
     E::Rejected { .. } => "rejected", NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
     E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_ATTEMPTED, Unavailable, 503, None;
-    E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
+    E::NotServing { .. } | E::ShardTimeBehind => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
     E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
@@ -795,6 +826,10 @@ kinds! {
         SESSION_WINDOW_EXCEEDED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Reused { .. } | SessionError::StartChanged { .. }) =>
         SESSION_REUSED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::IdempotencyKeyExpired { .. } =>
+        "idempotency_key_expired", UNKNOWN, FailedPrecondition, 409, None;
+    E::IdempotencyKeyReused =>
+        "idempotency_key_reused", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::RecordTooLarge => "record_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::OutOfRange => "out_of_range", FAILED, FailedPrecondition, 409, EXIT_FAILED;

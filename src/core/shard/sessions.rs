@@ -34,7 +34,7 @@ use std::num::NonZeroU64;
 use crate::codec::{Codec, DecodeError, Format, Reader};
 use crate::load::shares::{Shares, UserId};
 use crate::shard::apply_batch::EntryRows;
-use crate::shard::cached_replies::{CachedReplies, CachedReply};
+use crate::shard::cached_replies::{CachedReplies, CachedReply, MAX_SPARE_BYTES};
 use crate::shard::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
 use crate::shard::digest::StateDigest;
 use crate::shard::rejection::SessionError;
@@ -48,6 +48,10 @@ use crate::types::{ClientId, KeyspaceId, Record, Revision, Row, Timestamp};
 /// The estimated memory use of a session without its cached replies. It includes the session's
 /// entries in the table, and the spare capacity of its [`CachedReplies`].
 pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
+
+/// The highest sequence number. A session that has acknowledged all lower ones cannot grow, and
+/// needs less memory. The sessions of idempotency keys use only this number.
+pub(crate) const LAST_SEQUENCE: u64 = u64::MAX;
 
 /// Hard limits on the size of a Raft group's table of client sessions.
 ///
@@ -123,12 +127,21 @@ impl Session {
             .map_err(|source| RowError::Value { what: FORMAT.name, source })
     }
 
-    fn user(&self) -> UserId {
-        UserId(self.id.user)
+    /// Returns the share of the table that the session counts against.
+    ///
+    /// A user's idempotency keys count as a separate user. They fill the table under any sustained
+    /// load, and would otherwise evict the sessions of that user's other clients.
+    fn share(&self) -> UserId {
+        UserId(if self.can_grow() { self.id.user } else { !self.id.user })
+    }
+
+    fn can_grow(&self) -> bool {
+        self.acknowledged < LAST_SEQUENCE - 1
     }
 
     fn estimated_bytes(&self) -> usize {
-        SESSION_OVERHEAD_BYTES + self.replies.reply_bytes()
+        let freed_bytes = if self.can_grow() { 0 } else { MAX_SPARE_BYTES };
+        SESSION_OVERHEAD_BYTES - freed_bytes + self.replies.reply_bytes()
     }
 
     fn digest(&self) -> StateDigest {
@@ -179,9 +192,9 @@ pub(super) enum SessionDecision {
 pub(super) struct SessionTable {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Session>,
-    /// The sessions of each user, in least recently used order.
-    by_last_use: BTreeSet<(UserId, Revision, ClientId)>,
-    /// The estimated memory use of each user's sessions, in bytes.
+    /// The sessions of each [share](Session::share), in least recently used order.
+    by_last_use: BTreeSet<(UserId, Revision, SessionId)>,
+    /// The estimated memory use of each share, in bytes.
     shares: Shares,
     /// The total size of all cached replies.
     replies_bytes: usize,
@@ -215,10 +228,11 @@ impl SessionTable {
         sessions.min_by_key(|session| (session.last_used, session.id))
     }
 
-    fn lru_session_of(&self, user: UserId) -> Option<&Session> {
-        let first = self.by_last_use.range((user, Revision(0), ClientId(0))..).next();
-        let (_, _, client) = first.filter(|(owner, ..)| *owner == user)?;
-        self.sessions.get(&SessionId { client: *client, user: user.0 })
+    fn lru_session_of(&self, share: UserId) -> Option<&Session> {
+        let lowest_id = SessionId { client: ClientId(0), user: 0 };
+        let first = self.by_last_use.range((share, Revision(0), lowest_id)..).next();
+        let (_, _, id) = first.filter(|(owner, ..)| *owner == share)?;
+        self.sessions.get(id)
     }
 
     /// Returns the session to evict when the table is too large.
@@ -366,9 +380,12 @@ impl SessionTable {
         Some(build_session_row(id, Record::new(revision.into(), None)))
     }
 
-    fn insert(&mut self, session: Session) {
-        self.by_last_use.insert((session.user(), session.last_used, session.id.client));
-        self.shares.add(session.user(), session.estimated_bytes());
+    fn insert(&mut self, mut session: Session) {
+        if !session.can_grow() {
+            session.replies.free_spare_capacity();
+        }
+        self.by_last_use.insert((session.share(), session.last_used, session.id));
+        self.shares.add(session.share(), session.estimated_bytes());
         self.replies_bytes += session.replies.reply_bytes();
         self.digest += session.digest();
         self.sessions.insert(session.id, session);
@@ -376,9 +393,9 @@ impl SessionTable {
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
-        let was_listed = self.by_last_use.remove(&(session.user(), session.last_used, id.client));
+        let was_listed = self.by_last_use.remove(&(session.share(), session.last_used, id));
         debug_assert!(was_listed, "invariant: a session is listed under its last use");
-        self.shares.remove(session.user(), session.estimated_bytes());
+        self.shares.remove(session.share(), session.estimated_bytes());
         self.replies_bytes -= session.replies.reply_bytes();
         self.digest -= session.digest();
         debug_assert!(

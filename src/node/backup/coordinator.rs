@@ -45,6 +45,7 @@ use crate::backup::coordinator::error::{BackupError, TaskError};
 use crate::backup::parts::{PartitionBackupRequest, RestoreOptions, RestoredRows};
 use crate::backup::users::snapshot_users_and_roles;
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
+use crate::config::MAX_CLOCK_OFFSET;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::rule::{QuorumRule, level_for_backups, regions_below_level};
 use crate::topology::AccessKind;
@@ -175,6 +176,13 @@ impl BackupCoordinator<'_> {
         Ok(file.document)
     }
 
+    /// Checks that every reachable member can list the destination, and has the same keys.
+    pub(crate) async fn check_members_are_configured(&self) -> Result<(), BackupError> {
+        let list = BackupJob::Files(BackupFileJob::ListBackups);
+        self.run_task_on_all_members::<BackupCatalog>(&list).await?;
+        self.check_encryption_keys_match().await
+    }
+
     /// Checks that all members have the same backup encryption keys, so that each can read what the
     /// others write.
     pub(crate) async fn check_encryption_keys_match(&self) -> Result<(), BackupError> {
@@ -302,7 +310,7 @@ impl BackupCoordinator<'_> {
         into: Option<(&[KeyspaceId], u64)>,
     ) -> Result<(), BackupError> {
         self.note_incomplete_keyspaces(keyspaces);
-        let max_offset_ms = self.worker.config.limits.max_clock_offset.as_millis() as u64;
+        let max_offset_ms = MAX_CLOCK_OFFSET.as_millis() as u64;
         let row_times = latest_row_times(manifests, self.now_ms(), max_offset_ms);
         let mut jobs = Vec::new();
         for (index, copy) in keyspaces.iter().enumerate() {

@@ -52,7 +52,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
-use crate::config::Limits;
+use crate::config::{Limits, MAX_CLOCK_OFFSET};
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
@@ -153,7 +153,7 @@ pub(crate) struct RestoredRows {
 impl BackupWorker {
     /// Returns the latest time, in Unix milliseconds, that a correct clock can have reached.
     fn latest_correct_time_ms(&self) -> u64 {
-        let offset_ms = self.config.limits.max_clock_offset.as_millis() as u64;
+        let offset_ms = MAX_CLOCK_OFFSET.as_millis() as u64;
         self.ownership.replica.clock.corrected_wall_ms().saturating_add(offset_ms)
     }
 
@@ -588,6 +588,11 @@ impl BackupWorker {
     ) -> Result<(), BackupJobError> {
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(keyspace).ok_or(BackupJobError::TargetDropped)?;
+        // The idempotency keys that were used since the backup are lost too, so the watermarks must
+        // reach the current time.
+        let reached_ms = self.ownership.replica.clock.confirmed_reached_ms();
+        let recent = Timestamp::from_wall_ms(reached_ms.saturating_sub(MAX_START_LEAD_MS));
+        let floor = floor.max(Revision(recent.0));
         let raise = |group| {
             self.with_retries(move || {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;

@@ -65,7 +65,6 @@ live_settings! {
         anti_entropy_bytes_per_second: u64 = anti_entropy.bytes_per_second;
     "anti-entropy-read-bytes-per-second"
         anti_entropy_read_bytes_per_second: u64 = anti_entropy.read_bytes_per_second;
-    "scrub-interval" scrub_interval: Duration = anti_entropy.scrub_interval;
     "tombstone-retention" tombstone_retention: Duration = anti_entropy.tombstone_retention;
     "backup-tombstone-retention"
         backup_tombstone_retention: Duration = anti_entropy.backup_tombstone_retention;

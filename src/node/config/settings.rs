@@ -1,7 +1,7 @@
 //! The definition of every `coterie serve` setting: its name, help text and parser.
 //!
-//! The name determines the flag (`--vnodes`), the environment variable (`COTERIE_VNODES`), and the
-//! TOML key within the setting's section (`vnodes` in `[ring]`).
+//! The name determines the flag (`--zone`), the environment variable (`COTERIE_ZONE`), and the
+//! TOML key within the setting's section (`zone` in `[ring]`).
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -61,7 +61,7 @@ impl Setting {
         format!("COTERIE_{}", self.name.replace('-', "_").to_ascii_uppercase())
     }
 
-    /// Returns the dotted TOML key, such as `ring.vnodes`.
+    /// Returns the dotted TOML key, such as `ring.zone`.
     pub fn toml_path(&self) -> String {
         if self.section.is_empty() {
             return self.name.to_owned();
@@ -149,6 +149,9 @@ settings! {
              kv.example.com, *.example.com or *";
         "worker-threads" "COUNT" worker_threads as THREADS,
             "Serve requests with this many threads. Defaults to one per core";
+        "drain-delay" "DURATION" config.drain_delay as DURATION,
+            "Before stopping, draining or leaving, keep serving for this long while not ready. Use \
+             twice the time that your load balancer needs to remove a node";
         "memory" "SIZE" config.memory as OPTIONAL_SIZE,
             "Size memtables, caches and queues to fit this limit. Defaults to a quarter of the \
              machine's memory";
@@ -169,7 +172,7 @@ settings! {
         "insecure" "true|false" config.enrollment.insecure as BOOL,
             "Allow access from other machines without TLS or authentication";
         "join-token" "TOKEN" config.enrollment.join_token as SECRET,
-            "Join a secure cluster with this token, created by `coterie cluster token`";
+            "Join a secure cluster with this token, created by `coterie token create --join`";
         "join-token-file" "FILE" config.enrollment.join_token_file as FILE,
             "Read the join token from this file. A new node waits for the file unless --insecure \
              is set";
@@ -205,8 +208,6 @@ settings! {
             "Place the node in this failure domain. Replicas are spread across zones";
         "simulated-region-latency" "DURATION" config.simulated_region_latency as DURATION,
             "For testing, delay peer messages from other regions by this long";
-        "vnodes" "COUNT" config.vnodes as number(),
-            "Use this many virtual nodes at a capacity of 1";
         "capacity" "WEIGHT" config.capacity as DECIMAL,
             "Weight this node's share of the data relative to other nodes, such as 0.5 or 2";
         "partitions" "COUNT" config.partitions as number(),
@@ -234,9 +235,6 @@ settings! {
             as SIZE,
             "Limit reads for scheduled anti-entropy, for verifying shards, and for tombstone \
              reaping, each to this rate";
-        "scrub-interval" "DURATION" config.anti_entropy.scrub_interval as DURATION,
-            "Read and verify all rows of each partition and shard at this interval. 0s disables \
-             scrubbing";
         "reap-after" "DURATION" config.anti_entropy.reap_after as DURATION,
             "Permanently remove the tombstones of quorum keyspaces after this time. 0s keeps them \
              forever";
@@ -283,10 +281,6 @@ settings! {
             "Coordinate at most this many client requests concurrently";
         "request-timeout" "DURATION" config.limits.request_timeout as DURATION,
             "Use this timeout for requests that do not specify one";
-        "max-request-timeout" "DURATION" config.limits.max_request_timeout as DURATION,
-            "Limit client-specified timeouts to this duration";
-        "max-clock-offset" "DURATION" config.limits.max_clock_offset as DURATION,
-            "Tolerate clock offsets between nodes up to this duration. Must match on all nodes";
         "max-connections" "COUNT" config.limits.max_connections as number(),
             "Accept at most this many client connections. Lowered if the open file limit is too \
              low";
@@ -295,13 +289,11 @@ settings! {
         "session-timeout" "DURATION" config.groups.sessions.idle_timeout as DURATION,
             "Expire a client session in a strong keyspace after it has been idle for this long";
         "max-session-memory" "SIZE" config.groups.sessions.max_bytes as MEMORY_SIZE,
-            "Expire the least recently used client sessions when all sessions exceed this size";
+            "Expire the least recently used client sessions and idempotency keys above this size";
         "max-watches" "COUNT" config.limits.max_watches as number(),
             "Allow at most this many open watches. 0 disables watches";
         "max-watch-history-events" "COUNT" config.groups.watch_history.max_events as number(),
             "Keep at most this many recent changes in memory for watches";
-        "max-watch-history-size" "SIZE" config.groups.watch_history.max_bytes as MEMORY_SIZE,
-            "Keep at most this amount of recent changes in memory for watches";
         "max-raft-log-size" "SIZE" config.groups.max_log_bytes as MEMORY_SIZE,
             "Keep at most this amount of applied Raft log entries in memory. A replica that falls \
              further behind catches up from the archive on disk";
@@ -320,23 +312,21 @@ settings! {
             "Allow Redis clients to run Lua scripts";
         "redis-script-timeout" "DURATION" config.redis.script_timeout as DURATION,
             "Abort a Lua script that uses more CPU time than this. Its shard waits while it runs";
-        "redis-script-memory" "SIZE" config.redis.script_memory_bytes as SIZE,
-            "Abort a Lua script that uses more memory than this";
         "redis-pipeline-order" "partition|strict" config.redis.pipeline_order as PIPELINE_ORDER,
             "Keep pipelined commands in order within each partition, or across all partitions";
     }
     "storage" {
         "wal-segment-size" "SIZE" config.storage.wal_segment_bytes as SIZE,
             "Start a new write-ahead log (WAL) segment at this size";
-        "max-wal-queue-size" "SIZE" config.storage.max_wal_queue_bytes as MEMORY_SIZE,
-            "Reject writes when this amount of data is waiting for the WAL";
         "max-memtable-size" "SIZE" config.storage.max_memtable_bytes as MEMORY_SIZE,
             "Flush the memtable when it reaches this size";
         "max-memtable-age" "DURATION" config.storage.max_memtable_age as DURATION,
             "Flush the memtable when it reaches this age";
         "engine" "sled|lsm" config.storage.engine as ENGINE,
-            "Use this storage engine for a new node. Defaults to sled; choose lsm for data \
-             larger than memory";
+            "Use this storage engine, and convert existing data to it at startup. If unset, a node \
+             keeps its engine, and a new node uses sled. Choose lsm for data larger than memory";
+        "compact-engine" "true|false" config.storage.compact_engine as BOOL,
+            "Shrink sled's files at startup if more than a third of their space can be reclaimed";
         "engine-cache-size" "SIZE" config.storage.engine_cache_bytes as SIZE,
             "Use this much memory for the storage engine's cache";
         "disk-reserve" "SIZE" config.storage.disk_reserve_bytes as SIZE,

@@ -14,7 +14,7 @@ use coterie_net::tls::TlsOptions;
 
 use crate::config::memory::MIN_MEMORY_BYTES;
 use crate::config::units::{format_duration, format_size, human_size};
-use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions};
+use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions, VNODES_PER_CAPACITY};
 
 /// The minimum WAL segment size. Smaller segments would rotate constantly.
 const MIN_WAL_SEGMENT_BYTES: u64 = 1 << 20;
@@ -28,6 +28,9 @@ const MAX_VALUE_BYTES: usize = 16 << 20;
 const MAX_KEY_BYTES: usize = 32 << 10;
 /// The minimum size of the memtable and of the engine cache.
 const MIN_BUFFER_BYTES: u64 = 1 << 20;
+/// The upper bound of `drain-delay`. A drain must finish before `coterie node drain` times out. The
+/// grace period in the Helm chart also depends on this value.
+const MAX_DRAIN_DELAY: Duration = Duration::from_secs(40);
 
 /// Validates `config` and returns warnings about valid but risky settings.
 ///
@@ -52,6 +55,12 @@ pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> 
     check_storage_settings(config)?;
     check_limit_settings(config)?;
     check_durations_and_rates(config)?;
+    require_valid_setting(
+        config.drain_delay <= MAX_DRAIN_DELAY,
+        "drain-delay",
+        format_duration(config.drain_delay),
+        format!("must be at most {}", format_duration(MAX_DRAIN_DELAY)),
+    )?;
     check_script_limits(config)?;
     Ok(risky_setting_warnings(config, replication))
 }
@@ -80,13 +89,6 @@ fn check_script_limits(config: &Config) -> Result<(), ConfigError> {
         "redis-script-timeout",
         format_duration(timeout),
         "must be between 1ms and 60s",
-    )?;
-    let memory_bytes = config.redis.script_memory_bytes;
-    require_valid_setting(
-        memory_bytes >= 1 << 20,
-        "redis-script-memory",
-        format_size(memory_bytes),
-        "must be at least 1MiB",
     )
 }
 
@@ -193,17 +195,10 @@ fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
     require_valid_setting(is_valid_region, "region", &config.region, region_name_requirement())?;
     check_label_syntax("zone", &config.zone)?;
     require_valid_setting(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
-    let vnodes = (1..=MAX_VNODES).contains(&config.vnodes);
-    require_valid_setting(
-        vnodes,
-        "vnodes",
-        config.vnodes,
-        format!("must be from 1 to {MAX_VNODES}"),
-    )?;
-    let scaled = f64::from(config.vnodes) * config.capacity;
+    let scaled = f64::from(VNODES_PER_CAPACITY) * config.capacity;
     let usable = config.capacity > 0.0 && (0.5..=f64::from(MAX_VNODES)).contains(&scaled);
     let message =
-        format!("capacity times vnodes ({}) must be from 1 to {MAX_VNODES}", config.vnodes);
+        format!("must be from 1/{VNODES_PER_CAPACITY} to {}", MAX_VNODES / VNODES_PER_CAPACITY);
     require_valid_setting(usable, "capacity", config.capacity, message)?;
     let is_valid = config.partitions.is_power_of_two() && config.partitions <= MAX_PARTITIONS;
     let message = format!("must be a power of two from 1 to {MAX_PARTITIONS}");
@@ -285,12 +280,6 @@ fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
         "max-watch-history-events",
         0,
         "must be at least 1",
-    )?;
-    require_valid_setting(
-        history.max_bytes > 0,
-        "max-watch-history-size",
-        0,
-        "must be at least 1 byte",
     )
 }
 
@@ -298,21 +287,12 @@ fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
     let Config { limits, hints, anti_entropy, .. } = config;
     let timeout = limits.request_timeout;
     let max_timeout = limits.max_request_timeout;
-    let message = format!(
-        "must be positive and at most max-request-timeout ({})",
-        format_duration(max_timeout)
-    );
+    let message = format!("must be positive and at most {}", format_duration(max_timeout));
     require_valid_setting(
         !timeout.is_zero() && timeout <= max_timeout,
         "request-timeout",
         format_duration(timeout),
         message,
-    )?;
-    require_valid_setting(
-        !limits.max_clock_offset.is_zero(),
-        "max-clock-offset",
-        "0ms",
-        "must be positive",
     )?;
     require_valid_setting(!hints.window.is_zero(), "hint-window", "0ms", "must be positive")?;
     let reap_after = anti_entropy.reap_after;
@@ -366,19 +346,6 @@ fn check_storage_settings(config: &Config) -> Result<(), ConfigError> {
         format_size(segment),
         message,
     )?;
-    let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
-    let queue = storage.max_wal_queue_bytes;
-    let message = format!(
-        "must be at least twice the sum of max-key-size and max-value-size (2 x {})",
-        format_size(row as u64)
-    );
-    let is_large_enough = queue >= row.saturating_mul(2);
-    require_valid_setting(
-        is_large_enough,
-        "max-wal-queue-size",
-        format_size(queue as u64),
-        message,
-    )?;
     let message = format!("must be at least {}", format_size(MIN_BUFFER_BYTES));
     let memtable = storage.max_memtable_bytes as u64;
     require_valid_setting(
@@ -427,12 +394,6 @@ fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<Stri
             format_size(memory)
         ));
     }
-    if config.limits.warn_value_bytes > config.limits.max_value_bytes {
-        warnings.push(String::from(
-            "warn-value-size exceeds max-value-size, so large values are rejected before they \
-             cause a warning; lower --warn-value-size",
-        ));
-    }
     warnings
 }
 
@@ -469,7 +430,6 @@ mod tests {
         assert_validation_errors(&[
             (|c| c.partitions = 100, "partitions is 100: must be a power of two"),
             (|c| c.partitions = 1 << 16, "partitions is 65536"),
-            (|c| c.vnodes = 0, "vnodes is 0"),
             (|c| c.capacity = 0.0, "capacity is 0"),
             (|c| c.capacity = f64::NAN, "capacity is NaN"),
             (|c| c.capacity = 1e6, "capacity is 1000000"),
@@ -505,7 +465,6 @@ mod tests {
             (|c| c.limits.max_key_bytes = 0, "max-key-size is 0"),
             (|c| c.limits.request_timeout = Duration::from_secs(61), "request-timeout is 61s"),
             (|c| c.limits.request_timeout = Duration::ZERO, "request-timeout is 0ms"),
-            (|c| c.storage.max_wal_queue_bytes = 1 << 20, "max-wal-queue-size is 1MiB"),
             (|c| c.memory = Some(1 << 20), "memory is 1MiB: must be at least 256MiB"),
             (|c| c.storage.max_memtable_bytes = 1, "max-memtable-size is 1B"),
             (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::digest::RequestDigest;
+use coterie_core::kv::idempotency::IdempotencyKey;
 use coterie_core::kv::{Operation, Outcome, Reply, Request, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
@@ -23,6 +25,7 @@ use crate::frontend::admission::memory_budget_exhausted_error;
 use crate::frontend::callers::memory_share;
 use crate::frontend::executor::Executor;
 use crate::service::Node;
+use crate::service::kv::IdempotentBatch;
 use crate::service::requests::rejections::RejectedRequest;
 use crate::service::requests::with_arrival_time;
 use crate::telemetry::OperationKind;
@@ -108,8 +111,13 @@ pub trait BatchEncoder {
     /// The part of the response that counts toward the batch size limit.
     const SIZE_LIMIT_SCOPE: SizeLimitScope;
 
-    /// Encodes the result of an item that succeeded.
-    fn encode_reply(key: &Key, operation: &Operation, reply: Reply) -> Self::Encoded;
+    /// Encodes the result of an item that succeeded. `keyspace` is the one that the batch names.
+    fn encode_reply(
+        keyspace: Option<&str>,
+        key: &Key,
+        operation: &Operation,
+        reply: Reply,
+    ) -> Self::Encoded;
 
     /// Encodes the result of an item that failed.
     fn encode_error(key: &Key, error: &BatchItemError) -> Self::Encoded;
@@ -126,7 +134,8 @@ pub trait BatchEncoder {
 /// # Errors
 /// [`RequestError::Denied`] if the caller may not perform one of the items, and
 /// [`RequestError::Overloaded`] if the items do not fit in the node's memory budget. No item is
-/// executed in either case. Every other error is reported in the result of its item.
+/// executed in either case. The batch also fails, without writing, if its idempotency key cannot be
+/// claimed. Every other error is reported in the result of its item.
 pub async fn execute_batch<E: BatchEncoder>(
     node: &Node,
     items: Vec<BatchItem>,
@@ -143,15 +152,38 @@ pub async fn execute_batch<E: BatchEncoder>(
     let budget = ResponseBudget::new(node.limits(), &memory);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
     let arrived_at = node.local.env.now();
+    let idempotent =
+        options.idempotency_key.map(|key| idempotent_batch(key, &items)).transpose()?;
     let start = |index: usize| {
-        let item = execute_item::<E>(node, &items[index], options, &budget);
+        let item =
+            execute_item::<E>(node, &items[index], index, options, &budget, idempotent.as_ref());
         with_arrival_time(arrived_at, timeout, item)
     };
     let outputs = run_until_deadline(&items, timeout, start).await;
+    if let Some(batch) = &idempotent {
+        batch.check_claim()?;
+    }
     let results = items.iter().zip(outputs).map(|(item, output)| {
         output.unwrap_or_else(|timeout_error| E::encode_error(&item.key, &timeout_error))
     });
     Ok(results.collect())
+}
+
+/// Prepares a batch that has an idempotency key.
+///
+/// Rejects writes that return a value. They run only if the response has space left, so one attempt
+/// could apply a write that another reports as rejected.
+fn idempotent_batch(
+    key: IdempotencyKey,
+    items: &[BatchItem],
+) -> Result<IdempotentBatch, RequestError> {
+    if items.iter().any(|item| returns_value(&item.operation) && !is_read(&item.operation)) {
+        let problem = "a batch with an idempotency key cannot contain get-and-set; send that \
+                       operation separately, or use a transaction";
+        return Err(RequestError::invalid_field("operations", problem));
+    }
+    let items: Vec<_> = items.iter().map(|item| (&item.key, &item.operation)).collect();
+    Ok(IdempotentBatch::new(key, RequestDigest::of_batch(&items)))
 }
 
 fn to_request(item: &BatchItem, options: &RequestOptions) -> Request {
@@ -212,8 +244,10 @@ async fn run_until_deadline<F: Future>(
 async fn execute_item<E: BatchEncoder>(
     node: &Node,
     item: &BatchItem,
+    index: usize,
     options: &RequestOptions,
     budget: &ResponseBudget,
+    idempotent: Option<&IdempotentBatch>,
 ) -> E::Encoded {
     let returns_value = returns_value(&item.operation);
     let _permit = match returns_value && !is_read(&item.operation) {
@@ -226,7 +260,12 @@ async fn execute_item<E: BatchEncoder>(
         None => Ok(()),
     };
     let outcome = match admitted {
-        Ok(()) => node.kv().call(to_request(item, options)).await,
+        Ok(()) => match idempotent {
+            Some(batch) if !is_read(&item.operation) => {
+                node.kv().call_in_batch(to_request(item, options), batch, index).await
+            }
+            _ => node.kv().call(to_request(item, options)).await,
+        },
         Err(error) => {
             let operation = OperationKind::from_request(&item.operation);
             let rejected = RejectedRequest {
@@ -238,7 +277,7 @@ async fn execute_item<E: BatchEncoder>(
             Err(error)
         }
     };
-    budget.encode_result::<E>(item, outcome)
+    budget.encode_result::<E>(options.keyspace.as_deref(), item, outcome)
 }
 
 fn is_read(operation: &Operation) -> bool {
@@ -312,10 +351,11 @@ impl ResponseBudget {
     /// is encoded as an error that names the limit.
     fn encode_result<E: BatchEncoder>(
         &self,
+        keyspace: Option<&str>,
         item: &BatchItem,
         outcome: Result<Reply, RequestError>,
     ) -> E::Encoded {
-        let error = match outcome.and_then(|reply| self.encode_reply::<E>(item, reply)) {
+        let error = match outcome.and_then(|reply| self.encode_reply::<E>(keyspace, item, reply)) {
             Ok(result) => return result,
             Err(error) => error,
         };
@@ -329,11 +369,12 @@ impl ResponseBudget {
 
     fn encode_reply<E: BatchEncoder>(
         &self,
+        keyspace: Option<&str>,
         item: &BatchItem,
         reply: Reply,
     ) -> Result<E::Encoded, RequestError> {
         if !returns_value(&item.operation) {
-            return Ok(E::encode_reply(&item.key, &item.operation, reply));
+            return Ok(E::encode_reply(keyspace, &item.key, &item.operation, reply));
         }
         // Only a read fails if its value does not fit. A write has already been applied, so its
         // result must be returned.
@@ -345,7 +386,7 @@ impl ResponseBudget {
         if E::SIZE_LIMIT_SCOPE == SizeLimitScope::Values {
             count(returned_value_bytes(&reply))?;
         }
-        let result = E::encode_reply(&item.key, &item.operation, reply);
+        let result = E::encode_reply(keyspace, &item.key, &item.operation, reply);
         let bytes = E::encoded_len(&result);
         if E::SIZE_LIMIT_SCOPE == SizeLimitScope::EncodedResults {
             count(bytes)?;

@@ -60,8 +60,8 @@ enum EnrollmentError {
     /// The node must use TLS, but has seeds and no join token.
     #[error(
         "joining with --seeds={} would send plaintext over the network; use --join-token \
-         instead (run `coterie cluster token` on a member to create one), pass --tls-cert if \
-         the cluster uses your own certificates, or add --insecure",
+         instead (run `coterie token create --join` on a member to create one), pass \
+         --tls-cert if the cluster uses your own certificates, or add --insecure",
         .seeds.join(",")
     )]
     PlaintextJoin { seeds: Vec<String> },
@@ -176,8 +176,8 @@ fn plaintext_on_network_error(config: &Config) -> StartError {
         None => format!(
             "{} belongs to a cluster that was created without TLS and authentication. To create \
              or join a secure cluster, start with an empty data directory. To keep the data, \
-             migrate the cluster to TLS (see docs/how-to/enable-tls.md). To give everyone on the \
-             network full access, add --insecure",
+             migrate the cluster to TLS (see docs/how-to/use-your-own-certificates.md). To give \
+             everyone on the network full access, add --insecure",
             config.data_dir.display()
         ),
     };
@@ -241,7 +241,7 @@ fn plaintext_not_allowed_error(config: &Config) -> StartError {
         None => format!(
             "the node has no certificate; restore {}, pass --tls-cert if the cluster uses your \
              own certificates, or start with an empty data directory and --join-token (run \
-             `coterie cluster token` on a member to create one)",
+             `coterie token create --join` on a member to create one)",
             KeyDir::new(&config.data_dir).node_certificate_path().display()
         ),
     };

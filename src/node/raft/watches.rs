@@ -23,9 +23,7 @@ use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
-/// A watch has one poll for each Raft group that it covers, and a prefix watch covers all shards of
-/// its keyspace. With 16 shards, the limit therefore allows 4,096 prefix watches. Their polls use
-/// about 20 MiB in total.
+/// Each node has one poll waiting for each shard that its clients watch.
 const MAX_WAITING_POLLS: usize = 65_536;
 
 /// The change history and the waiting polls of one driver's groups.
@@ -66,6 +64,7 @@ struct WaitingPoll {
     /// The watcher has seen all matching changes up to this index.
     after: LogIndex,
     max_bytes: usize,
+    is_shared: bool,
     /// The tick at which the poll gets an empty response.
     deadline: u64,
     requester: Requester,
@@ -92,17 +91,18 @@ impl WatchPolls {
         requester: Requester,
         now: u64,
     ) -> Option<(Requester, GroupResult)> {
-        let WatchPoll { target, after, max_bytes, wait, user } = request;
+        let WatchPoll { target, after, max_bytes, wait, user, is_shared } = request;
         let Ok(slot) = self.waiting.acquire(user, MAX_WAITING_POLLS) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         };
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let deadline = now.saturating_add(duration_to_ticks(wait));
+        let deadline = if wait.is_zero() { 0 } else { now.saturating_add(duration_to_ticks(wait)) };
         let queue = self.queues.entry(group).or_default();
         queue.polls.push(WaitingPoll {
             watched: target,
             after,
             max_bytes,
+            is_shared,
             deadline,
             requester,
             _slot: slot,
@@ -164,7 +164,18 @@ impl WatchPolls {
         let mut responses = Vec::new();
         let mut still_waiting = Vec::new();
         for poll in std::mem::take(&mut queue.polls) {
-            let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
+            if let Some(through) = through.filter(|_| poll.after == WatchPoll::LATEST) {
+                let page = WatchPage::Changed { entries: Vec::new(), through };
+                responses.push((poll.requester, Ok(GroupResponse::Watched(page))));
+                continue;
+            }
+            let WaitingPoll { ref watched, after, max_bytes, is_shared, .. } = poll;
+            let page = match is_shared {
+                true => self.history.changes_or_keys_after(group, after, watched, max_bytes),
+                false => self.history.changes_after(group, after, watched, max_bytes),
+            };
+            let condition =
+                ReplicaCondition { has_feed: condition.has_feed && !is_shared, ..condition };
             match decide_poll_action(page, poll.deadline <= now, condition) {
                 PollAction::ReadFeed { history_start } => self.feed_reads.push(FeedRead {
                     selection: poll.watched.selection,
@@ -268,7 +279,7 @@ mod tests {
         let selection = KeySelection::Key(Key::from(key));
         let target = WatchTarget { keyspace: KeyspaceId(1), selection };
         let wait = Duration::from_secs(1);
-        WatchPoll { target, after: LogIndex(10), max_bytes: 1000, wait, user }
+        WatchPoll { target, after: LogIndex(10), max_bytes: 1000, wait, user, is_shared: false }
     }
 
     /// Test fixture: the watch polls and change history of a group that has applied ten entries.

@@ -152,6 +152,14 @@ impl BackupService {
             .map_err(unfinished_backup_error)
     }
 
+    /// Checks that every reachable member is configured to use a destination.
+    async fn check_destination(&self, destination: &str) -> Result<(), RequestError> {
+        self.backup_coordinator(destination, &Mutex::default())?
+            .check_members_are_configured()
+            .await
+            .map_err(unfinished_backup_error)
+    }
+
     /// Lists the backups at a destination, including incomplete and unreadable ones.
     async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
         self.backup_coordinator(destination, &Mutex::default())?

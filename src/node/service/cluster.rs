@@ -20,10 +20,11 @@ use coterie_net::transport::NodeMetadata;
 use coterie_proto::v1::Serving;
 use parking_lot::Mutex;
 
-use crate::config::Config;
+use crate::config::{Config, VNODES_PER_CAPACITY};
 use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
+use crate::quorum::rebalance::is_about_to_leave;
 use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 
@@ -268,7 +269,7 @@ impl ClusterService {
             client_address: config.advertise.unwrap_or(config.listen),
             region: config.region.clone(),
             zone: config.zone.clone(),
-            vnodes: vnode_count_for_capacity(config.vnodes, config.capacity),
+            vnodes: vnode_count_for_capacity(config.capacity),
             members_digest: 0,
             epoch: Epoch(0),
             oldest_request_epoch: Epoch(0),
@@ -317,6 +318,11 @@ impl ClusterService {
     fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
         if attached.topology.load().drained.contains(&attached.ownership.local_id) {
             return Some(DRAINED_REASON.to_owned());
+        }
+        if !self.config.drain_delay.is_zero()
+            && is_about_to_leave(&attached.topology.load().state, attached.ownership.local_id)
+        {
+            return Some("this node is about to leave the cluster".to_owned());
         }
         // If all disks have stalled, clients have no better node to go to, and reads still work. A
         // load balancer should then keep all nodes.
@@ -464,9 +470,9 @@ fn down_members_suffix(attached: &ClusterComponents) -> String {
     }
 }
 
-/// Returns a node's vnode count: `vnodes` scaled by `capacity`, and at least 1.
-fn vnode_count_for_capacity(vnodes: u32, capacity: f64) -> u32 {
-    let scaled = (f64::from(vnodes) * capacity).round();
+/// Returns a node's vnode count, which is proportional to `capacity` and at least 1.
+fn vnode_count_for_capacity(capacity: f64) -> u32 {
+    let scaled = (f64::from(VNODES_PER_CAPACITY) * capacity).round();
     (scaled as u32).max(1)
 }
 
@@ -476,8 +482,8 @@ mod tests {
 
     #[test]
     fn vnode_count_scales_with_capacity_and_is_at_least_one() {
-        assert_eq!(vnode_count_for_capacity(128, 1.0), 128);
-        assert_eq!(vnode_count_for_capacity(128, 2.5), 320);
-        assert_eq!(vnode_count_for_capacity(128, 0.001), 1);
+        assert_eq!(vnode_count_for_capacity(1.0), 128);
+        assert_eq!(vnode_count_for_capacity(2.5), 320);
+        assert_eq!(vnode_count_for_capacity(0.001), 1);
     }
 }

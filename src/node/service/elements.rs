@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
@@ -21,6 +22,7 @@ use coterie_core::types::Key;
 
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
+use crate::service::requests::idempotency::{claim_key, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
@@ -39,7 +41,8 @@ impl ElementService {
     }
 
     /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
-    /// longer holds the collection that `cursor` refers to. A `range` requires a stream.
+    /// longer holds the collection that `cursor` refers to. A `range` requires a stream. With
+    /// `by_score`, a sorted set is read in score order.
     ///
     /// # Errors
     /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a read.
@@ -49,6 +52,7 @@ impl ElementService {
         cursor: Option<&str>,
         limit: Option<u32>,
         range: Option<EntryRange>,
+        by_score: bool,
         options: RequestOptions,
     ) -> Result<Option<CollectionPage>, RequestError> {
         let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
@@ -61,7 +65,8 @@ impl ElementService {
             RequestError::invalid_field("cursor", problem)
         };
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
-        let operation = ElementOperation::List { cursor: cursor.transpose()?, limit, range };
+        let operation =
+            ElementOperation::List { cursor: cursor.transpose()?, limit, range, by_score };
         match self
             .call(ElementRequest { key, operation, default_ttl_ms: None }, false, options)
             .await?
@@ -179,10 +184,18 @@ async fn execute(
         let merge = admitted.keyspace.keyspace_id().merge_strategy();
         return Err(RequestError::feature_not_available(feature, name, merge));
     };
+    let idempotency_key = admitted.options().idempotency_key;
+    let mut timeout = admitted.timeout;
     // The fingerprint excludes the default TTL, which may change between two attempts.
-    let session = match admitted.options().guarantee {
+    let session = match (idempotency_key, &admitted.options().guarantee) {
         _ if matches!(request.operation, ElementOperation::List { .. }) => CallSession::None,
-        Guarantee::StrongWrite { session: Some(tag), .. } => {
+        (Some(key), _) => {
+            let digest = RequestDigest::of_elements(&input, applies_default_ttl);
+            Box::pin(claim_key(&admitted, key, digest)).await?;
+            timeout = admitted.deadline.since(admitted.now());
+            CallSession::Client(key.part_session(0).with_fingerprint(admitted.user, &digest.0))
+        }
+        (None, Guarantee::StrongWrite { session: Some(tag), .. }) => {
             CallSession::Client(tag.with_fingerprint(admitted.user, &input))
         }
         _ => CallSession::Pooled,
@@ -202,17 +215,19 @@ async fn execute(
         user: admitted.user,
         session,
         max_wait: Duration::ZERO,
-        timeout: admitted.timeout,
+        timeout,
         cancellation: None,
     };
-    match ElementReply::decode(&call_leader(&admitted, &call).await?) {
+    let reply = call_leader(&admitted, &call).await.map_err(|error| match idempotency_key {
+        Some(key) => to_key_error(error, key),
+        None => error,
+    })?;
+    match ElementReply::decode(&reply) {
         Some(ElementReply::NotACollection) => {
             let problem = ValueError::NotACollection;
-            Err(RequestError::WrongValue { operation_index: None, problem })
+            Err(RequestError::wrong_value(problem))
         }
-        Some(ElementReply::NotAStream) => {
-            Err(RequestError::WrongValue { operation_index: None, problem: ValueError::NotAStream })
-        }
+        Some(ElementReply::NotAStream) => Err(RequestError::wrong_value(ValueError::NotAStream)),
         Some(ElementReply::Failed(reason)) => {
             let field = match request.operation {
                 ElementOperation::Append(_) => "key",

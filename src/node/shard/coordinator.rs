@@ -276,9 +276,9 @@ impl StrongKeyspaceCoordinator<'_> {
         let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
-                RequestError::WrongValue { operation_index: None, problem }
+                RequestError::wrong_value(problem)
             }
-            error => add_violated_bound(self.explain_write_error(group, error), command),
+            error => add_operation_details(self.explain_write_error(group, error), command),
         })?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
@@ -324,7 +324,7 @@ impl StrongKeyspaceCoordinator<'_> {
             let result = coordinator.run().await;
             let results = result
                 .map_err(|error| self.explain_write_error(group, error))?
-                .map_err(|rejection| add_violated_bound(to_request_error(rejection), command))?;
+                .map_err(|rejection| add_operation_details(to_request_error(rejection), command))?;
             let receipt = self.build_receipt(group, None, Consistency::Linearizable);
             Ok(Reply { results, receipt, ..Reply::default() })
         })
@@ -405,7 +405,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let stored = stored.unwrap_or_default();
         if needs_members && stored.set_header().is_some() {
             let problem = ValueError::SetNeedsPaging;
-            return Err(RequestError::WrongValue { operation_index: None, problem });
+            return Err(RequestError::wrong_value(problem));
         }
         Ok(Reply {
             value: stored.value,
@@ -566,12 +566,14 @@ impl StrongKeyspaceCoordinator<'_> {
         shard: PartitionId,
         keys: KeyRange,
         atomic: bool,
+        session: Option<SessionTag>,
         deadline: Moment,
     ) -> Result<(u32, Option<Key>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
-        let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
-        // A duplicate of the command could delete keys that were written in between.
-        let mut proposal = self.new_proposal(group, &command, false);
+        let command =
+            Command { session, ..Command::new(DeleteRange { keys: Box::new(keys), atomic }) };
+        // Without a session, a duplicate could delete keys that were written in between.
+        let mut proposal = self.new_proposal(group, &command, session.is_some());
         let mut retries = RetryState::new(self.client, group, deadline);
         retries.limit_conflict_retries();
         let result = retries.run(&mut proposal).await;
@@ -614,6 +616,22 @@ impl StrongKeyspaceCoordinator<'_> {
         let mut proposal = Proposal::without_keys(group, &command);
         let result = propose_write(self.client, &mut proposal, deadline).await;
         Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
+    }
+
+    /// Commits an empty command of `session` in the shard of `key`. Fails if the shard has forgotten
+    /// the session, or knows the command with another fingerprint.
+    pub(crate) async fn open_session(
+        &self,
+        key: &Key,
+        session: SessionTag,
+        deadline: Moment,
+    ) -> Result<(), RequestError> {
+        let group = self.group_for_key(key);
+        let command = self.build_write_command(TxnOps::new(), Some(session));
+        let mut proposal = Proposal::without_keys(group, &command);
+        proposal.user = self.user;
+        let result = propose_write(self.client, &mut proposal, deadline).await;
+        result.map(drop).map_err(|error| self.explain_write_error(group, error))
     }
 
     /// Adjusts the error of a write to `group` if the keyspace has been dropped in the meantime. In
@@ -786,13 +804,18 @@ fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpRe
     results.is_empty() || read_only.zip(results).any(changed)
 }
 
-/// If `error` reports that a bounded increment of `command` failed, adds the bound to it.
-fn add_violated_bound(mut error: RequestError, command: &Command) -> RequestError {
+/// Adds the violated bound, or the key with the wrong value, from the failed operation of `command`.
+fn add_operation_details(mut error: RequestError, command: &Command) -> RequestError {
     if let RequestError::ConditionFailed { operation_index, current, violated_bound } = &mut error
         && let Some(operation) = command.operation.ops().get(*operation_index)
         && let Action::BoundedAdd { by, bounds } = operation.action
     {
         *violated_bound = find_bound_violation(current.as_ref(), by, bounds).map(Box::new);
+    }
+    if let RequestError::WrongValue { operation_index: Some(index), target, .. } = &mut error
+        && let Some(operation) = command.operation.ops().get(*index)
+    {
+        *target = Some(format!("key {}", operation.key.quoted()));
     }
     error
 }
@@ -822,7 +845,7 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             got: usize::try_from(bytes).unwrap_or(usize::MAX),
         },
         WriteRejection::WrongValue { op_index, problem } => {
-            RequestError::WrongValue { operation_index: Some(op_index), problem }
+            RequestError::WrongValue { operation_index: Some(op_index), target: None, problem }
         }
         WriteRejection::Conflict => RequestError::Conflict,
         WriteRejection::Session(error) => RequestError::Session(error),

@@ -54,6 +54,8 @@ fn celery_result_is_stored_at_the_quota() {
     assert_eq!(client.pipeline("GET result"), "done", "{reply}");
     let reply = client.pipeline("MULTI; SETEX a 600 v; SETEX b 600 v; EXEC");
     assert!(reply.contains("OOM"), "{reply}");
+    let reply = client.pipeline("EVAL redis.call('setex',KEYS[1],600,'v') 1 cached");
+    assert!(reply.contains("OOM"), "{reply}");
 }
 
 #[test]
@@ -127,7 +129,7 @@ fn usage_follows_live_data_across_a_failover_and_a_restart() {
         let error = node.put(&format!("/v1/{name}/new"), "v").expect_status(507).json();
         assert_eq!([&error["code"], &error["outcome"]], ["quota_exceeded", "failed"]);
     }
-    assert!(run(node, "keyspace describe strong").contains(" used)"));
+    assert!(run(node, "keyspace list strong").contains(" used)"));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(r#"coterie_condition{condition="quota",member=""} 1"#));
     assert!(metrics.contains(r#"coterie_keyspace_quota_used_bytes{keyspace="default"} 20000"#));

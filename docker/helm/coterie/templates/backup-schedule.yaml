@@ -14,9 +14,12 @@ metadata:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # Retries until the cluster has formed.
-  backoffLimit: 10
+  # Waits until the cluster has formed, and every pod can access the destination.
+  activeDeadlineSeconds: 7200
   template:
+    metadata:
+      labels:
+        {{- include "coterie.jobSelector" . | nindent 8 }}
     spec:
       {{- include "coterie.pod" . | nindent 6 }}
       restartPolicy: OnFailure
@@ -25,13 +28,15 @@ spec:
           {{- include "coterie.container" . | nindent 10 }}
           args:
             - --node={{ include "coterie.name" . }}:7400
+            - --ca=/tls/ca.crt
+            - --cert=/tls/tls.crt
+            - --cert-key=/tls/tls.key
             - backup
             - schedule
             - {{ .Values.backups.schedule.destination | quote }}
+            - --wait
             - --every={{ .Values.backups.schedule.every }}
             - --keep={{ .Values.backups.schedule.keep }}
-          env:
-            {{- include "coterie.tlsVariables" . | nindent 12 }}
           volumeMounts:
             - { name: tls, mountPath: /tls, readOnly: true }
       volumes:

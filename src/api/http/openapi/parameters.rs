@@ -2,11 +2,9 @@
 
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::{
-    ArrayBuilder, KnownFormat, ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type,
-};
+use utoipa::openapi::{ArrayBuilder, ObjectBuilder, RefOr, Required, Schema, Type};
 
-use crate::http::uri::FIELD_PARAM;
+use crate::http::uri::{FIELD_PARAM, long_param_name};
 
 /// Defines a type for the `params(...)` of a handler's annotation.
 ///
@@ -50,7 +48,8 @@ pub(crate) fn add_optional_parameters(
     let query = query.iter().copied().flatten().map(|name| (name, ParameterIn::Query));
     let headers = headers.iter().map(|name| (name, ParameterIn::Header));
     for (name, location) in query.chain(headers) {
-        if parameters.iter().all(|parameter| parameter.name != *name) {
+        let name = long_param_name(name);
+        if parameters.iter().all(|parameter| parameter.name != name) {
             parameters.push(parameter(name, location, Required::False));
         }
     }
@@ -92,7 +91,6 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
     let one_of = |values: &[&str]| string().enum_values(Some(values.iter().copied()));
     let boolean = || ObjectBuilder::new().schema_type(Type::Boolean);
     let integer = || ObjectBuilder::new().schema_type(Type::Integer);
-    let int64 = || integer().format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
     let positive = || integer().minimum(Some(1));
     Some(match name {
         "keyspace" => (example("default").min_length(Some(1)), "The name of the keyspace."),
@@ -106,8 +104,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             "The replicas that must respond. The local levels count only those in the region of \
              the node that receives the request. Quorum keyspaces only.",
         ),
-        "r" => (positive(), "The read quorum (R). Overrides `level`. Quorum keyspaces only."),
-        "w" => (positive(), "The write quorum (W). Overrides `level`. Quorum keyspaces only."),
+        "read_quorum" => (
+            positive(),
+            "The read quorum, or `r` for short. Overrides `level`. Quorum keyspaces only.",
+        ),
+        "write_quorum" => (
+            positive(),
+            "The write quorum, or `w` for short. Overrides `level`. Quorum keyspaces only.",
+        ),
         "sloppy" => (
             boolean(),
             "Whether fallback nodes count toward the write quorum. Quorum keyspaces only.",
@@ -119,10 +123,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "max_staleness" => {
             (string(), "The maximum age of the data that a stale read returns, such as `500ms`.")
         }
-        "timeout" => (
-            example("10s"),
-            "The time limit, such as `500ms` or `2s`, up to `--max-request-timeout`.",
-        ),
+        "timeout" => (example("10s"), "The time limit, such as `500ms` or `2s`, up to one minute."),
         "ttl" => (
             example("30m"),
             "The time after which the key expires, such as `30m`, or `none` for never. Without it, \
@@ -136,14 +137,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         ),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
         "one" => (boolean(), "Fail with `several_siblings` instead of returning several values."),
-        "by" => (int64(), "The amount to add with `op=increment`. Defaults to 1."),
+        "by" => (integer(), "The amount to add with `op=increment`. Defaults to 1."),
         "min" => (
-            int64(),
+            integer(),
             "With `op=increment`, change nothing and fail with 412 if the result would be lower. \
              Strong keyspaces only.",
         ),
         "max" => (
-            int64(),
+            integer(),
             "With `op=increment`, change nothing and fail with 412 if the result would be higher. \
              Strong keyspaces only.",
         ),
@@ -167,8 +168,13 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "elements" => (
             boolean(),
             "If `true`, return a page of the elements of a collection; `false` is rejected. Such \
-             a request accepts only `limit`, `cursor`, `timeout` and, for a stream, `from_id`, \
-             `after_id`, `to_id` and `reverse`. Strong keyspaces only.",
+             a request accepts only `limit`, `cursor`, `timeout`, `by_score` and, for a stream, \
+             `from_id`, `after_id`, `to_id` and `reverse`. Strong keyspaces only.",
+        ),
+        "by_score" => (
+            boolean(),
+            "List a sorted set from its lowest score. Set it for every page. Writes between two \
+             pages can then skip or repeat members. Ignored for other types.",
         ),
         "from_id" => (string(), "The lowest stream ID to return, or a time in Unix milliseconds."),
         "after_id" => (string(), "Return only higher stream IDs. An alternative to `from_id`."),
@@ -199,6 +205,12 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             string(),
             "A read returns 304 if the key has this `ETag`. A write accepts only `*`, and succeeds \
              only if the key has no value; this requires a strong keyspace.",
+        ),
+        "Idempotency-Key" => (
+            string(),
+            "A new UUIDv7 for each write. A retry with the same key, through any node, returns the \
+             first result instead of writing again. A key that has expired, or was used for a \
+             different request, is rejected with 409. Strong keyspaces only.",
         ),
         "Coterie-Session" => (
             string(),

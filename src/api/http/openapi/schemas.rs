@@ -70,9 +70,40 @@ pub(super) fn simplify(document: &mut Value) {
     }
     for name in in_responses.difference(&in_requests) {
         visit_objects(&mut schemas[name], &mut remove_null_from_omitted_fields);
+        use_any_of_for_scalars(&mut schemas[name]);
     }
     let used = in_requests.union(&in_responses).map(|name| (name.clone(), schemas[name].clone()));
     document["components"]["schemas"] = used.collect();
+    visit_objects(document, &mut set_number_format);
+}
+
+/// Replaces a `oneOf` that includes a scalar with `anyOf`. A generated Go client passes each choice
+/// of a `oneOf` to a validation library, some versions of which reject everything but objects.
+fn use_any_of_for_scalars(schema: &mut Value) {
+    let is_scalar = |choice: &Value| {
+        matches!(choice["type"].as_str(), Some("string" | "integer" | "number" | "boolean"))
+    };
+    if schema["oneOf"].as_array().is_some_and(|choices| choices.iter().any(is_scalar))
+        && let Some(choices) = schema.as_object_mut().and_then(|object| object.remove("oneOf"))
+    {
+        schema["anyOf"] = choices;
+    }
+}
+
+/// Declares a number as 64 bits wide. Without a format, client generators assume 32 bits.
+///
+/// They have no portable unsigned types, so even a `u32` needs `int64`. A number that can exceed
+/// `i64::MAX` must be serialized as a string.
+fn set_number_format(schema: &mut Map<String, Value>) {
+    for (kind, format) in [("integer", "int64"), ("number", "double")] {
+        let has_type = match schema.get("type") {
+            Some(Value::Array(types)) => types.iter().any(|other| other == kind),
+            other => other.and_then(Value::as_str) == Some(kind),
+        };
+        if has_type {
+            schema.insert("format".to_owned(), json!(format));
+        }
+    }
 }
 
 /// Calls `visit` for each JSON object in `value`, parents first.

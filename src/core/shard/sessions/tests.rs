@@ -103,6 +103,18 @@ fn sequence_number_decides_if_command_is_executed_deduplicated_or_rejected() {
     }
 }
 
+#[test]
+fn session_at_the_last_sequence_number_is_small_and_survives_a_reload() {
+    let tag = session_tag(LAST_SEQUENCE, LAST_SEQUENCE - 1);
+    let mut table = empty_table(SessionLimits::default());
+    assert_eq!(table.check_command(tag), Ok(SessionDecision::Open));
+    let rows = table.record_reply(tag, &written_reply(10), Revision(10));
+    assert!(table.estimated_bytes() < 350);
+    let stored = Session::from_row(&rows[0]).unwrap();
+    assert_eq!(SessionTable::new(stored.into_iter(), SessionLimits::default()), table);
+    assert_eq!(table.check_command(tag), Ok(SessionDecision::Duplicate(written_reply(10))));
+}
+
 /// Returns the tag `session` with the fingerprint of a request in which `user` writes to `key`.
 fn tag_with_fingerprint(user: &str, key: &str, session: SessionTag) -> SessionTag {
     let action = Action::GetAndSet(Bytes::from_static(b"v"));
@@ -241,6 +253,22 @@ fn flood_of_sessions_evicts_only_those_of_its_own_user() {
     assert!(!table.expire_sessions(Timestamp(0), max_bytes, Revision(100), watermarks).is_empty());
     assert_eq!(table.check_command(victim), Ok(SessionDecision::Duplicate(written_reply(1))));
     assert_eq!(table.usage().unwrap().oldest_use, Revision(1));
+}
+
+#[test]
+fn idempotency_keys_do_not_evict_the_sessions_of_their_user() {
+    for user in ["", "app"] {
+        let mut table = empty_table(SessionLimits { max_sessions: 8, ..SessionLimits::default() });
+        let idle = tag_with_fingerprint(user, "k", tag_for_first_command(1));
+        table.record_reply(idle, &written_reply(1), Revision(1));
+        let key = tag_with_fingerprint(user, "k", session_tag(LAST_SEQUENCE, LAST_SEQUENCE - 1));
+        for client in 2..100 {
+            let tag = SessionTag { client: ClientId(client), ..key };
+            table.record_reply(tag, &written_reply(client), Revision(client));
+        }
+        assert_eq!(table.len(), 8);
+        assert_eq!(table.check_command(idle), Ok(SessionDecision::Duplicate(written_reply(1))));
+    }
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl BackupScheduler {
     /// Sets or removes the backup schedule for a destination.
     ///
     /// # Errors
-    /// [`RequestError::Unfinished`] if the members cannot access the destination. Otherwise the
+    /// [`RequestError::Unfinished`] if any member cannot access the destination. Otherwise the
     /// same as [`ClusterService::propose`].
     pub async fn set_backup_schedule(
         &self,
@@ -68,9 +68,9 @@ impl BackupScheduler {
         schedule: Option<BackupSchedule>,
     ) -> Result<(), RequestError> {
         if schedule.is_some() {
-            // List the backups at the destination now, so that an unusable destination causes an
-            // error in this request rather than in a later scheduled backup.
-            self.backups.list_backups(&destination).await?;
+            // Fail this request rather than the first backup, for example in the middle of the
+            // rolling restart that mounts the destination.
+            self.backups.check_destination(&destination).await?;
         }
         let expected = schedule.is_some();
         let command = BackupCommand::BackupSchedule { destination: destination.clone(), schedule };

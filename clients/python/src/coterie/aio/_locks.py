@@ -34,6 +34,8 @@ RENEWALS_PER_TTL = 3
 TTL_ROUNDING = 0.002
 # The maximum timeout of one write, in seconds. A write that hangs must leave time for another one.
 MAX_WRITE_TIMEOUT = 5.0
+# The write of a lease is retried for longer, because an unknown outcome can end the lease.
+MAX_LEASE_WRITE_TIMEOUT = 30.0
 # A client that waits for a lock watches its key. It also reads the key at this interval, in case
 # the watch is not available.
 POLL_INTERVAL = 2.0
@@ -134,12 +136,12 @@ class Renewable(ABC):
         """Returns the time until which a write that is sent now can be relied on."""
         return Deadline(self._ttl - TTL_ROUNDING)
 
-    def _keyspace_until(self, deadline: Deadline) -> "Keyspace":
+    def _keyspace_until(self, deadline: Deadline, max_timeout: float) -> "Keyspace":
         """Returns a handle whose calls end by `deadline`, after which a response is useless."""
         remaining = deadline.remaining()
         if not remaining:
             raise self._lost_error()
-        return self._keyspace.with_timeout(min(remaining, MAX_WRITE_TIMEOUT))
+        return self._keyspace.with_timeout(min(remaining, max_timeout))
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(f"{self._description} has expired or was deleted")
@@ -226,7 +228,7 @@ class Lock(Renewable):
             watch.close()
 
     async def _write(self, condition: Condition, deadline: Deadline) -> str:
-        keyspace = self._keyspace_until(deadline)
+        keyspace = self._keyspace_until(deadline, MAX_WRITE_TIMEOUT)
         valid_until = self._start_ttl()
         receipt = await keyspace.put(self._key, self._value, ttl=self._ttl, condition=condition)
         self._valid_until = valid_until
@@ -251,18 +253,19 @@ class Lease(Renewable):
 
     Leaving its `with` block deletes the keys, or raises `LockLostError` if the lease was lost.
 
-    A marker key represents the lease itself. Each write is one transaction that sets the TTL of all
-    keys, so they all have the same version. The transaction checks that version first. An expired
-    lease therefore cannot write again, and a key that another client overwrites leaves the lease.
+    The cluster stores only the keys that `put` writes. A key that another client overwrites or
+    deletes leaves the lease. The lease is lost with its last key, and then cannot write again.
     """
 
     def __init__(self, keyspace: "Keyspace", core: ClientCore, name: str, ttl: float) -> None:
         super().__init__(keyspace, f'lease "{name}"', ttl)
         self._core = core
-        self._marker = to_bytes(f"{name}#{secrets.token_hex(8)}")
-        # Held during each write. Protects `_keys`, which starts with the marker, and `_version`.
+        self._name = to_bytes(name)
+        # Held during each write. Protects `_keys` and `_version`.
         self._mutex = Mutex()
-        self._keys = [self._marker]
+        self._keys: list[bytes] = []
+        # The version of the last confirmed write, which all keys have. Only the version identifies
+        # a key as this lease's, because another client can write the same value.
         self._version = ""
 
     async def put(self, key: Key, value: Value) -> None:
@@ -276,7 +279,7 @@ class Lease(Renewable):
         key = to_bytes(key)
         info = await self._core.lookup_keyspace(self._keyspace.name, Deadline(MAX_WRITE_TIMEOUT))
         # A transaction across shards has no single version for the next one to check.
-        if info.shard_of(key) != info.shard_of(self._marker):
+        if info.shard_of(key) != info.shard_of(self._name):
             raise ValueError(f"key {key!r} must have the same hash tag as {self._description}")
         # The first operation is padding: a put uses at least as many operations as later renewals
         # will. If the lease grows too large for a transaction, the put fails and not the renewal.
@@ -293,22 +296,19 @@ class Lease(Renewable):
         await run_to_completion(write)
 
     async def _create(self) -> None:
-        await run_to_completion(self._write_marker)
-
-    async def _write_marker(self) -> None:
-        valid_until = self._start_ttl()
-        keyspace = self._keyspace_until(valid_until)
-        receipt = await keyspace.put(
-            self._marker, "lease", ttl=self._ttl, condition=Condition.absent()
-        )
-        self._version = receipt.version
-        self._valid_until = valid_until
-        if not self.is_held:
-            raise self._lost_error()
+        name = self._keyspace.name
+        info = await self._core.lookup_keyspace(name, Deadline(MAX_WRITE_TIMEOUT))
+        if not info.shard_count:
+            raise ValueError(f'a lease requires a strong keyspace; "{name}" is not one')
+        self._valid_until = self._start_ttl()
 
     async def _renew(self) -> None:
-        async with self._mutex:
-            await self._transact([])
+        async def write() -> None:
+            async with self._mutex:
+                await self._transact([])
+
+        # The deletion needs the version of this write.
+        await run_to_completion(write)
 
     async def _delete(self) -> bool:
         async with self._mutex:
@@ -321,24 +321,22 @@ class Lease(Renewable):
     async def _transact(self, extra: list[op.Operation], delete: bool = False) -> None:
         """Renews or deletes all keys, and then applies `extra`. The caller holds the mutex."""
         while True:
+            keyspace = self._keyspace_until(self._valid_until, MAX_LEASE_WRITE_TIMEOUT)
+            valid_until = self._start_ttl()
+            if not self._keys and not extra:
+                self._valid_until = valid_until
+                return
             operations = []
             for key in self._keys:
                 operations.append(op.check(key, Condition.version(self._version)))
                 operations.append(op.delete(key) if delete else op.expire(key, self._ttl))
-            keyspace = self._keyspace_until(self._valid_until)
-            valid_until = self._start_ttl()
             try:
                 result = await keyspace.transact(*operations, *extra)
             except ConditionFailedError as error:
-                index = error.operation_index // 2
-                if index > 0:
-                    # Another client has changed or deleted this key.
-                    del self._keys[index]
-                elif error.version:
-                    # Only this lease writes the marker, so an earlier write must have succeeded
-                    # although its response was lost.
-                    self._version = error.version
-                else:
+                # The key has expired or changed, so it leaves the lease.
+                del self._keys[error.operation_index // 2]
+                if not self._keys:
+                    self._valid_until = Deadline(0)
                     self._ended.set()
                     raise self._lost_error() from None
             else:
