@@ -5,7 +5,7 @@
 //! is the log's *head*. A watch that has reached the head *parks*: it has no request in flight, and
 //! its position follows the head until a page has one of its keys.
 //!
-//! Invariant: a parked watch skips only published pages that have none of its keys. The hub never
+//! Invariant: a watch skips only published pages that have none of its keys. The hub never
 //! decides that a watch is lost. A watch that it cannot serve reads from the replicas itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -107,6 +107,8 @@ struct Subscriber<P: LogPage> {
     /// The logs in which the watch has parked. The value is the position up to which it may skip, or
     /// `None` while that is the head.
     parked: BTreeMap<P::Log, Option<P::Position>>,
+    /// The end of the last page of each log that had one of the watch's keys, since the last reset.
+    last_matches: BTreeMap<P::Log, P::Position>,
 }
 
 /// One watch's registration with a hub.
@@ -166,7 +168,8 @@ impl<P: LogPage> Hub<P> {
         let mut state = self.state.lock();
         let id = state.next_id;
         state.next_id += 1;
-        state.watches.insert(id, Subscriber { woken, parked: BTreeMap::new() });
+        let watch = Subscriber { woken, parked: BTreeMap::new(), last_matches: BTreeMap::new() };
+        state.watches.insert(id, watch);
         state.index.insert(selection, id);
         let covering = covering_selection(&state.selection, selection);
         if covering != state.selection {
@@ -196,11 +199,14 @@ impl<P: LogPage> Hub<P> {
         let Some(recent) = logs.get_mut(&log).filter(|_| *selection == *requested) else { return };
         let start = P::position(&recent.head);
         recent.head = page.head();
-        if P::position(&recent.head) == start {
+        let end = P::position(&recent.head);
+        if end == start {
             return;
         }
         for id in index.matching(page.keys()) {
-            if watches.get_mut(&id).is_some_and(|watch| watch.stop_skipping(log, start)) {
+            let Some(watch) = watches.get_mut(&id) else { continue };
+            watch.last_matches.insert(log, end);
+            if watch.stop_skipping(log, start) {
                 wakeups.insert(id);
             }
         }
@@ -224,6 +230,7 @@ impl<P: LogPage> Hub<P> {
         if let Some(previous) = previous {
             for watch in state.watches.values_mut() {
                 watch.stop_skipping(log, P::position(&previous.head));
+                watch.last_matches.remove(&log);
             }
         }
         drop(state);
@@ -287,6 +294,20 @@ impl<P: LogPage> Subscription<P> {
             });
             stop
         });
+    }
+
+    /// Returns the head if the watch has passed the last page with one of its keys, and otherwise
+    /// `position`. A watch that was too slow to park thus does not need the later pages, which may
+    /// have been evicted. The position must be in the same history as the head.
+    pub(super) fn skip_unmatched_pages(&self, log: P::Log, position: P::Position) -> P::Position {
+        let state = self.owner.hub.state.lock();
+        let last_match = state.watches.get(&self.id).and_then(|watch| watch.last_matches.get(&log));
+        match (last_match, state.logs.get(&log)) {
+            (Some(end), Some(recent)) if position >= *end => {
+                position.max(P::position(&recent.head))
+            }
+            _ => position,
+        }
     }
 
     /// Advances `position` past the pages that the watch has skipped, and returns its next step.
@@ -392,7 +413,44 @@ fn prefix_length(selection: &KeySelection) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::shard::watch::token::WatchOrigin;
+    use coterie_core::types::{ClusterId, LogIndex, PartitionId};
+
     use super::*;
+    use crate::context::tasks::NodeTasks;
+    use crate::service::watch::pollers::ShardPage;
+
+    #[tokio::test]
+    async fn slow_watch_skips_evicted_pages_but_not_its_changes_or_a_gap() {
+        let memory = WatchMemory::new(0, &Arc::new(NodeTasks::new()));
+        let all = KeySelection::Prefix(Bytes::new());
+        let hubs = Hubs::<ShardPage>::new(&memory, Some(all.clone()));
+        let selection = KeySelection::Key(Key::from("watched"));
+        let target = WatchTarget { keyspace: KeyspaceId(1), selection };
+        let history = WatchOrigin { cluster: ClusterId(1), last_restore: LogIndex(0) };
+        let watch = hubs.subscribe(&target, FeedOrigin { history, disabled_in: 0 });
+        let hub = &watch.owner.hub;
+        let shard = PartitionId(0);
+        let publish = |key: &str, index: u64| {
+            let omitted = vec![Key::from(key)];
+            let page = ShardPage { entries: Vec::new(), omitted, through: LogIndex(index) };
+            hub.publish(shard, &all, page);
+        };
+        let skip_from = |index: u64| watch.skip_unmatched_pages(shard, LogIndex(index)).0;
+
+        hub.reset(shard, Some(LogIndex(0)));
+        publish("watched", 1);
+        let head = 2 * MAX_RECENT_PAGES as u64;
+        (2..=head).for_each(|index| publish("other", index));
+        assert_eq!(skip_from(0), 0);
+        assert_eq!(skip_from(1), head);
+        assert_eq!(skip_from(head + 1), head + 1);
+
+        publish("watched", head + 1);
+        assert_eq!(skip_from(head), head);
+        hub.reset(shard, Some(LogIndex(head + 9)));
+        assert_eq!(skip_from(head + 1), head + 1);
+    }
 
     #[test]
     fn index_and_covering_selection_agree_with_the_selections() {

@@ -266,8 +266,9 @@ impl StrongWatch {
                 }
                 self.undelivered = None;
             }
-            let mut through = self.position(shard);
-            let step = self.setup.subscription.next_step(shard, &mut through, |_| true);
+            let subscription = &self.setup.subscription;
+            let mut through = subscription.skip_unmatched_pages(shard, self.position(shard));
+            let step = subscription.next_step(shard, &mut through, |_| true);
             self.deliver(shard, &ShardPage { through, ..ShardPage::default() }, message);
             // The hub does not report entries without watched keys, but a snapshot waits for them.
             let must_read = match step {
