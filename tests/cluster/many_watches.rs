@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use coterie_client::{Client, Keyspace, WatchStream};
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::runtime::Runtime;
@@ -115,14 +115,22 @@ async fn open(keyspace: &Keyspace, count: usize) -> Vec<WatchStream> {
     stream::iter(0..count).map(open_one).buffer_unordered(32).collect().await
 }
 
+/// Retries like the client library, because a busy node may reject the request.
 fn open_over_http(node: &NodeProcess, keyspace: &str) -> BufReader<TcpStream> {
-    let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
-    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
-    let request = format!("GET /v1/{keyspace}/hot?watch=true HTTP/1.0\r\n\r\n");
-    socket.write_all(request.as_bytes()).expect("the request is sent");
-    let mut response = BufReader::new(socket);
-    assert!((&mut response).lines().any(|line| line.expect("a line").contains("created")));
-    response
+    wait_for("the watch is created", WAIT_TIMEOUT, || {
+        let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
+        let request = format!("GET /v1/{keyspace}/hot?watch=true HTTP/1.0\r\n\r\n");
+        socket.write_all(request.as_bytes()).expect("the request is sent");
+        let mut response = BufReader::new(socket);
+        let mut received = String::new();
+        while !received.contains("created") {
+            if response.read_line(&mut received).expect("a line") == 0 {
+                return Err(received);
+            }
+        }
+        Ok(response)
+    })
 }
 
 async fn expect_value(watches: &mut [WatchStream], value: &str) {
