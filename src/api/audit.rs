@@ -20,12 +20,11 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::auth;
+use crate::messages::PREFIX_BYTES;
 
 /// Maximum size of an admin request message that is buffered for audit logging. It equals tonic's
 /// default decoding limit.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// Size of the gRPC message prefix: a compression flag and a 32-bit length.
-const MESSAGE_PREFIX_BYTES: usize = 5;
 
 const LOG_IN: &str = "LogIn";
 
@@ -81,7 +80,7 @@ fn decode_change_setting(message: &[u8]) -> Option<Value> {
 /// Trailing bytes are ignored, as they are when the call is served. Otherwise a caller could append
 /// garbage to keep its request out of the audit log.
 fn first_grpc_message(bytes: &[u8]) -> Option<&[u8]> {
-    let ([_compressed, length @ ..], rest) = bytes.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
+    let ([_compressed, length @ ..], rest) = bytes.split_first_chunk::<PREFIX_BYTES>()?;
     rest.get(..u32::from_be_bytes(*length) as usize)
 }
 
@@ -111,7 +110,7 @@ pub(crate) async fn audit_middleware(
     // Buffer the body, because both the audit log and the handler need it.
     let (parts, body) = request.into_parts();
     let caller = auth::caller_from_extensions(&parts.extensions);
-    let bytes = match to_bytes(body, MESSAGE_PREFIX_BYTES + MAX_MESSAGE_BYTES).await {
+    let bytes = match to_bytes(body, PREFIX_BYTES + MAX_MESSAGE_BYTES).await {
         Ok(bytes) => bytes,
         Err(error) => {
             let mut rejection =
