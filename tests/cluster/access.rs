@@ -201,6 +201,7 @@ fn every_endpoint_enforces_permissions() {
         check_endpoint_permissions(&mut connection, &tokens).await;
         check_sessions_are_per_user(&mut connection, &tokens).await;
         check_idempotency_keys_are_per_user(&mut connection, &tokens).await;
+        check_idempotency_keys_are_not_inherited(&mut connection, &root).await;
         check_token_revocation_ends_streams(&mut connection, &root, client).await;
         check_transaction_permissions(&root, client).await;
         check_deny_list(&root, client).await;
@@ -433,16 +434,45 @@ async fn check_idempotency_keys_are_per_user(
     let idempotency_key = new_key();
     let cases = [("root", "a", 200), ("root", "b", 409), ("prefixed", "b", 200)];
     for (user, key, status) in cases {
-        let uri = format!("https://coterie-node/v1/{STRONG}/user:once-{key}?timeout=30s");
-        let request = hyper::Request::delete(uri)
-            .header("authorization", format!("Bearer {}", tokens[user]))
-            .header("idempotency-key", idempotency_key.as_str())
-            .body(Body::empty())
-            .expect("a request");
-        connection.0.ready().await.expect("a connection");
-        let response = connection.0.send_request(request).await.expect("receive a response");
-        assert_eq!(response.status().as_u16(), status, "{user} {key}");
+        let actual = delete_once(connection, &tokens[user], &idempotency_key, key).await;
+        assert_eq!(actual, status, "{user} {key}");
     }
+}
+
+/// Checks that a dropped user's idempotency key is rejected for a new user with the same name.
+async fn check_idempotency_keys_are_not_inherited(connection: &mut RawConnection, root: &Client) {
+    const USER: &str = "recreated";
+    let idempotency_key = new_key();
+    for status in [200, 409] {
+        let grant = vec!["writer".to_owned()];
+        let name = USER.to_owned();
+        let request = v1::ChangeUserRequest { name, create: true, grant, revoke: Vec::new() };
+        root.admin().send(request).await.expect("a user");
+        for _attempt in 0..2 {
+            let token = create_token(root, USER).await.secret;
+            assert_eq!(delete_once(connection, &token, &idempotency_key, "a").await, status);
+            assert_eq!(delete_once(connection, &token, &new_key(), "a").await, 200);
+        }
+        root.admin().send(v1::DropUserRequest { name: USER.to_owned() }).await.expect("dropped");
+    }
+}
+
+/// Sends a delete with an idempotency key, and returns the HTTP status.
+async fn delete_once(
+    connection: &mut RawConnection,
+    token: &str,
+    idempotency_key: &str,
+    key: &str,
+) -> u16 {
+    let uri = format!("https://coterie-node/v1/{STRONG}/user:once-{key}?timeout=30s");
+    let request = hyper::Request::delete(uri)
+        .header("authorization", format!("Bearer {token}"))
+        .header("idempotency-key", idempotency_key)
+        .body(Body::empty())
+        .expect("a request");
+    connection.0.ready().await.expect("a connection");
+    let response = connection.0.send_request(request).await.expect("receive a response");
+    response.status().as_u16()
 }
 
 /// Revokes a token while a scan, a watch and a pipeline are using it, and checks that all three

@@ -79,7 +79,7 @@ impl UsersSnapshot {
             let revoke = BTreeSet::new();
             commands.push(AccessCommand::ChangeRole { name, create, grant, revoke });
         }
-        for (name, User { roles: grant }) in self.users {
+        for (name, User { roles: grant, .. }) in self.users {
             if state.access().users().contains_key(&name) {
                 existing.push(name);
                 continue;

@@ -89,7 +89,7 @@ impl AccessControl {
     /// The state has a single user, who is an administrator and has no token yet. Anyone with
     /// access to a node's files can create the first login code for that user.
     pub fn bootstrap(ca_state: CaState) -> AccessControl {
-        let admin = User { roles: [ADMIN_ROLE.to_owned()].into() };
+        let admin = User { roles: [ADMIN_ROLE.to_owned()].into(), generation: 0 };
         let users = [(INITIAL_USER.to_owned(), admin)].into();
         AccessControl { enforced: true, users, ca_state, ..AccessControl::default() }
     }
@@ -213,6 +213,9 @@ impl AccessControl {
         revoke: &BTreeSet<String>,
     ) -> Result<(), SystemRejection> {
         let user = get_or_create(&mut self.users, "user", MAX_USERS, name, create)?;
+        if create && self.enforced {
+            user.generation = self.revision + 1;
+        }
         for role in revoke {
             let reason = format!("user {name:?} does not have this role");
             ensure(user.roles.remove(role), "role", role, reason)?;

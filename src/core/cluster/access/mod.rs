@@ -96,6 +96,11 @@ pub struct Grant {
 pub struct User {
     /// The names of the user's roles.
     pub roles: BTreeSet<String>,
+    /// Distinguishes the user from dropped users with the same name. It is the
+    /// [revision](AccessControl::revision) that created the user, or 0 if the user has existed
+    /// since authentication was enabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub generation: u64,
 }
 
 /// A custom role, created by an administrator.

@@ -87,6 +87,23 @@ fn state_with_auth_enabled() -> AccessControl {
 }
 
 #[test]
+fn generation_changes_only_when_a_user_is_created_again() {
+    let mut access = state_with_auth_enabled();
+    let change = AccessCommand::ChangeUser {
+        name: "reader".to_owned(),
+        create: false,
+        grant: name_set(&["writer"]),
+        revoke: BTreeSet::new(),
+    };
+    access.apply(100, &change).unwrap();
+    assert_eq!(access.users()["reader"].generation, 0);
+    access.apply(101, &AccessCommand::DropUser { name: "reader".to_owned() }).unwrap();
+    let revision = access.apply(102, &create_user_command("reader", &[])).unwrap();
+    access.apply(103, &change).unwrap();
+    assert_eq!(access.users()["reader"].generation, revision);
+}
+
+#[test]
 fn roles_allow_only_their_permissions() {
     let access = state_with_auth_enabled();
     let all_users = ["admin", "operator", "observer", "reader", "writer", "clerk", "owner"];

@@ -8,6 +8,7 @@ use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{Guarantee, RequestError};
+use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::shard::SessionError;
 use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
@@ -48,7 +49,11 @@ pub(in crate::service) async fn claim_key(
         return Err(RequestError::IdempotencyKeyExpired { created_ms });
     }
     plant!(IdempotencyKeyNotClaimed, return Ok(()));
-    let session = key.claim_session().with_fingerprint(admitted.user, &digest.0);
+    // A user that is created again keeps its ID, so it finds the claims of its predecessor. They
+    // must not match, or it would receive that user's results.
+    let mut claim = digest.0.to_vec();
+    claim.extend(user_generation(admitted)?.to_be_bytes());
+    let session = key.claim_session().with_fingerprint(admitted.user, &claim);
     let strong = admitted.strong_coordinator(keyspace);
     let claimed = strong.open_session(&key.claim_location(), session, admitted.deadline).await;
     let lead_ms = created_ms.saturating_sub(now_ms);
@@ -64,6 +69,16 @@ pub(in crate::service) async fn claim_key(
         }
         error => error,
     })
+}
+
+/// Returns the generation of the request's user. An anonymous request has generation 0, so its
+/// retry still matches after authentication has been enabled.
+fn user_generation(admitted: &Admitted<'_>) -> Result<u64, RequestError> {
+    let state = admitted.attached.groups.gateway.system_state_if_auth_enabled();
+    let Some(state) = state.filter(|_| admitted.user != UserId::ANONYMOUS) else { return Ok(0) };
+    let caller = admitted.options().caller.as_deref();
+    let name = state.access().authenticate(caller, admitted.service.local.env.wall_ms())?;
+    Ok(state.access().users().get(name).map_or(0, |user| user.generation))
 }
 
 /// Converts the rejection of a session that was derived from `key`. Other errors are unchanged.
