@@ -42,17 +42,18 @@ pub fn check_batch(writes: &[BatchWrite]) -> Result<(), RequestError> {
                  record"
             ));
         }
+        // Check for a duplicate first, because a key without a tag shares none with itself.
+        if !keys.insert(key) {
+            return invalid(format!(
+                "the key {} appears more than once; combine its writes into one",
+                key.quoted()
+            ));
+        }
         if index > 0 && !share_hash_tag(&writes[0].key, key) {
             return invalid(format!(
                 "the keys {} and {} do not share a hash tag; put the same text in braces in every \
                  key, as in \"order:{{42}}\" and \"line:{{42}}:1\"",
                 writes[0].key.quoted(),
-                key.quoted()
-            ));
-        }
-        if !keys.insert(key) {
-            return invalid(format!(
-                "the key {} appears more than once; combine its writes into one",
                 key.quoted()
             ));
         }
@@ -76,6 +77,15 @@ mod tests {
 
     fn deletes(count: usize) -> Vec<BatchWrite> {
         (0..count).map(|number| write(&format!("{{t}}{number}"), Operation::Delete)).collect()
+    }
+
+    #[test]
+    fn duplicate_key_is_reported_with_or_without_a_tag() {
+        for key in ["a", "{t}a"] {
+            let writes = [write(key, Operation::Delete), write(key, Operation::Delete)];
+            let message = check_batch(&writes).expect_err("a duplicate").to_string();
+            assert!(message.contains(&format!("{key:?} appears more than once")), "{message}");
+        }
     }
 
     #[test]
