@@ -181,7 +181,7 @@ fn cli_finds_leader_through_any_node() {
     let system: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(system["groups"][0]["views"].as_array().map(Vec::len), Some(3), "{out}");
     let (code, _, error) = run_coterie_cli(other, &["raft", "status", "s/8"]);
-    assert!(code == 1 && error.contains("no reachable node has a replica"), "{code}: {error}");
+    assert!(code == 1 && error.contains("expected s/0 to s/7"), "{code}: {error}");
     let (code, out, _) = run_coterie_cli(other, &["cluster", "members"]);
     assert!(code == 0 && out.matches("voter").count() == 2, "{out}");
 }

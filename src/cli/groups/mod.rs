@@ -47,6 +47,9 @@ pub(crate) async fn show_raft_status(
     let mut snapshot = fetch_raft_groups(cluster, selector).await?;
     // The reported groups are useful even if the node cannot list the keyspaces yet.
     if let Ok(listed) = cluster.call(v1::ListKeyspacesRequest {}).await {
+        if let Some(selector) = selector.filter(|_| snapshot.groups.is_empty()) {
+            check_selector(&listed.keyspaces, selector)?;
+        }
         snapshot.find_missing_shards(&listed.keyspaces, selector);
     }
     if out == OutputFormat::Json {
@@ -87,6 +90,7 @@ pub(crate) async fn transfer_leadership(
     }
     let snapshot = fetch_raft_groups(cluster, Some(selector)).await?;
     if snapshot.groups.is_empty() {
+        check_selector_in_cluster(cluster, selector).await?;
         return Err(group_not_found_failure(&snapshot, selector));
     }
     let is_target = |replica: &v1::GroupReplica| {
@@ -151,9 +155,10 @@ impl LeaderTransfer {
     ) -> Result<v1::Member> {
         loop {
             let snapshot = fetch_raft_groups(cluster, Some(group)).await?;
-            let found = snapshot
-                .find_group(group)
-                .ok_or_else(|| group_not_found_failure(&snapshot, group))?;
+            let Some(found) = snapshot.find_group(group) else {
+                check_selector_in_cluster(cluster, group).await?;
+                return Err(group_not_found_failure(&snapshot, group));
+            };
             match found.leader_report().map(|view: &ReplicaView| &view.reporter) {
                 Some(leader) if has_name_or_id(leader, to) => return Ok(leader.clone()),
                 Some(leader) if self.should_send_transfer_request(leader) => {
@@ -269,6 +274,40 @@ async fn fetch_raft_groups(
     Ok(GroupsSnapshot::new(names, reports, unreachable))
 }
 
+/// Applies [`check_selector`] if the contacted node can list the keyspaces.
+async fn check_selector_in_cluster(cluster: &ClusterEndpoints, selector: &str) -> Result<()> {
+    let listed = cluster.call(v1::ListKeyspacesRequest {}).await;
+    listed.map_or(Ok(()), |listed| check_selector(&listed.keyspaces, selector))
+}
+
+/// Checks that `selector` names the system group, a strong keyspace or one of its shards.
+///
+/// Call this only if no member has reported a matching group, because `keyspaces` may be stale.
+fn check_selector(keyspaces: &[v1::Keyspace], selector: &str) -> Result<()> {
+    if selector == view::SYSTEM_GROUP {
+        return Ok(());
+    }
+    let name = view::keyspace_of(selector);
+    let Some(keyspace) = keyspaces.iter().find(|keyspace| keyspace.name == name) else {
+        return Err(Failure::from_message(format!(
+            "keyspace {name:?} not found; run `coterie raft status` to list the strong keyspaces"
+        )));
+    };
+    let Some(shards) = keyspace.shards else {
+        return Err(Failure::from_message(format!(
+            "{name:?} is a quorum keyspace, which has no Raft groups or leaders; run \
+             `coterie raft status` to list the strong keyspaces"
+        )));
+    };
+    if selector == name || (0..shards).any(|shard| selector == format!("{name}/{shard}")) {
+        return Ok(());
+    }
+    let last = shards.saturating_sub(1);
+    Err(Failure::from_message(format!(
+        "group {selector:?} does not exist; expected {name}/0 to {name}/{last}"
+    )))
+}
+
 fn group_not_found_failure(snapshot: &GroupsSnapshot, selector: &str) -> Failure {
     let mut message = format!("no reachable node has a replica of {selector}");
     if snapshot.unreachable.is_empty() {
@@ -286,6 +325,27 @@ mod tests {
 
     fn sample_member(name: &str) -> v1::Member {
         v1::Member { node_id: name.to_owned(), ..v1::Member::default() }
+    }
+
+    #[test]
+    fn selector_must_name_existing_raft_groups() {
+        let keyspaces = [("orders", Some(2)), ("cache", None)].map(|(name, shards)| v1::Keyspace {
+            name: name.to_owned(),
+            shards,
+            ..v1::Keyspace::default()
+        });
+        for selector in ["system", "orders", "orders/0", "orders/1"] {
+            check_selector(&keyspaces, selector).expect(selector);
+        }
+        for (selector, reason) in [
+            ("cache", "is a quorum keyspace"),
+            ("cache/0", "is a quorum keyspace"),
+            ("orders/2", "expected orders/0 to orders/1"),
+            ("other/0", "not found"),
+        ] {
+            let failure = check_selector(&keyspaces, selector).expect_err(selector);
+            assert!(failure.message.contains(reason), "{failure}");
+        }
     }
 
     #[test]

@@ -17,7 +17,9 @@ use tokio::time::{sleep, timeout};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, keyspace_of};
-use crate::cli::groups::{POLL_INTERVAL, fetch_raft_groups, group_not_found_failure};
+use crate::cli::groups::{
+    POLL_INTERVAL, check_selector, fetch_raft_groups, group_not_found_failure,
+};
 use crate::cli::keyspace::confirm_irreversible_action;
 use crate::cli::output::{self, OutputFormat};
 
@@ -68,6 +70,7 @@ pub(crate) async fn run_forced_recovery(
     if let Some(selector) = selector {
         let is_selected = |name: &str| name == selector || keyspace_of(name) == selector;
         if !snapshot.groups.iter().any(|group| is_selected(&group.name)) {
+            check_selector(&keyspaces, selector)?;
             return Err(group_not_found_failure(&snapshot, selector));
         }
         snapshot.groups.retain(|group| group.name == SYSTEM_GROUP || is_selected(&group.name));

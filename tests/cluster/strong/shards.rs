@@ -305,7 +305,14 @@ fn shards_are_validated_and_shown() {
     assert_eq!(groups["groups"][7]["group"], "orders/7");
     let detail = run_expecting_success(node, "raft status other/1");
     assert!(detail.starts_with("group other/1: leader"), "{detail}");
-    run_expecting_failure(node, "raft status other/2", "no reachable node has a replica");
+    run_expecting_failure(node, "raft status other/2", "expected other/0 to other/1");
+    for command in [
+        "transfer-leader default n1",
+        "transfer-leader default/0 n1",
+        "status default --output json",
+    ] {
+        run_expecting_failure(node, &format!("raft {command}"), "is a quorum keyspace");
+    }
     let transfer = format!("raft transfer-leader other {}", node.spec.name);
     assert!(run_expecting_success(node, &transfer).contains("2 of 2 groups"));
     let owners = run_for_json(node, "inspect --owners k -k other");
