@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use clap::Command;
 use clap::error::{ContextKind, ErrorKind};
 
-/// Commands that do not exist, and the command to use instead.
+/// Commands that do not exist, and the command to use instead. A name can have several entries.
 const SUGGESTIONS: &[(&[&str], &str)] = &[
     (&["set", "write"], "put"),
     (&["read"], "get"),
@@ -20,6 +20,7 @@ const SUGGESTIONS: &[(&[&str], &str)] = &[
     (&["get-and-set", "getset"], "put KEY VALUE --print-previous"),
     (&["update-set"], "update KEY --add ELEMENT --remove-element ELEMENT"),
     (&["txn"], "transact"),
+    (&["ring"], "inspect KEY --owners"),
     (&["ring", "members", "node list"], "cluster members"),
     (&["leader"], "raft transfer-leader"),
     (&["engine"], "serve --engine ENGINE"),
@@ -44,14 +45,16 @@ pub(super) fn add_suggestion(error: clap::Error, cli: &Command, args: &[OsString
         None => name,
     };
     let lowercase = path.to_ascii_lowercase();
-    match SUGGESTIONS.iter().find(|(names, _)| names.contains(&lowercase.as_str())) {
-        Some((_, suggestion)) => {
-            let message =
-                format!("`coterie {path}` is not a command; use `coterie {suggestion}`\n");
-            clap::Error::raw(ErrorKind::InvalidSubcommand, message)
-        }
-        None => error,
+    let commands: Vec<String> = SUGGESTIONS
+        .iter()
+        .filter(|(names, _)| names.contains(&lowercase.as_str()))
+        .map(|(_, suggestion)| format!("`coterie {suggestion}`"))
+        .collect();
+    if commands.is_empty() {
+        return error;
     }
+    let message = format!("`coterie {path}` is not a command; use {}\n", commands.join(" or "));
+    clap::Error::raw(ErrorKind::InvalidSubcommand, message)
 }
 
 #[cfg(test)]
@@ -67,7 +70,7 @@ mod tests {
             assert_eq!(help.kind(), ErrorKind::DisplayHelp, "{help}");
             for name in *names {
                 let message = error(format!("coterie {name} x")).to_string();
-                assert!(message.contains(&format!("use `coterie {suggestion}`")), "{message}");
+                assert!(message.contains(&format!("`coterie {suggestion}`")), "{message}");
             }
         }
     }
