@@ -384,9 +384,17 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs, out: OutputFormat)
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let request = cluster.client()?.keyspace(args.target.keyspace.name).update(&key);
+    let only_removes_fields = args.changes.only_removes_fields();
     let request = args.changes.add_to(request).ttl(args.expiry.ttl.unwrap_or_default());
     let request = request.level(level).w(w).sloppy(sloppy).context(context);
-    let mut result = request.await.map_err(write_error_to_failure)?;
+    let mut result = request.await.map_err(|error| {
+        let mut failure = write_error_to_failure(error);
+        // The key or its keyspace has no named fields, so the user may have meant an element.
+        if only_removes_fields && matches!(failure.code.as_str(), "wrong_value" | "not_available") {
+            failure.message.push_str("; to remove an element of a set, use --remove-element");
+        }
+        failure
+    })?;
     result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
     let json = || {
         let mut body = key_response_json(&key, None, &result.receipt);

@@ -84,6 +84,12 @@ fn parse_remove_element(argument: &str) -> Result<FieldChange> {
 
 fn parse_remove(field: &str) -> Result<FieldChange> {
     anyhow::ensure!(!field.is_empty(), "expected the name of a field");
+    // Removing a missing field succeeds, so this mistake would otherwise go unnoticed.
+    anyhow::ensure!(
+        !field.contains('='),
+        "--remove deletes a whole field; use `--remove-element {field}` for an element of a set, \
+         or `coterie write-batch update KEY remove-field {field}` for a field with this name"
+    );
     Ok(FieldChange::Remove(field.to_owned()))
 }
 
@@ -114,6 +120,11 @@ impl FieldArgs {
             }
         }
         Some(set)
+    }
+
+    /// Returns whether `--remove` is the only flag.
+    pub(super) fn only_removes_fields(&self) -> bool {
+        self.changes.iter().all(|change| matches!(change, FieldChange::Remove(_)))
     }
 
     /// Adds the operations to a request.
@@ -198,6 +209,12 @@ mod tests {
         assert_eq!(Vec::from_iter(change.add), ["b", "c=d"]);
         assert_eq!(Vec::from_iter(change.remove), ["a"]);
         assert!(parse("update --add c=d").expect("parses").to_set_change().is_none());
+    }
+
+    #[test]
+    fn remove_with_an_element_suggests_remove_element() {
+        let message = parse("update --remove roles=admin").expect_err("an element").to_string();
+        assert!(message.contains("--remove-element roles=admin"), "{message}");
     }
 
     #[test]

@@ -205,6 +205,8 @@ fn invalid_updates_are_rejected() {
     assert_eq!(set.expect_status(409).json()["code"], "wrong_value");
     let none = node.http_request("POST", "/v1/hits/k?op=update", &[], b"{}").expect_status(400);
     assert!(none.text().contains("specify at least one element"), "{}", none.text());
+    run_expecting_success(node, "update tags --add a -k hits --level all");
+    run_expecting_failure(node, "update tags --remove a -k hits", "use --remove-element");
     check_rejected_field_updates(node);
 }
 
