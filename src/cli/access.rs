@@ -244,6 +244,11 @@ pub(crate) async fn run_token_command(
         TokenCommand::List { user } => {
             let mut tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;
             tokens.retain(|token| user.as_ref().is_none_or(|user| *user == token.user));
+            // A name that has tokens need not be a user, because nodes can create join tokens.
+            if let Some(name) = user.filter(|_| tokens.is_empty()) {
+                let users = cluster.call(v1::ListUsersRequest {}).await?.users;
+                find_unique("user", &name, users, |user| user.name == name)?;
+            }
             let now_ms = SystemEnv::new().wall_ms();
             out.print_result(
                 || json!({ "tokens": tokens }),

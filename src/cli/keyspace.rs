@@ -351,7 +351,10 @@ pub(crate) fn find_unique<T>(
     let mut found = all.into_iter().filter(matches);
     match (found.next(), found.next()) {
         (Some(item), None) => Ok(item),
-        (None, _) => Err(Failure::new(CliExitCode::NotFound, format!("{kind} {name:?} not found"))),
+        (None, _) => Err(Failure::new(
+            CliExitCode::NotFound,
+            format!("{kind} {name:?} not found; run `coterie {kind} list` to see all {kind}s"),
+        )),
         _ => Err(Failure::invalid_usage(format!(
             "{kind} prefix {name:?} is ambiguous; use a longer prefix"
         ))),

@@ -250,6 +250,9 @@ fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
     assert!(try_enroll(11, &eve_token).is_ok());
     run(&["user", "drop", "eve"]);
     assert_eq!(try_enroll(12, &eve_token), revoked);
+    let (code, _, error) =
+        run_with_node_certificate(bootstrap_node, bootstrap_node, &["token", "list", "nobody"]);
+    assert!(code == 3 && error.contains("`coterie user list`"), "{code}: {error}");
 
     // A token can be revoked explicitly.
     let dropped = create_join_token(&cluster, "9");
