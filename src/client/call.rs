@@ -458,6 +458,12 @@ impl KeyspaceInfo {
         }
     }
 
+    /// Returns whether two keys are in the same shard by design: they have the same hash tag, or
+    /// the keyspace has one shard.
+    pub(crate) fn are_colocated(&self, first: &[u8], second: &[u8]) -> bool {
+        self.shards.is_some_and(|shards| shards.get() == 1) || token_of(first) == token_of(second)
+    }
+
     /// Returns the shard of a key, or `None` in a quorum keyspace.
     pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
         let number = self.shards?.partition_for_token(token_of(key));

@@ -44,11 +44,11 @@ pub(crate) struct PendingCall<R> {
 }
 
 impl Keyspace {
-    /// Returns whether two keys of a strong keyspace are in the same shard.
-    pub(crate) async fn are_in_same_shard(&self, first: &str, second: &str) -> Result<bool> {
+    /// Returns whether two keys have the same hash tag, or the keyspace has one shard.
+    pub(crate) async fn are_colocated(&self, first: &str, second: &str) -> Result<bool> {
         let deadline = self.core.deadline_from_timeout(None);
         let info = self.core.lookup_keyspace(&self.name, deadline).await?;
-        Ok(info.shard_of(first.as_bytes()) == info.shard_of(second.as_bytes()))
+        Ok(info.are_colocated(first.as_bytes(), second.as_bytes()))
     }
 
     /// Returns whether this is a strong keyspace.

@@ -100,7 +100,8 @@ impl Lease {
     ///
     /// # Errors
     /// Returns [`ClientError::ConditionFailed`] if the lease has expired, in which case nothing was
-    /// written. Returns [`ClientError::Invalid`] if `key` is not in the lease's shard.
+    /// written. Returns [`ClientError::Invalid`] if `key` lacks the lease's hash tag and the
+    /// keyspace has several shards.
     ///
     /// If the put fails with an unknown outcome, call this method again. That call either adds the
     /// key to the lease or reports that the lease is lost.
@@ -118,8 +119,11 @@ impl Lease {
         let key = key.into();
         let LeaseState { keyspace, name, .. } = &*self.state;
         // A transaction across shards has no single version for the next renewal to check.
-        if !keyspace.are_in_same_shard(&key, name).await? {
-            let problem = format!("{key:?} must have the same hash tag as the lease {name:?}");
+        if !keyspace.are_colocated(&key, name).await? {
+            let problem = format!(
+                "{key:?} must have the same hash tag as the lease {name:?}; put the same text in \
+                 braces in both, as in \"web:{{7}}:address\" and \"web:{{7}}\""
+            );
             return Err(ClientError::invalid_argument("key", problem));
         }
         Arc::clone(&self.state).write(LeaseWrite::Put(key, value.into())).await

@@ -157,8 +157,9 @@ def test_lease_renews_and_deletes_only_its_own_keys(strong: Keyspace) -> None:
         strong.put("{web}taken", "2")
         with strong.watch(key="{web}own") as watch:
             assert [event.text for event in take(watch, 2)] == ["1", "1"]
-        with pytest.raises(ValueError, match="hash tag"):
-            for number in range(20):
+        # Some of these keys are in the lease's shard by chance.
+        for number in range(20):
+            with pytest.raises(ValueError, match="hash tag"):
                 lease.put(f"untagged/{number}", "1")
     assert not strong.exists("{web}own")
     taken = strong.get("{web}taken")

@@ -78,8 +78,11 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
         assert_eq!(expiries[0], expiries[1]);
         expiries[0].expect("the keys must exist")
     };
-    let error = lease.put("untagged", "ours").await.expect_err("the key is in another shard");
-    assert!(error.to_string().contains("must have the same hash tag"), "{error}");
+    // Some of these keys are in the lease's shard by chance.
+    for number in 0..100 {
+        let error = lease.put(format!("untagged/{number}"), "ours").await.expect_err("no tag");
+        assert!(error.to_string().contains("must have the same hash tag"), "{error}");
+    }
     for number in 0..30 {
         lease.put(format!("web:{{7}}:{number}"), "ours").await.expect("small values fit");
     }

@@ -44,11 +44,15 @@ class Shard(NamedTuple):
     number: int
 
 
+def hashed_part(key: bytes) -> bytes:
+    """Returns the part of a key that determines its shard: its `{tag}`, or else the whole key."""
+    tag, closing_brace, _ = key.partition(b"{")[2].partition(b"}")
+    return tag if tag and closing_brace else key
+
+
 def shard_number(key: bytes, shard_count: int) -> int:
     """Returns the shard of a key: the high bits of the hash of its `{tag}`, or of the whole key."""
-    tag, closing_brace, _ = key.partition(b"{")[2].partition(b"}")
-    hashed = tag if tag and closing_brace else key
-    return mmh3.hash128(hashed, signed=False) * shard_count >> 128
+    return mmh3.hash128(hashed_part(key), signed=False) * shard_count >> 128
 
 
 @dataclass(frozen=True)

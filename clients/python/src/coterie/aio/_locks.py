@@ -22,6 +22,7 @@ from coterie._errors import (
 )
 from coterie._model import Condition, Key, Value, to_bytes
 from coterie._retry import Deadline
+from coterie._routing import hashed_part
 from coterie.aio._core import ClientCore, logger
 from coterie.aio._runtime import Event, Mutex, Task, run_to_completion, sleep
 
@@ -279,8 +280,11 @@ class Lease(Renewable):
         key = to_bytes(key)
         info = await self._core.lookup_keyspace(self._keyspace.name, Deadline(MAX_WRITE_TIMEOUT))
         # A transaction across shards has no single version for the next one to check.
-        if info.shard_of(key) != info.shard_of(self._name):
-            raise ValueError(f"key {key!r} must have the same hash tag as {self._description}")
+        if info.shard_count != 1 and hashed_part(key) != hashed_part(self._name):
+            raise ValueError(
+                f"key {key!r} must have the same hash tag as {self._description}; put the same "
+                'text in braces in both, as in "web:{7}:address" and "web:{7}"'
+            )
         # The first operation is padding: a put uses at least as many operations as later renewals
         # will. If the lease grows too large for a transaction, the put fails and not the renewal.
         operations = [op.expire(key, self._ttl), op.put(key, value), op.expire(key, self._ttl)]
