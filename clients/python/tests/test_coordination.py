@@ -215,6 +215,13 @@ def test_lease_leaves_a_key_that_another_lease_wrote_with_the_same_value(strong:
         assert strong.exists("{tab}")
 
 
+def test_lock_and_lease_must_be_acquired_before_use(strong: Keyspace) -> None:
+    with pytest.raises(RuntimeError, match="has not been acquired"):
+        strong.lease("{early}").put("{early}key", "1")
+    with pytest.raises(RuntimeError, match="has not been acquired"):
+        strong.lock("early").check()
+
+
 def test_revoked_lease_cannot_write(strong: Keyspace) -> None:
     with pytest.raises(LockLostError), strong.lease("{revoked}", ttl=TIMEOUT) as lease:
         lease.put("{revoked}first", "1")

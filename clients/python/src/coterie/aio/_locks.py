@@ -104,11 +104,17 @@ class Renewable(ABC):
         """Waits until it is lost or released. Returns `False` if `timeout` seconds pass first."""
         return await self._ended.wait(timeout)
 
+    def _require_acquired(self) -> None:
+        if self._renewal is None and not self._ended.is_set():
+            raise RuntimeError(
+                f"{self._description} has not been acquired; use a `with` block or call `acquire`"
+            )
+
     async def _stop_and_delete(self) -> bool:
         was_held = self.is_held
         renewal = self._renewal
-        self._renewal = None
         self._ended.set()
+        self._renewal = None
         if renewal is not None:
             await renewal.join()
         # The keys still exist if the renewals have only ended because their task was canceled.
@@ -186,6 +192,7 @@ class Lock(Renewable):
 
     def check(self) -> op.Operation:
         """Returns an operation that aborts a transaction unless this lock is still held."""
+        self._require_acquired()
         return op.check(self._key, Condition.equals(self._value))
 
     async def _create(self) -> None:
@@ -277,6 +284,7 @@ class Lease(Renewable):
         Raises:
             LockLostError: The lease has expired. Nothing was written.
         """
+        self._require_acquired()
         key = to_bytes(key)
         info = await self._core.lookup_keyspace(self._keyspace.name, Deadline(MAX_WRITE_TIMEOUT))
         # A transaction across shards has no single version for the next one to check.
