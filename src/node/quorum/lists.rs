@@ -240,7 +240,7 @@ impl Coordinator {
             for partition in partitions.iter().copied() {
                 let ring = rule.placement.ring_for_reads(partition);
                 let mut owners = ReplicaList::new();
-                self.append_missing_owners(&mut owners, &topology.up, ring.primaries(partition));
+                self.append_missing_owners(&mut owners, &topology, ring.primaries(partition));
                 for quorum in rule.quorums(ring, partition, &owners, OwnerRole::Authoritative)? {
                     let primaries = quorum.members.positions().map(|at| owners[at]).collect();
                     quorums.push(PartitionQuorum {

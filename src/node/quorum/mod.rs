@@ -44,7 +44,7 @@ pub(crate) mod tombstone_gc;
 pub(crate) mod transfers;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -306,12 +306,13 @@ impl Coordinator {
     fn append_missing_owners(
         &self,
         primaries: &mut ReplicaList<PrimaryReplica>,
-        up: &BTreeSet<NodeId>,
+        topology: &Topology,
         owners: &[NodeId],
     ) {
         for node in owners.iter().copied() {
             if primaries.iter().all(|primary| primary.node != node) {
-                primaries.push(PrimaryReplica { node, reachable: self.is_reachable(up, node) });
+                let reachable = self.is_reachable(topology, node);
+                primaries.push(PrimaryReplica { node, reachable });
             }
         }
     }
@@ -341,9 +342,13 @@ impl Coordinator {
         }
     }
 
-    fn is_reachable(&self, up: &BTreeSet<NodeId>, node: NodeId) -> bool {
+    /// Returns whether `node` is this node or a connected member.
+    ///
+    /// Gossip is not consulted, because partitions can start moving to a new member before gossip
+    /// reports it. A removed node may stay connected, but its messages are dropped.
+    fn is_reachable(&self, topology: &Topology, node: NodeId) -> bool {
         node == self.ownership.local_id
-            || (up.contains(&node) && self.calls.transport.is_connected(node))
+            || (topology.members.contains(&node) && self.calls.transport.is_connected(node))
     }
 
     /// Returns the requested or the default timeout, capped at `max_request_timeout`.
@@ -374,7 +379,7 @@ impl Coordinator {
                 .into_iter()
                 .flatten()
         {
-            self.append_missing_owners(&mut owners, &topology.up, ring.primaries(partition));
+            self.append_missing_owners(&mut owners, &topology, ring.primaries(partition));
         }
         if let Some(region) = rule.confining_region() {
             owners.retain(|owner| topology.region_of(owner.node) == region);

@@ -189,7 +189,7 @@ impl Coordinator {
         if let Some(other) = rule.placement.write_only_ring(partition)
             && is_majority
         {
-            self.append_missing_owners(&mut primaries, &topology.up, other.primaries(partition));
+            self.append_missing_owners(&mut primaries, topology, other.primaries(partition));
             quorums.extend(rule.quorums(other, partition, &primaries, OwnerRole::Secondary)?);
         }
         let blocking_repair = quorums.len() > 1 || quorums[0].required > 1;
@@ -229,7 +229,7 @@ impl Coordinator {
         quorums_among: impl Fn(&[PrimaryReplica]) -> Result<OwnerQuorums, RequestError>,
     ) -> Result<ReadParams, RequestError> {
         let mut primaries = ReplicaList::new();
-        self.append_missing_owners(&mut primaries, &topology.up, owners);
+        self.append_missing_owners(&mut primaries, topology, owners);
         let mut quorums = quorums_among(&primaries)?;
         let is_by_region = quorums.len() > 1 || quorums[0].members.len() as usize != owners.len();
         if is_by_region {

@@ -291,7 +291,7 @@ impl Coordinator {
         // must reach their own quorum.
         let mut primaries = ReplicaList::new();
         for ring in std::iter::once(current).chain(next) {
-            self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+            self.append_missing_owners(&mut primaries, topology, ring.primaries(partition));
         }
         // At a local level, both sets need an owner in this region. Without a current one, readers
         // of the current owners could miss the write. Without a future one, the write could be
@@ -306,7 +306,7 @@ impl Coordinator {
         let mut fallbacks = Vec::new();
         if sloppy && current.members().len() > current.primaries(partition).len() {
             let available = current.fallback_nodes(partition).filter(|node| {
-                self.is_reachable(&topology.up, *node)
+                self.is_reachable(topology, *node)
                     && primaries.iter().all(|primary| primary.node != *node)
             });
             let regions: ReplicaList<&str> =

@@ -271,7 +271,7 @@ async fn old_owner_rejects_stale_reads() -> bool {
         fixture.wait_for_phase(fixture.leader, |phase| phase.is_none()).await,
         "move did not finish"
     );
-    // The move can finish before gossip has reported the new owner as up.
+    // The move can finish before the coordinator has connected to the new owner.
     let put = || fixture.put(fixture.leader, "new");
     crate::directed::retry(&fixture.cluster, put).await.expect("new owner is up");
     let read = fixture.get(fixture.lagging).await;
@@ -495,6 +495,42 @@ fn partition_is_served_only_after_copying_from_enough_owners() {
 #[test]
 fn old_owner_sends_partition_only_after_learning_that_it_is_moving() {
     assert_detects_planted_bug(PlantedBug::UnfencedSource, copy_waits_for_lagging_owner);
+}
+
+#[test]
+fn writes_reach_a_new_owner_that_gossip_has_not_reported() {
+    run_in_virtual_time(async {
+        const NEW_OWNER: usize = 3;
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        // Gossip stops after the round that is already scheduled.
+        cluster.gossip.set_round_interval(Duration::from_secs(3600));
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        cluster.start_node(NEW_OWNER);
+
+        let node = cluster.session(0).expect("the node is running").node;
+        let is_moving_to_unseen_member = || {
+            let status = node.reports().status();
+            let state = node.cluster().system_state().expect("the cluster has formed");
+            status.members.iter().any(|member| member.connected && member.state == "unseen")
+                && state.partition_map().active_moves().next().is_some()
+        };
+        assert!(wait_until(&cluster, STEP_TIMEOUT, is_moving_to_unseen_member).await);
+        // Let the copies finish, so that the ring does not change during the writes.
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        for number in 0..16 {
+            let options = RequestOptions {
+                level: Some(Level::All),
+                sloppy: Some(false),
+                timeout: Some(STEP_TIMEOUT),
+                ..RequestOptions::default()
+            };
+            let key = Key::from(format!("k{number}"));
+            let written = node.put(key, Bytes::from_static(b"value"), options).await;
+            written.expect("all owners are connected");
+        }
+        cluster.shut_down();
+    });
 }
 
 #[test]
