@@ -1,6 +1,6 @@
 //! Tests that all protocols operate on the same sets, integers and strings.
 
-use coterie_test_support::harness::NodeProcess;
+use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, wait_for};
 use serde_json::{Value, json};
 
 use crate::backups::{run_expecting_failure, run_expecting_success};
@@ -16,10 +16,17 @@ fn members(node: &NodeProcess, key: &str) -> Value {
 }
 
 /// Sends a transaction, and returns the response, which must have the given status.
+///
+/// Conflicts are retried. They occur even with one client, because locks are released in the
+/// background, and because recovery cancels a transaction that stays prepared for over a second.
 #[track_caller]
 fn transact(node: &NodeProcess, operations: &[Value], status: u16) -> Value {
     let body = json!({ "operations": operations }).to_string();
-    let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+    let reply = wait_for("the transaction has no conflict", WAIT_TIMEOUT, || {
+        let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+        let is_conflict = reply.status == 409 && reply.json()["code"] == "transaction_conflict";
+        if is_conflict { Err(reply.text()) } else { Ok(reply) }
+    });
     reply.expect_status(status).json()
 }
 
