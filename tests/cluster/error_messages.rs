@@ -97,8 +97,8 @@ fn check_errors_during_outage(cluster: &mut Cluster) {
     let cases = [
         ("get k", "quorum unavailable"),
         ("put k v", "quorum unavailable"),
-        ("--timeout 1s get k -k orders", "has no leader"),
-        ("--timeout 1s put k v -k orders", "has no leader"),
+        ("--timeout 1s get k -k orders", "is unavailable"),
+        ("--timeout 1s put k v -k orders", "is unavailable"),
     ];
     for (command, cause) in cases {
         let parts = [cause, "2 of 3 replicas are down (n2, n3)", "safe to retry"];

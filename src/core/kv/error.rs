@@ -322,9 +322,9 @@ pub enum RequestError {
          key, and if this persists, reconnect or remove the members that are down"
     )]
     ShardTimeBehind,
-    /// No leader of the Raft group could be reached before the deadline. The request
-    /// was not started.
-    #[error("{} has no leader: {reason}; safe to retry", format_group(group))]
+    /// The Raft group has no reachable leader, or its leader could not process the request before
+    /// the deadline. The request had no effect.
+    #[error("{} is unavailable: {reason}; safe to retry", format_group(group))]
     NoLeader {
         /// The name of the Raft group, such as `orders/3` or `system`.
         group: String,

@@ -168,7 +168,7 @@ impl<'a> TransactionCoordinator<'a> {
             // The attempt will not commit, so it has no effect whether or not it was prepared.
             Err(error) if error.outcome() == Outcome::Unknown => Err(RequestError::NoLeader {
                 group: self.client.gateway.group_name(group),
-                reason: "the transaction was cancelled, because the shard did not respond"
+                reason: "the transaction was cancelled, because the shard did not respond in time"
                     .to_owned(),
             }),
             Err(error) => Err(error),
