@@ -32,7 +32,7 @@ use crate::types::NodeId;
 pub struct PrimaryReplica {
     /// The node's ID.
     pub node: NodeId,
-    /// Whether the coordinator considers the node up and connected. Requests go only to reachable
+    /// Whether the node is the coordinator or a connected member. Requests go only to reachable
     /// nodes.
     pub reachable: bool,
 }

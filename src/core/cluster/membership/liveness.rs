@@ -1,7 +1,7 @@
 //! This node's view of which members are alive.
 //!
 //! `LivenessView` tracks liveness as reported by gossip. It is only advisory: it determines which
-//! node to contact first, which nodes to store hints for, and what to report. Data ownership is
+//! node to contact first, which nodes get background work, and what to report. Data ownership is
 //! always decided by the system group, the Raft group that stores cluster metadata.
 //!
 //! Invariants: the local node is always up in its own view, and a removed node has no status even
