@@ -65,7 +65,9 @@ const FRESH_SEEDS: u64 = 20;
 
 /// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug. A planted
 /// bug is a deliberate bug that is enabled to verify that the invariant checks find it.
-const MAX_SEEDS_PER_NODE_BUG: u64 = 200;
+///
+/// Some bugs show in only about one seed of 100, and any change of timing selects other seeds.
+const MAX_SEEDS_PER_NODE_BUG: u64 = 600;
 
 /// The number of runs with the relevant operator action within which a planted bug must be detected.
 const MAX_RUNS_PER_OPERATOR_BUG: u64 = 500;
