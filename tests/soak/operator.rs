@@ -79,13 +79,14 @@ impl<'a> Operator<'a> {
     }
 
     /// Creates a user for the workloads, and starts them.
-    pub(crate) fn start_workloads(&mut self, seed: u64) -> Result<()> {
+    pub(crate) fn start_workloads(&mut self, seed: u64, cold_keys: usize) -> Result<()> {
         self.run_once("user create app --role writer", "already exists")?;
         self.token = self.run("token create app")?;
         let (sender, receiver) = watch::channel(self.current_access()?);
         self.access = Some(sender);
-        self.workloads = Some(Workloads::start(Arc::clone(&self.cluster.timeline), receiver, seed));
-        Ok(())
+        let timeline = &self.cluster.timeline;
+        self.workloads = Some(Workloads::start(Arc::clone(timeline), receiver, seed, cold_keys));
+        timeline.check_running()
     }
 
     /// Gives the workloads the current addresses and credentials, if they have changed.

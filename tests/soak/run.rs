@@ -28,6 +28,10 @@ const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
+const COLD_KEYS_PER_HOUR: usize = 200_000;
+const MIN_COLD_KEYS: usize = 500;
+const MAX_COLD_KEYS: usize = 1_000_000;
+
 pub(crate) struct Plan {
     pub(crate) title: String,
     pub(crate) duration: Duration,
@@ -35,6 +39,14 @@ pub(crate) struct Plan {
     /// The names of the actions to run in order, separated by commas. The default is all of them.
     pub(crate) actions: Option<String>,
     pub(crate) planted_bug: Option<&'static str>,
+}
+
+impl Plan {
+    /// Returns how many keys to load. A run of selected actions has few, so that it starts at once.
+    fn cold_keys(&self) -> usize {
+        let seconds = if self.actions.is_none() { self.duration.as_secs() as usize } else { 0 };
+        (seconds * COLD_KEYS_PER_HOUR / 3600).clamp(MIN_COLD_KEYS, MAX_COLD_KEYS)
+    }
 }
 
 /// Runs the test, and returns the violations. All files stay until the next run with the same seed.
@@ -113,7 +125,9 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
         operator.run(&format!("keyspace create {name} --if-not-exists {}", flags.join(" ")))?;
     }
     operator.wait_until_healthy()?;
-    operator.start_workloads(plan.seed)?;
+    operator.start_workloads(plan.seed, plan.cold_keys())?;
+    // A replica may have fallen behind during the load.
+    operator.wait_until_healthy()?;
     let end = timeline.now() + plan.duration;
 
     // A restart hides a leak, so a long run keeps all processes during its last third.

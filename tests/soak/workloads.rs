@@ -10,6 +10,7 @@
 #[path = "../containers/accounts.rs"]
 mod accounts;
 mod bank;
+mod cold;
 mod collections;
 mod context;
 mod counter;
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::bank::Bank;
+use self::cold::{Cold, KEYS_PER_BATCH};
 use self::collections::Collections;
 use self::context::{Context, Environment};
 use self::feeds::Feed;
@@ -138,6 +140,19 @@ impl Runner {
     }
 }
 
+/// Runs all `runners` concurrently and without pauses, until each has completed `steps` steps.
+fn complete_steps(runners: &mut [Runner], goal: &str, steps: usize) {
+    thread::scope(|scope| {
+        for runner in runners {
+            scope.spawn(move || {
+                for _ in 0..steps {
+                    runner.complete(goal, |workload, context| workload.step(context));
+                }
+            });
+        }
+    });
+}
+
 /// All running workloads. Dropping this stops them without the final checks.
 pub(crate) struct Workloads {
     runners: Vec<Arc<Mutex<Runner>>>,
@@ -146,20 +161,30 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    /// Starts the workloads, and returns when each has completed its first step.
+    /// Loads `cold_keys` keys and starts the workloads. Returns when each has completed a step.
     pub(crate) fn start(
         timeline: Arc<Timeline>,
         access: watch::Receiver<Access>,
         seed: u64,
+        cold_keys: usize,
     ) -> Workloads {
         let environment = Arc::new(Environment::new(timeline, access));
         let mut workloads =
             Workloads { runners: Vec::new(), threads: Vec::new(), is_stopping: Arc::default() };
-        let mut runners = Vec::new();
-        let mut add = |name, keyspace, workload: Box<dyn Workload>| {
+        let new_runner = |name, keyspace, workload: Box<dyn Workload>| {
             let rng = SimRng::new(seed).fork(name);
             let context = Context::new(Arc::clone(&environment), name, keyspace, rng);
-            runners.push(Runner { workload, context });
+            Runner { workload, context }
+        };
+        let batches = (cold_keys / 2).div_ceil(KEYS_PER_BATCH);
+        let mut runners = vec![
+            new_runner("quorum cold data", "values", Box::new(Cold::new(batches))),
+            new_runner("strong cold data", "bank", Box::new(Cold::new(batches))),
+        ];
+        complete_steps(&mut runners, "load the keys", batches);
+
+        let mut add = |name, keyspace, workload: Box<dyn Workload>| {
+            runners.push(new_runner(name, keyspace, workload));
         };
         add("quorum values", "values", Box::new(Values::permanent()));
         add("quorum TTLs", "values", Box::new(Values::expiring()));
@@ -172,12 +197,7 @@ impl Workloads {
         add("collections", "redis-0", Box::new(Collections::new("transaction")));
         add("scripts", "redis-0", Box::new(Collections::new("script")));
         add("job queue", "redis-0", Box::<Jobs>::default());
-        thread::scope(|scope| {
-            for runner in &mut runners {
-                scope
-                    .spawn(|| runner.complete("start", |workload, context| workload.step(context)));
-            }
-        });
+        complete_steps(&mut runners, "start", 1);
         runners.into_iter().for_each(|runner| workloads.spawn(runner));
         workloads
     }

@@ -28,7 +28,7 @@ pub(crate) enum Steps {
 pub(crate) struct Action {
     pub(crate) name: &'static str,
     pub(crate) steps: Steps,
-    /// Whether the action keeps every process and every replica in place.
+    /// Whether the action keeps every process and every replica in place, and adds little data.
     pub(crate) is_steady: bool,
 }
 
@@ -69,7 +69,7 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("export-import", keyspaces::export_and_import).steady(),
     procedure("backup", backups::create_and_verify).steady(),
     procedure("schedule-backups", backups::schedule).steady(),
-    procedure("restore-copy", backups::restore_copy).steady(),
+    procedure("restore-copy", backups::restore_copy),
     procedure("restore-keyspace", backups::restore_keyspace),
     exclusive("restore-cluster", backups::restore_cluster),
     procedure("take-images", recovery::take_images).steady(),
