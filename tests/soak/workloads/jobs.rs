@@ -42,7 +42,7 @@ pub(super) struct Jobs {
     worker: Option<Python>,
     worker_started: Duration,
     last_number: u64,
-    /// The acknowledged jobs without a result. Other jobs expire after they have run.
+    /// The acknowledged jobs without a result. Other jobs expire after they have succeeded.
     pending: BTreeMap<u64, Job>,
 }
 

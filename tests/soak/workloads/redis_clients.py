@@ -1,8 +1,8 @@
 """The Redis clients of the soak test.
 
 Each line of input is a JSON array with the name of a method of `Application` and its arguments. Each
-line of output is a `Reply` of python.rs. The clients have the settings that the guide to failover
-recommends.
+line of output is a `Reply` of python.rs. redis-py has the settings that the guide to failover
+recommends, and RQ has its defaults.
 """
 
 import json
@@ -47,10 +47,8 @@ redis.call('XACK', stream, 'group', math.max(n - pending, 0) .. '-0')
 return n
 """
 
-# Removes the jobs that the producer has lost track of.
-JOB_TTL_SECONDS = 1800
-# RQ derives the worker's socket timeout from this. The default would be seven minutes.
-WORKER_TTL_SECONDS = 20
+# Removes the counters of the jobs that the producer has lost track of.
+RUNS_TTL_SECONDS = 1800
 
 
 class Violation(Exception):
@@ -73,7 +71,7 @@ def collection_keys(prefix):
 def run_job(number):
     """The job, which counts its executions."""
     with rq.get_current_job().connection.pipeline() as pipeline:
-        pipeline.incr(f"runs:{number}").expire(f"runs:{number}", JOB_TTL_SECONDS).execute()
+        pipeline.incr(f"runs:{number}").expire(f"runs:{number}", RUNS_TTL_SECONDS).execute()
     return 2 * number
 
 
@@ -136,8 +134,7 @@ class Application:
         return job
 
     def enqueue_job(self, number):
-        ttls = {"result_ttl": JOB_TTL_SECONDS, "failure_ttl": JOB_TTL_SECONDS}
-        self.queue.enqueue("__main__.run_job", number, job_id=self.job(number).id, **ttls)
+        self.queue.enqueue("__main__.run_job", number, job_id=self.job(number).id)
 
     def wait_for_job(self, number):
         self.job(number).latest_result(timeout=2)
@@ -180,10 +177,7 @@ class Application:
         # A worker quits after most errors, and expects a supervisor to restart it.
         while True:
             with suppress(RedisError):
-                worker = rq.SimpleWorker(
-                    [self.queue], connection=self.redis, worker_ttl=WORKER_TTL_SECONDS
-                )
-                worker.work()
+                rq.Worker([self.queue], connection=self.redis).work()
             time.sleep(1)
 
 
