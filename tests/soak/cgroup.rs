@@ -4,6 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use coterie_test_support::network::is_abandoned;
+
+/// The start of a group's name, which continues with the ID of the test process.
+const PREFIX: &str = "coterie-soak-";
 
 /// A control group that is removed on drop. Its processes must have exited by then.
 pub(crate) struct MemoryLimit {
@@ -13,7 +17,9 @@ pub(crate) struct MemoryLimit {
 impl MemoryLimit {
     /// Creates a group in which the kernel kills a process that needs more than `bytes`.
     pub(crate) fn create(name: &str, bytes: u64) -> Result<Self> {
-        let dir = parent_group()?.join(format!("coterie-soak-{}-{name}", std::process::id()));
+        let parent = parent_group()?;
+        remove_abandoned_groups(&parent)?;
+        let dir = parent.join(format!("{PREFIX}{}-{name}", std::process::id()));
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let limit = MemoryLimit { dir };
         // The files for swap exist only if the kernel accounts for it.
@@ -51,6 +57,16 @@ impl Drop for MemoryLimit {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.dir);
     }
+}
+
+/// Removes the groups of runs that were killed. Creating the network has killed their nodes.
+fn remove_abandoned_groups(parent: &Path) -> Result<()> {
+    for entry in fs::read_dir(parent)?.flatten() {
+        if is_abandoned(&entry.file_name().to_string_lossy(), PREFIX) {
+            let _ = fs::remove_dir(entry.path());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the group nearest to this process whose children can have memory limits.

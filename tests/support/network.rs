@@ -5,7 +5,15 @@
 //! clients still reach a region that is cut off from the backbone.
 
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::process::{self, Command};
+use std::sync::LazyLock;
+
+use crate::ports::free_address;
+
+/// The start of a namespace's name, which continues with the ID of the test process.
+const NAMESPACE_PREFIX: &str = "coterie-test-";
+const MAX_REGIONS: u8 = 4;
 
 /// The namespaces of all regions. They are deleted on drop, together with their links.
 pub struct RegionNetwork {
@@ -14,7 +22,14 @@ pub struct RegionNetwork {
 
 impl RegionNetwork {
     /// Creates `regions` connected regions, which are numbered from 0. Requires root.
+    ///
+    /// First deletes the networks of tests that were killed, and kills the nodes in them.
     pub fn create(regions: u8) -> RegionNetwork {
+        assert!(regions <= MAX_REGIONS, "there are only addresses for {MAX_REGIONS} regions");
+        let namespaces = try_ip("netns list");
+        let names = namespaces.split_whitespace();
+        names.filter(|name| is_abandoned(name, NAMESPACE_PREFIX)).for_each(delete_namespace);
+
         let network = RegionNetwork { regions };
         let backbone = backbone_namespace();
         run_ip(&format!("netns add {backbone}"));
@@ -76,15 +91,29 @@ impl RegionNetwork {
 
 impl Drop for RegionNetwork {
     fn drop(&mut self) {
-        // The kernel deletes a namespace's links later, when the next network may need their names.
-        for link in (0..self.regions).map(client_link) {
-            let _ = Command::new("ip").args(["link", "delete", &link]).output();
-        }
         for namespace in (0..self.regions).map(region_namespace).chain([backbone_namespace()]) {
-            // The namespace does not exist if the setup failed early.
-            let _ = Command::new("ip").args(["netns", "delete", &namespace]).output();
+            delete_namespace(&namespace);
         }
     }
+}
+
+/// Returns whether `name` has the form `{prefix}{pid}-...`, and that process no longer exists.
+pub fn is_abandoned(name: &str, prefix: &str) -> bool {
+    let owner = name.strip_prefix(prefix).and_then(|rest| rest.split_once('-'));
+    owner.is_some_and(|(pid, _)| {
+        pid.parse::<u32>().is_ok() && !Path::new("/proc").join(pid).exists()
+    })
+}
+
+/// Deletes a namespace with its processes. It may not exist, if the setup failed early or another
+/// test is also cleaning up.
+fn delete_namespace(namespace: &str) {
+    for pid in try_ip(&format!("netns pids {namespace}")).lines() {
+        let _ = Command::new("sh").args(["-c", r#"kill -KILL "$0""#, pid]).output();
+    }
+    // The kernel would delete the link later, when the next network may need its name or address.
+    try_ip(&format!("-n {namespace} link delete clients"));
+    try_ip(&format!("netns delete {namespace}"));
 }
 
 /// Returns the address at which other regions reach the nodes of `region`.
@@ -98,9 +127,12 @@ pub fn client_ip(region: u8) -> Ipv4Addr {
 }
 
 /// Returns an address in the region's /30 subnet of 198.18.0.0/15, which is reserved for tests
-/// (RFC 2544). The subnet depends on the process ID, so that concurrent runs rarely collide.
+/// (RFC 2544). The subnet is derived from a reserved port, so no concurrent test has the same one.
 fn client_subnet_ip(region: u8, host: u8) -> Ipv4Addr {
-    Ipv4Addr::new(198, 18, process::id().to_le_bytes()[0], 4 * region + host)
+    // The range has 8,192 blocks, which is more than there are ports to reserve.
+    static BLOCK: LazyLock<u32> = LazyLock::new(|| u32::from(free_address().port()) % 8192);
+    let subnet = *BLOCK * u32::from(MAX_REGIONS) + u32::from(region);
+    Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, host).to_bits() + 4 * subnet)
 }
 
 fn client_link(region: u8) -> String {
@@ -108,11 +140,17 @@ fn client_link(region: u8) -> String {
 }
 
 fn backbone_namespace() -> String {
-    format!("coterie-test-{}-backbone", process::id())
+    format!("{NAMESPACE_PREFIX}{}-backbone", process::id())
 }
 
 fn region_namespace(region: u8) -> String {
-    format!("coterie-test-{}-region{region}", process::id())
+    format!("{NAMESPACE_PREFIX}{}-region{region}", process::id())
+}
+
+/// Returns the output of `ip`, which is empty if it fails.
+fn try_ip(arguments: &str) -> String {
+    let output = Command::new("ip").args(arguments.split(' ')).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
 #[track_caller]
