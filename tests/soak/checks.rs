@@ -72,30 +72,60 @@ pub(crate) fn workloads_progress(records: &Records, since: Duration) -> Result<(
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Quantity {
     name: &'static str,
+    /// The number of measured units, such as bytes, in the unit that the name states.
+    unit: u64,
     percent: u64,
     slack: u64,
 }
 
-const MEMORY: Quantity = Quantity { name: "resident bytes", percent: 10, slack: 16 << 20 };
-const DISK: Quantity = Quantity { name: "disk bytes", percent: 25, slack: 16 << 20 };
-const DESCRIPTORS: Quantity = Quantity { name: "file descriptors", percent: 10, slack: 16 };
-const LATENCY: Quantity = Quantity { name: "microseconds of latency", percent: 100, slack: 20_000 };
+const MEMORY: Quantity = Quantity { name: "Memory (MiB)", unit: 1 << 20, percent: 10, slack: 16 };
+const DISK: Quantity = Quantity { name: "Disk (MiB)", unit: 1 << 20, percent: 25, slack: 16 };
+const DESCRIPTORS: Quantity = Quantity { name: "Descriptors", unit: 1, percent: 10, slack: 16 };
+const LATENCY: Quantity = Quantity { name: "Latency (ms)", unit: 1000, percent: 100, slack: 20 };
 
-/// Checks that resources and latencies level off during `period`, in which no node was restarted.
+/// Two medians of a quantity, for one node or workload.
+pub(crate) struct Growth<'a> {
+    pub(crate) quantity: &'static str,
+    pub(crate) owner: &'a str,
+    pub(crate) before: f64,
+    pub(crate) after: f64,
+    /// The highest value of `after` that passes.
+    pub(crate) limit: f64,
+}
+
+/// Measures the growth of resources and latencies during `period`, in which no node was restarted.
 ///
 /// Caches and logs fill during the first half. The median of the last sixth is compared with that
 /// of the sixth that follows the first half.
-pub(crate) fn usage_levels_off(records: &Records, period: &Range<Duration>) -> Result<()> {
+pub(crate) fn measure_growth<'a>(
+    records: &'a Records,
+    period: &Range<Duration>,
+) -> Vec<Growth<'a>> {
     let sixth = (period.end - period.start) / 6;
     let middle = period.start + 3 * sixth;
     let earlier = medians(records, &(middle..middle + sixth));
-    let later = medians(records, &(period.end - sixth..period.end));
-    ensure!(!later.is_empty(), "nothing was sampled during {period:.0?}");
-    for ((owner, quantity), after) in later {
-        let Some(before) = earlier.get(&(owner, quantity)) else { continue };
-        let limit = before + before * quantity.percent / 100 + quantity.slack;
-        ensure!(after <= limit, "{owner} grew from {before} to {after} {}", quantity.name);
+    let mut growths = Vec::new();
+    for ((quantity, owner), after) in medians(records, &(period.end - sixth..period.end)) {
+        let Some(&before) = earlier.get(&(quantity, owner)) else { continue };
+        let [before, after] = [before, after].map(|value| value as f64 / quantity.unit as f64);
+        let limit = before + before * quantity.percent as f64 / 100.0 + quantity.slack as f64;
+        growths.push(Growth { quantity: quantity.name, owner, before, after, limit });
     }
+    growths
+}
+
+/// Checks that resources and latencies level off in the steady phase, if the run has completed one.
+pub(crate) fn usage_levels_off(records: &Records) -> Result<()> {
+    let Some(period) = &records.steady_phase else { return Ok(()) };
+    let growths = measure_growth(records, period);
+    ensure!(!growths.is_empty(), "nothing was sampled during {period:.0?}");
+    let mut offenders = Vec::new();
+    for Growth { quantity, owner, before, after, limit } in growths {
+        if after > limit {
+            offenders.push(format!("{quantity} of {owner} grew from {before:.1} to {after:.1}"));
+        }
+    }
+    ensure!(offenders.is_empty(), "{}", offenders.join("\n"));
     Ok(())
 }
 
@@ -103,9 +133,9 @@ pub(crate) fn usage_levels_off(records: &Records, period: &Range<Duration>) -> R
 fn medians<'a>(
     records: &'a Records,
     period: &Range<Duration>,
-) -> BTreeMap<(&'a str, Quantity), u64> {
+) -> BTreeMap<(Quantity, &'a str), u64> {
     let mut series: BTreeMap<_, Vec<u64>> = BTreeMap::new();
-    let mut add = |owner, quantity, value| series.entry((owner, quantity)).or_default().push(value);
+    let mut add = |owner, quantity, value| series.entry((quantity, owner)).or_default().push(value);
     for sample in records.resources.iter().filter(|sample| period.contains(&sample.at)) {
         add(sample.node.as_str(), MEMORY, sample.resident_bytes);
         add(sample.node.as_str(), DISK, sample.disk_bytes);
@@ -181,7 +211,8 @@ mod tests {
                 });
                 records.operations.push(call(second - value(LATENCY) / 500..second, None));
             }
-            usage_levels_off(&records, &(at(0)..at(600))).is_ok()
+            records.steady_phase = Some(at(0)..at(600));
+            usage_levels_off(&records).is_ok()
         };
         for quantity in [MEMORY, DISK, DESCRIPTORS, LATENCY] {
             assert!(levels_off(quantity, 300) && !levels_off(quantity, 600), "{}", quantity.name);

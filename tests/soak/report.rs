@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use self::chart::{Chart, Scale, Series};
+use crate::checks::{Growth, measure_growth};
 use crate::timeline::{ActionKind, OPEN_END, Operation, Records, ResourceSample};
 
 /// The maximum number of points in a line, and the minimum time that each covers.
@@ -43,6 +44,7 @@ pub(crate) fn write(directory: &Path, title: &str, records: &Records) {
     for chart in report.operation_charts().into_iter().chain(report.resource_charts()) {
         add_image(chart.name, chart.title, chart.draw(records, duration));
     }
+    blocks.extend(report.growth_table());
     blocks.extend([report.workload_table(), report.error_table(), report.action_table()]);
     std::fs::write(directory.join("soak.md"), blocks.join("\n\n") + "\n")
         .expect("write the report");
@@ -140,6 +142,27 @@ impl Report<'_> {
             chart("disk", "Disk usage (MiB)", |sample| sample.disk_bytes as f64 / MIB),
             chart("descriptors", "Open file descriptors", |sample| sample.descriptors as f64),
         ]
+    }
+
+    fn growth_table(&self) -> Option<String> {
+        let period = self.records.steady_phase.as_ref()?;
+        let mut text = format!(
+            "## Growth\n\n\
+            No node restarted from minute {} to minute {}. The table compares the medians of the \
+            fourth and the last sixth of that time.\n\n\
+            | Quantity | Node or workload | Before | After | Change | Limit |\n\
+            |---|---|--:|--:|--:|--:|",
+            period.start.as_secs() / 60,
+            period.end.as_secs() / 60,
+        );
+        for growth in measure_growth(self.records, period) {
+            let Growth { quantity, owner, before, after, limit } = growth;
+            let change = after - before;
+            text += &format!(
+                "\n| {quantity} | {owner} | {before:.1} | {after:.1} | {change:+.1} | {limit:.1} |"
+            );
+        }
+        Some(text)
     }
 
     fn workload_table(&self) -> String {

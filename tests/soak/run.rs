@@ -73,6 +73,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
         let result =
             panic::catch_unwind(AssertUnwindSafe(|| operate(&mut operator, plan, actions)));
         timeline.report_failure("the run", result.unwrap_or(Ok(())));
+        // A violation ends the run, so this follows the final checks of the data.
+        let growth = checks::usage_levels_off(&timeline.records());
+        timeline.report_failure("growth", growth);
         timeline.end();
     });
     let ended = timeline.now();
@@ -142,9 +145,10 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
         let started = timeline.now();
         schedule.actions.retain(|action| action.is_steady);
         schedule.pause = STEADY_PAUSE;
-        schedule.run_until(operator, end)?;
+        // The previous action may have ended late, which must not shorten the warm-up.
+        schedule.run_until(operator, started + steady_phase)?;
         let period = started..timeline.now();
-        checks::usage_levels_off(&timeline.records(), &period)?;
+        timeline.records().steady_phase = Some(period);
     }
 
     operator.workloads.take().context("the workloads are not running")?.finish();

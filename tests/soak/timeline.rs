@@ -111,6 +111,8 @@ pub(crate) struct Records {
     pub(crate) health: Vec<HealthSample>,
     pub(crate) resources: Vec<ResourceSample>,
     pub(crate) rollbacks: Vec<Rollback>,
+    /// The last part of a long run, in which no node restarts. It is set when it has ended.
+    pub(crate) steady_phase: Option<Range<Duration>>,
     pub(crate) violations: Vec<Violation>,
 }
 
