@@ -42,9 +42,9 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Returns how many keys to load. A run of selected actions has few, so that it starts at once.
+    /// Returns how many keys to load before the first action.
     fn cold_keys(&self) -> usize {
-        let seconds = if self.actions.is_none() { self.duration.as_secs() as usize } else { 0 };
+        let seconds = self.duration.as_secs() as usize;
         (seconds * COLD_KEYS_PER_HOUR / 3600).clamp(MIN_COLD_KEYS, MAX_COLD_KEYS)
     }
 }
