@@ -10,13 +10,19 @@ use crate::error::Result;
 pub(crate) const BENCHMARKS: [&str; 6] =
     ["compare", "counters", "redis", "regions", "size", "transactions"];
 
-/// Builds the server as `cargo install` does, and runs a benchmark against it. `arguments` start
-/// with the name of the benchmark, and may select another server with `--binary`.
-pub(crate) fn run(arguments: &[String]) -> Result {
+/// Builds the benchmarks, and the server as `cargo install` does. Returns their directory.
+pub(crate) fn build_release() -> Result<PathBuf> {
     // `cargo bench` and `--workspace` are not used, because they could enable test features.
     command("cargo build --locked --release --package coterie --package coterie-bench").run()?;
     let target = env::var_os("CARGO_TARGET_DIR").map_or(PathBuf::from("target"), PathBuf::from);
-    let binary = |name: &str| target.join("release").join(name).display().to_string();
+    Ok(target.join("release"))
+}
+
+/// Runs a benchmark against a release build of the server. `arguments` start with the name of the
+/// benchmark, and may select another server with `--binary`.
+pub(crate) fn run(arguments: &[String]) -> Result {
+    let directory = build_release()?;
+    let binary = |name: &str| directory.join(name).display().to_string();
     let mut arguments = arguments.to_vec();
     if !arguments.iter().any(|argument| argument.starts_with("--binary")) {
         arguments.push(format!("--binary={}", binary("coterie")));

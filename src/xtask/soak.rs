@@ -2,6 +2,7 @@
 
 use std::path;
 
+use crate::benchmarks::build_release;
 use crate::commands::{ExternalCommand, cargo_test, command, is_root, run_script};
 use crate::error::{Error, Result};
 
@@ -18,9 +19,11 @@ const SHORT_RUN_ACTIONS: &str = "restore-copy,kill,change-engine,partition,add-n
 const SOAK_TESTS: &str = "--test soak -- --include-ignored --nocapture --skip planted_bugs";
 const PYTHON_ENVIRONMENT: &str = "target/soak-python";
 
-/// Runs the test with a release build, for one hour unless `variables` set another duration.
+/// Tests a release build of the server, for one hour unless `variables` set another duration.
 pub(crate) fn run(variables: &[(&str, String)]) -> Result {
-    let test = prepare(&format!("--release {SOAK_TESTS}"))?;
+    let test = prepare(SOAK_TESTS)?;
+    let server = path::absolute(build_release()?.join("coterie"))?;
+    let test = test.env("COTERIE_TEST_BINARY", &server.to_string_lossy());
     variables.iter().fold(test, |test, (name, value)| test.env(name, value)).run_tests()
 }
 

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use coterie_test_support::binary::selected_binary;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -53,8 +54,6 @@ pub(crate) const KEYSPACES: &[(&str, &[&str])] = &[
     ("redis-0", &["--mode", "strong", "--shards", "1"]),
 ];
 
-/// The factor by which rates and numbers of keys are multiplied.
-const SCALE: u32 = if cfg!(debug_assertions) { 1 } else { 5 };
 /// How long the models keep past states. No backup or disk image may be older when it is restored.
 const RETENTION: Duration = Duration::from_secs(2 * 3600);
 /// How long a write with an unknown outcome may stay invisible. No node may be away for longer.
@@ -62,6 +61,12 @@ const MAX_WRITE_DELAY: Duration = Duration::from_secs(600);
 /// How long a workload may wait for progress while the cluster is healthy.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the factor by which rates and numbers of keys are multiplied. The dev build is too slow
+/// for the full load.
+fn scale() -> u32 {
+    if selected_binary().is_some() { 5 } else { 1 }
+}
 
 /// The reason why a step or a check did not complete.
 #[derive(Debug, PartialEq, Eq)]
@@ -74,7 +79,7 @@ enum Failure {
 
 /// An application with a model of its data.
 trait Workload: Send {
-    /// Returns the pause between two steps at a [`SCALE`] of 1.
+    /// Returns the pause between two steps at a [`scale`] of 1.
     fn pause(&self) -> Duration;
 
     /// Sends a few requests, and checks the responses.
@@ -203,7 +208,7 @@ impl Workloads {
     }
 
     fn spawn(&mut self, runner: Runner) {
-        let pause = runner.workload.pause() / SCALE;
+        let pause = runner.workload.pause() / scale();
         let runner = Arc::new(Mutex::new(runner));
         self.runners.push(Arc::clone(&runner));
         let is_stopping = Arc::clone(&self.is_stopping);

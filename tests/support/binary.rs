@@ -8,6 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
+/// Returns the binary that `COTERIE_TEST_BINARY` selects instead of the one built for the tests.
+pub fn selected_binary() -> Option<PathBuf> {
+    env::var_os("COTERIE_TEST_BINARY").map(PathBuf::from)
+}
+
 /// Returns the path of the `coterie` binary.
 ///
 /// Cargo builds the binary only for the integration tests of the root package, so unit tests must
@@ -18,6 +23,9 @@ use std::sync::LazyLock;
 /// Panics if the binary has not been built.
 pub fn coterie_binary() -> &'static Path {
     static BINARY: LazyLock<PathBuf> = LazyLock::new(|| {
+        if let Some(path) = selected_binary() {
+            return path;
+        }
         // Older versions of Cargo set this variable only at compile time, and not for libraries.
         if let Some(path) = env::var_os("CARGO_BIN_EXE_coterie") {
             return path.into();

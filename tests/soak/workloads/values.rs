@@ -8,7 +8,7 @@ use coterie_test_support::ledger::Attempt;
 
 use super::context::{Context, Effect};
 use super::register::Register;
-use super::{Failure, SCALE, Workload};
+use super::{Failure, Workload, scale};
 use crate::timeline::Rollback;
 
 /// The number of keys that get half of the requests. The others keep a value across several faults.
@@ -24,12 +24,12 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn permanent() -> Values {
-        let registers = (0..100 * SCALE).map(|_| Register::default()).collect();
+        let registers = (0..100 * scale()).map(|_| Register::default()).collect();
         Values { prefix: "value/", has_ttls: false, registers, writes: 0 }
     }
 
     pub(super) fn expiring() -> Values {
-        let registers = (0..12 * SCALE).map(|_| Register::default()).collect();
+        let registers = (0..12 * scale()).map(|_| Register::default()).collect();
         Values { prefix: "expiring/", has_ttls: true, registers, writes: 0 }
     }
 
@@ -63,7 +63,7 @@ impl Workload for Values {
 
     fn step(&mut self, context: &mut Context) -> Result<(), Failure> {
         let started = context.now();
-        if context.rng.chance(10 / u64::from(SCALE)) {
+        if context.rng.chance(10 / u64::from(scale())) {
             return self.verify(context, context.keyspace_name, &(started..started));
         }
         // Reads are not checked during a rollback, so a write could hide a loss. Spare most keys.
