@@ -6,7 +6,7 @@
 //! After a WAL failure, all reads must still succeed. After a storage engine failure, reads of
 //! pages that are not cached may fail, because sled syncs its own log before it reads such a page.
 
-use coterie_proto::v1::Level;
+use coterie_proto::v1::{self, Level};
 use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ledger::assert_no_violations;
@@ -90,6 +90,7 @@ fn check_io_fault_stops_acknowledgements(test: &str, fault: &str, may_fail: fn(&
         // The node must keep rejecting writes until it is restarted, even if the disk recovers.
         disk.clear_fault("eio");
         assert_writes_rejected(&node);
+        assert_metadata_changes_rejected(&node);
         node.kill();
         node.start();
         node.wait_ready();
@@ -121,5 +122,26 @@ fn assert_writes_rejected(node: &NodeProcess) {
         assert!(reply.status >= 500, "{}: {}", reply.status, reply.text());
         let outcome = reply.json()["outcome"].as_str().unwrap_or_default().to_owned();
         assert!(["failed", "unknown"].contains(&outcome.as_str()), "{}", reply.text());
+    }
+}
+
+/// Asserts that the node rejects metadata changes with an error that clients retry on another node.
+fn assert_metadata_changes_rejected(node: &NodeProcess) {
+    let grpc = node.grpc_clients();
+    let create_request = v1::CreateKeyspaceRequest {
+        name: "orders".to_owned(),
+        mode: "strong".to_owned(),
+        ..Default::default()
+    };
+    let drop_request = v1::DropKeyspaceRequest { name: "default".to_owned() };
+    let ring_change = v1::RingChange { leave: vec!["n1".to_owned()], ..Default::default() };
+    let errors = [
+        grpc.block_on(grpc.admin().create_keyspace(create_request)).expect_err("a rejection"),
+        grpc.block_on(grpc.admin().drop_keyspace(drop_request)).expect_err("a rejection"),
+        grpc.block_on(grpc.admin().change_ring(ring_change)).expect_err("a rejection"),
+    ];
+    for error in errors {
+        assert_eq!(error.code(), Code::Unavailable, "{error}");
+        assert!(error.message().contains("nput/output error"), "{error}");
     }
 }

@@ -114,6 +114,15 @@ impl ClusterService {
         Err(RequestError::not_serving(self.local.health.out_of_service_reason().unwrap_or(reason)))
     }
 
+    /// Rejects a metadata change on a failed node, so that the client tries another node.
+    ///
+    /// A failed node can still forward the change to the leader, but its Raft drivers have exited.
+    /// It would never apply the committed change, and would wait for it until the timeout.
+    pub(super) fn check_can_apply_changes(&self) -> Result<(), RequestError> {
+        let Some(cause) = self.local.health.failure_cause() else { return Ok(()) };
+        Err(RequestError::not_serving(cause))
+    }
+
     /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
     /// Raft group that stores the metadata), and waits until the change is committed.
     ///
@@ -132,7 +141,7 @@ impl ClusterService {
     ///
     /// # Errors
     /// Same as [`Self::propose`], and [`RequestError::OutcomeUnknown`] if the change is not applied
-    /// locally before the timeout.
+    /// locally before the timeout. [`RequestError::NotServing`] if this node has failed.
     pub async fn propose_and_wait_until_applied<T>(
         &self,
         command: SystemCommand,
@@ -140,6 +149,7 @@ impl ClusterService {
         find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
+        self.check_can_apply_changes()?;
         let started = self.local.env.now();
         let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
         let reply = attached.groups.system.propose(command, timeout).await?;
@@ -167,6 +177,7 @@ impl ClusterService {
         describe: impl Fn(&Keyspace, &SystemState, bool) -> T,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
+        self.check_can_apply_changes()?;
         let env = &self.local.env;
         let started = env.now();
         let deadline = started + timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
