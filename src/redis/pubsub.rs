@@ -417,6 +417,7 @@ impl Subscriptions {
     fn check_permissions(&mut self, pubsub: &PubSub) -> Result<(), RespValue> {
         let node = &pubsub.node;
         node.cluster().require_cluster_components().map_err(error_reply)?;
+        node.cluster().check_permissions_not_outdated().map_err(error_reply)?;
         if !node.access().requires_auth() {
             return Ok(());
         }

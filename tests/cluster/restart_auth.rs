@@ -1,12 +1,14 @@
 //! Tests of authorization right after a node starts. The node must not serve clients before it
 //! knows any permissions, and must try to confirm that its stored permissions are current before it
-//! uses them. It must also keep rejecting the users and nodes on its deny list.
+//! uses them. It must also keep rejecting the users and nodes on its deny list. A node whose disk
+//! has failed must not serve data with outdated permissions either.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use coterie_test_support::certificates::unix_time;
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ports::free_address;
 use serde_json::Value;
@@ -23,6 +25,7 @@ const MAX_PERMISSIONS_WAIT: Duration = Duration::from_secs(10);
 const OK: &str = "HTTP/1.1 200";
 const UNAUTHORIZED: &str = "HTTP/1.1 401";
 const FORBIDDEN: &str = "HTTP/1.1 403";
+const UNAVAILABLE: &str = "HTTP/1.1 503";
 const STALE_PERMISSIONS_WARNING: &str = "permissions may be stale";
 
 /// An access token of the admin user.
@@ -58,8 +61,13 @@ impl AdminToken {
         node: &NodeProcess,
         runtime: &Runtime,
     ) -> String {
+        self.get(cluster, node, runtime, "/kv/k?r=1")
+    }
+
+    /// Requests `path` from `node` with this token, and returns the raw HTTP response.
+    fn get(&self, cluster: &Cluster, node: &NodeProcess, runtime: &Runtime, path: &str) -> String {
         let ca = cluster.nodes[0].spec.data_dir.join("keys/ca.pem").display().to_string();
-        let head = format!("GET /kv/k?r=1 HTTP/1.1\r\nauthorization: Bearer {}", self.secret);
+        let head = format!("GET {path} HTTP/1.1\r\nauthorization: Bearer {}", self.secret);
         runtime.block_on(async {
             let stream = connect_tls(node.spec.client_address, &ca, None).await;
             send_http_request(stream, &head, "").await
@@ -140,6 +148,35 @@ fn token_revoked_during_downtime_is_rejected_after_restart() {
     cluster.nodes[..2].iter().for_each(NodeProcess::resume);
     wait_for_response(&cluster, &tokens[1], UNAUTHORIZED, None);
     wait_warning(false);
+}
+
+#[test]
+fn failed_node_stops_serving_data_when_a_token_is_revoked() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let disk = FaultyDisk::attach(&mut cluster.nodes[2].spec, false);
+    let cluster = start_prepared_cluster_securely(cluster);
+    let runtime = Runtime::new().expect("a runtime");
+    let [healthy, _, failed] = &cluster.nodes[..] else { panic!("three nodes") };
+    let [kept, revoked] = [(); 2].map(|()| AdminToken::create(&cluster));
+    let wait_for_response = |token: &AdminToken, path: &str, status: &str, text: &str| {
+        wait_until(&format!("the response to {path} is {status}"), WAIT_TIMEOUT, || {
+            let response = token.get(&cluster, failed, &runtime, path);
+            let is_match = response.starts_with(status) && response.contains(text);
+            if is_match { Ok(()) } else { Err(response) }
+        });
+    };
+    assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "v", "-w", "3"]).0, 0);
+    wait_for_response(&revoked, "/kv/k", OK, "");
+
+    // The WAL fails at the latest when the node tries to store the revocation.
+    disk.inject_fault("eio", "sync wal/");
+    revoked.revoke(&cluster);
+    for path in ["/kv/k", "/backup-schedules"] {
+        wait_for_response(&revoked, path, UNAVAILABLE, "cannot store the current permissions");
+    }
+    for path in ["/status", "/metrics"] {
+        wait_for_response(&kept, path, OK, "");
+    }
 }
 
 #[test]

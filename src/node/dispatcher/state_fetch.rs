@@ -9,6 +9,9 @@
 //! A node therefore polls the other members, one at a time, while it has no contact with a leader
 //! or while its ring stays behind one that a member gossips. Only a member with a newer state sends
 //! it.
+//!
+//! A node whose disk has failed or is full stays in contact with the leader, but cannot store a new
+//! state. It polls as well, so that it stops serving data when its permissions become outdated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::plant;
 use coterie_core::types::{Epoch, Moment, NodeId};
@@ -51,6 +55,8 @@ impl Dispatcher {
         let gateway = &attached.groups.gateway;
         let mut missing: Option<MissingEpoch> = None;
         let mut last_polled = attached.ownership.local_id;
+        // The latest revision that was fetched during a disk fault. It is not fetched repeatedly.
+        let mut checked_revision = 0;
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
             // A node without any state needs the leader anyway, to register and get a snapshot.
@@ -62,18 +68,41 @@ impl Dispatcher {
                 missing.get_or_insert(MissingEpoch { epoch: newest, since: now });
             }
             let has_leader = attached.leader_contact.is_recent(now) || gateway.stats().leads_system;
-            if has_leader && missing.is_none_or(|it| now.since(it.since) < RING_DELIVERY_TIMEOUT) {
+            let is_frozen = attached.may_have_frozen_permissions();
+            if !is_frozen {
+                checked_revision = 0;
+            }
+            if has_leader
+                && !is_frozen
+                && missing.is_none_or(|it| now.since(it.since) < RING_DELIVERY_TIMEOUT)
+            {
                 continue;
             }
             if let Some(peer) = attached.next_peer_to_poll(last_polled, state.epoch()) {
                 last_polled = peer;
-                attached.fetch_system_state(peer, state.revision()).await;
+                let known = state.revision().max(checked_revision);
+                let Some(newer) = attached.fetch_system_state(peer, known).await else { continue };
+                if is_frozen {
+                    checked_revision = newer.revision();
+                    gateway.require_permissions_of(&newer);
+                }
+                gateway.push_event(DriverEvent::SystemStateFetched(Arc::new(newer)));
             }
         }
     }
 }
 
 impl ClusterComponents {
+    /// Returns whether a disk fault may keep this node from applying a change of permissions.
+    fn may_have_frozen_permissions(&self) -> bool {
+        let health = &self.ownership.replica.health;
+        if health.failure_cause().is_none() && health.disk_space() != DiskSpace::Exhausted {
+            return false;
+        }
+        // Authentication needs TLS. With TLS, it may have been enabled since the fault began.
+        self.members.member_reports().values().any(|report| report.requires_tls)
+    }
+
     /// Returns the connected member that follows `last` in order of node ID. If any of them gossip
     /// a ring newer than `epoch`, the others are skipped.
     fn next_peer_to_poll(&self, last: NodeId, epoch: Epoch) -> Option<NodeId> {
@@ -86,22 +115,21 @@ impl ClusterComponents {
         })
     }
 
-    /// Requests the state of `peer` if it is newer than `revision`, and passes it to the driver of
-    /// the system group.
-    async fn fetch_system_state(&self, peer: NodeId, revision: u64) {
+    /// Requests the state of `peer` if it is newer than `revision`.
+    async fn fetch_system_state(&self, peer: NodeId, revision: u64) -> Option<SystemState> {
         let body = Bytes::copy_from_slice(&revision.to_be_bytes());
         let request = |request| Message::SystemState(OpaqueMessage { request, body });
-        let Ok(call) = self.calls.send(peer, TrafficClass::Client, request) else { return };
+        let call = self.calls.send(peer, TrafficClass::Client, request).ok()?;
         let encoded = match self.calls.wait_for_reply(call, REPLY_TIMEOUT).await {
             Ok(Message::SystemStateReply(reply)) if !reply.body.is_empty() => reply.body,
-            _ => return,
+            _ => return None,
         };
-        match run_blocking(&*self.ownership.env, move || SystemState::decode(&encoded)).await {
-            Ok(state) => {
-                self.groups.gateway.push_event(DriverEvent::SystemStateFetched(Arc::new(state)));
-            }
-            Err(error) => tracing::debug!(%peer, %error, "cannot use a member's system state"),
-        }
+        run_blocking(&*self.ownership.env, move || SystemState::decode(&encoded))
+            .await
+            .inspect_err(
+                |error| tracing::debug!(%peer, %error, "cannot use a member's system state"),
+            )
+            .ok()
     }
 
     /// Responds with this node's system state if it is newer than that of `peer`.

@@ -158,6 +158,10 @@ pub(super) fn is_group_dropped(group: GroupId, state: &SystemState) -> bool {
     group != GroupId::SYSTEM && state.is_keyspace_dropped(group.keyspace)
 }
 
+/// The reason with which a node rejects requests while it knows that its permissions are outdated.
+pub(crate) const OUTDATED_PERMISSIONS_REASON: &str = "this node cannot store the current \
+     permissions, because its disk is full or has failed; connect to another node";
+
 /// Routes events to the drivers, and exposes the system state and the known leaders.
 #[derive(Default)]
 pub(crate) struct RaftGateway {
@@ -167,6 +171,9 @@ pub(crate) struct RaftGateway {
     /// Whether authentication is enabled. It is `true` until the system state is known. The flag is
     /// cached here so that requests need not load the system state when authentication is disabled.
     auth_enabled: AtomicBool,
+    /// The revision of the latest system state with new permissions that this node has seen while
+    /// it could not write to its disk, or zero.
+    required_revision: AtomicU64,
     /// Whether the cluster has reached its expected size. A copy of a fact in the system state,
     /// because every request checks it.
     has_formed: AtomicBool,
@@ -244,6 +251,24 @@ impl RaftGateway {
 
     pub(crate) fn requires_auth(&self) -> bool {
         self.auth_enabled.load(Ordering::Relaxed)
+    }
+
+    /// Makes [`Self::check_permissions_not_outdated`] fail until `committed` or a later state is
+    /// published, if `committed` enforces permissions that this node does not have.
+    pub(crate) fn require_permissions_of(&self, committed: &SystemState) {
+        let Some(state) = self.durable_system_state() else { return };
+        if committed.access().is_enforced() && !state.includes_access_changes_of(committed) {
+            self.required_revision.fetch_max(committed.revision(), Ordering::Relaxed);
+        }
+    }
+
+    /// Fails while this node knows of newer permissions that it has been unable to store.
+    pub(crate) fn check_permissions_not_outdated(&self) -> Result<(), RequestError> {
+        let required = self.required_revision.load(Ordering::Relaxed);
+        if required > 0 && self.durable_system_state().is_some_and(|it| it.revision() < required) {
+            return Err(RequestError::not_serving(OUTDATED_PERMISSIONS_REASON));
+        }
+        Ok(())
     }
 
     /// Returns the latest system state (the cluster metadata replicated by the system Raft group)

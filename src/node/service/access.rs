@@ -90,7 +90,7 @@ impl AccessService {
     ///
     /// # Errors
     /// [`RequestError::Denied`] names the missing permission. [`RequestError::NotServing`] while a
-    /// restarted node is still syncing permissions.
+    /// restarted node is still syncing permissions, or if a disk fault has left them outdated.
     pub fn authorize(
         &self,
         caller: Option<&Caller>,
@@ -100,6 +100,13 @@ impl AccessService {
         // node's copy of the users and tokens may be stale until it has caught up with the system
         // group.
         self.cluster.check_permissions_synced()?;
+        // The status and the metrics stay available, because operators need them to find the fault.
+        if !matches!(
+            required,
+            RequiredAccess::Authenticated | RequiredAccess::Cluster(Permission::Observe)
+        ) {
+            self.cluster.check_permissions_not_outdated()?;
+        }
         let Some(state) = self.cluster.system_state() else {
             // This node has no cluster metadata yet, so it does not know the users. Calls that need
             // the `operate` or `admin` permission are rejected, because the node cannot verify that

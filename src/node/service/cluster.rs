@@ -25,6 +25,7 @@ use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
 use crate::quorum::rebalance::is_about_to_leave;
+use crate::raft::gateway::OUTDATED_PERMISSIONS_REASON;
 use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 
@@ -112,6 +113,14 @@ impl ClusterService {
         let pending = self.attached().and_then(permission_sync_rejection_reason);
         let Some(reason) = pending else { return Ok(()) };
         Err(RequestError::not_serving(self.local.health.out_of_service_reason().unwrap_or(reason)))
+    }
+
+    /// Checks that this node has not missed a change of permissions because of a disk fault.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] until the node has stored the change.
+    pub fn check_permissions_not_outdated(&self) -> Result<(), RequestError> {
+        self.attached().map_or(Ok(()), |it| it.groups.gateway.check_permissions_not_outdated())
     }
 
     /// Rejects a metadata change on a failed node, so that the client tries another node.
@@ -351,6 +360,9 @@ impl ClusterService {
         }
         if let Some(reason) = permission_sync_rejection_reason(attached) {
             return Some(reason.to_owned());
+        }
+        if self.check_permissions_not_outdated().is_err() {
+            return Some(OUTDATED_PERMISSIONS_REASON.to_owned());
         }
         if self.local.health.is_rolled_back() {
             return Some(rolled_back_reason(attached).to_owned());

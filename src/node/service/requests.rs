@@ -224,6 +224,7 @@ impl RequestService {
         attached: &ClusterComponents,
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
+        attached.groups.gateway.check_permissions_not_outdated()?;
         if attached.groups.gateway.requires_auth() {
             self.access.authorize(options.caller.as_deref(), RequiredAccess::Authenticated)?;
         }

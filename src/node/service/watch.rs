@@ -564,6 +564,7 @@ impl WatchContext {
     /// Checks that the keyspace still exists and that the caller may still read the watched keys.
     /// Both checks use the local system state.
     fn check_keyspace_and_permission(&self, local: &LocalNode) -> Result<(), RequestError> {
+        self.client.gateway.check_permissions_not_outdated()?;
         let Some(state) = self.client.gateway.durable_system_state() else { return Ok(()) };
         let WatchTarget { keyspace, selection } = &self.watched;
         if state.keyspace(*keyspace).is_none() {
