@@ -85,7 +85,7 @@ struct Checkpoint {
     at: Duration,
     token: String,
     latest: BTreeMap<String, WatchEvent>,
-    /// The last write to each key that has been delivered since.
+    /// The last write to each key that was first delivered since.
     later_writes: BTreeMap<String, Undelivered>,
 }
 
@@ -134,15 +134,22 @@ impl Feed {
         Ok(Undelivered { started, version: receipt.version, value, is_replay: false })
     }
 
-    /// Takes a checkpoint, or returns to it once it is old enough. The consumer must have caught up.
-    fn checkpoint_or_replay(&mut self, now: Duration) {
-        self.checkpoint.get_or_insert_with(|| Checkpoint {
+    /// Takes a checkpoint and returns to the previous one, once that is old enough. The consumer
+    /// must have caught up.
+    ///
+    /// The checkpoint must precede the replay. One page of one replica's log can deliver the latest
+    /// state of every key, so the token after a replay can still have the old positions. A chain of
+    /// such tokens would fall behind the retention.
+    fn checkpoint_and_replay(&mut self, now: Duration) {
+        if self.checkpoint.as_ref().is_some_and(|last| now - last.at < REPLAY_AGE.start) {
+            return;
+        }
+        let due = self.checkpoint.replace(Checkpoint {
             at: now,
             token: self.token.clone(),
             latest: self.latest.clone(),
             later_writes: BTreeMap::new(),
         });
-        let due = self.checkpoint.take_if(|checkpoint| now - checkpoint.at >= REPLAY_AGE.start);
         if let Some(checkpoint) = due.filter(|checkpoint| now - checkpoint.at < REPLAY_AGE.end) {
             self.consumer = None;
             self.token = checkpoint.token;
@@ -215,9 +222,9 @@ impl Feed {
             }
             if !write.is_replay {
                 context.record(write.started, None);
-            }
-            if let Some(checkpoint) = &mut self.checkpoint {
-                checkpoint.later_writes.insert(key, Undelivered { is_replay: true, ..write });
+                if let Some(checkpoint) = &mut self.checkpoint {
+                    checkpoint.later_writes.insert(key, Undelivered { is_replay: true, ..write });
+                }
             }
         }
         if is_newer {
@@ -248,7 +255,7 @@ impl Workload for Feed {
 
     fn step(&mut self, context: &mut Context) -> Result<(), Failure> {
         if self.is_caught_up() && !context.is_rolling_back() {
-            self.checkpoint_or_replay(context.now());
+            self.checkpoint_and_replay(context.now());
         }
         // A key is not written again before its event has arrived, which would hide a missing one.
         let key = format!("{PREFIX}{}", context.rng.random_index(KEYS));
@@ -280,4 +287,20 @@ impl Workload for Feed {
         self.consume(context)?;
         self.longest_wait().map_or(Ok(()), |(problem, _)| Err(Failure::Transient(problem)))
     }
+}
+
+#[test]
+fn replay_never_starts_from_a_token_that_was_received_just_after_a_replay() {
+    let mut feed = Feed::quorum();
+    let mut token_after_step = |now: Duration, token: &str| {
+        token.clone_into(&mut feed.token);
+        feed.checkpoint_and_replay(now);
+        feed.token.clone()
+    };
+    let age = REPLAY_AGE.start;
+    assert_eq!(token_after_step(Duration::ZERO, "first"), "first");
+    assert_eq!(token_after_step(age, "second"), "first");
+    assert_eq!(token_after_step(age, "just after first"), "just after first");
+    assert_eq!(token_after_step(age * 2, "third"), "second");
+    assert_eq!(token_after_step(age * 2 + REPLAY_AGE.end, "fourth"), "fourth");
 }
