@@ -183,7 +183,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "watch" => (
             boolean(),
             "If `true`, stream changes instead of reading once; `false` is rejected. A watch \
-             accepts only `from`, `snapshot` and, on a keyspace, `prefix`. Strong keyspaces only.",
+             accepts only `from`, `snapshot` and, on a keyspace, `prefix`.",
         ),
         "from" => (string(), "Resume a watch after the line that had this `token`."),
         "snapshot" => (
