@@ -168,8 +168,10 @@ fn failed_node_stops_serving_data_when_a_token_is_revoked() {
     assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "v", "-w", "3"]).0, 0);
     wait_for_response(&revoked, "/kv/k", OK, "");
 
-    // The WAL fails at the latest when the node tries to store the revocation.
+    // Fail the WAL first. If a leader failed during the revocation, its outcome would be unknown.
     disk.inject_fault("eio", "sync wal/");
+    assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "w"]).0, 0);
+    wait_for_response(&kept, "/readyz", UNAVAILABLE, "nput/output error");
     revoked.revoke(&cluster);
     for path in ["/kv/k", "/backup-schedules"] {
         wait_for_response(&revoked, path, UNAVAILABLE, "cannot store the current permissions");
