@@ -133,6 +133,9 @@ pub struct PortConnections {
     /// Whether the node is draining. If it is, connections are closed once they are idle, so that
     /// clients move to other nodes.
     pub draining: AtomicBool,
+    /// Whether the node is about to leave the cluster, or has left it. Redis connections are then
+    /// closed as in a drain, because their clients cannot be asked to reconnect.
+    pub leaving: AtomicBool,
 }
 
 /// The open connections of a port, by sequence number.
@@ -211,6 +214,7 @@ impl PortConnections {
             graceful_evictions: Semaphore::new(MAX_GRACEFUL_EVICTIONS),
             seconds: AtomicU64::new(0),
             draining: AtomicBool::new(false),
+            leaving: AtomicBool::new(false),
         })
     }
 
@@ -410,6 +414,7 @@ impl PortConnections {
         let now = self.seconds.load(Ordering::Relaxed) + 1;
         let period_starts = now.is_multiple_of(MAX_UNREAD_SECONDS);
         let draining = self.draining.load(Ordering::Relaxed);
+        let leaving = self.leaving.load(Ordering::Relaxed);
         let lingering = open.values().filter(|state| {
             !state.is_authenticated() && state.seconds_since_start(now) > NEW_CONNECTION_SECONDS
         });
@@ -428,7 +433,8 @@ impl PortConnections {
             let idle_seconds = now.saturating_sub(state.last_active.load(Ordering::Relaxed));
             // While the node is draining, close an idle connection only if it has already had a
             // request. A new connection stays open, because its first request must get a response.
-            let is_drained = draining && state.had_request.load(Ordering::Relaxed);
+            let is_drained = (draining || (leaving && state.is_redis()))
+                && state.had_request.load(Ordering::Relaxed);
             let is_expired = match state.is_redis() {
                 true => is_drained && idle_seconds >= REDIS_DRAIN_IDLE_SECONDS,
                 false => is_drained || idle_seconds >= max_idle_seconds,

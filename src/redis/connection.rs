@@ -10,7 +10,8 @@
 //! When the node is drained or shuts down, it first finishes any pipeline that has partly taken
 //! effect. To detect the end of the pipeline, the connection briefly withholds the last replies. A
 //! client that has sent its whole pipeline waits for those replies, so any input that arrives in
-//! the meantime belongs to the same pipeline.
+//! the meantime belongs to the same pipeline. A node that is about to leave the cluster closes its
+//! connections in the same way, but executes commands until it has left.
 //!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
 //! `TRYAGAIN`. Closing the connection instead would leave the client without a reply. A command
@@ -327,7 +328,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
     ) -> Result<(), CloseReason> {
         let node = self.node;
         let env = &node.local.env;
-        let is_stopping = self.is_shutting_down || node.draining().check_not_drained().is_err();
+        let is_stopping =
+            self.is_shutting_down || node.draining().check_clients_may_stay().is_err();
         // Most clients look for another node only when they lose their connection. After a write,
         // closing it could make the client repeat that write.
         let must_move = replies.has_loading_error()

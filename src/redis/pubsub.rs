@@ -319,7 +319,7 @@ impl Subscriber {
             }
             let _is_idle =
                 tokio::time::timeout(IDLE_CHECK_INTERVAL, active.subscriber.ready()).await;
-            self.pubsub.node.draining().check_not_drained().map_err(error_reply)?;
+            self.pubsub.node.draining().check_clients_may_stay().map_err(error_reply)?;
             active.check_permissions(&self.pubsub)?;
             let frames = active.take_frames(MAX_WRITE_BYTES)?;
             if !frames.is_empty() {

@@ -358,8 +358,8 @@ impl<'a> Session<'a> {
         command: &BlockedCommand,
     ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
         // A drain cannot wait for a blocked command, even if it is part of a pipeline.
-        let not_drained = self.server.node.draining().check_not_drained();
-        if let Err(error) = not_drained.and_then(|()| self.check_may_send_commands()) {
+        let may_stay = self.server.node.draining().check_clients_may_stay();
+        if let Err(error) = may_stay.and_then(|()| self.check_may_send_commands()) {
             return Ok(Some(error_reply(error)));
         }
         match Database::open(self.database_client(), &self.database).await {

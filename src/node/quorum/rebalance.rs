@@ -14,6 +14,7 @@
 //! request timeout would break the few requests that take longer.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::system::outage_planning::next_outage_command;
@@ -82,6 +83,7 @@ impl Rebalancer {
             } else {
                 progress = LeaveProgress::default();
             }
+            self.update_leaving_flag(&topology.state, &progress);
             tokio::select! { biased;
                 () = self.ownership.topology.wait_until(|latest| !std::ptr::eq(latest, &*topology)) => {}
                 () = env.sleep_until(env.now() + POLL_INTERVAL), if busy => {}
@@ -160,6 +162,17 @@ impl Rebalancer {
             self.clients.request_reconnects();
         }
         waited >= delay
+    }
+
+    /// Sends Redis clients away once this node holds no more replicas and load balancers have had
+    /// time to notice. This ends if the leave is cancelled, but continues after the node has left.
+    fn update_leaving_flag(&self, state: &SystemState, progress: &LeaveProgress) {
+        if state.members().contains_key(&self.ownership.local_id) {
+            let is_leaving = progress.unneeded.is_some_and(|(_, started)| {
+                self.ownership.env.now().since(started) >= self.config.drain_delay / 2
+            });
+            self.clients.leaving.store(is_leaving, Ordering::Relaxed);
+        }
     }
 
     /// Returns true once no member is expected to send more requests to this node: all members have

@@ -139,6 +139,17 @@ impl DrainService {
         }
     }
 
+    /// Checks that Redis clients may stay connected to this node.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] if the node is drained, is about to leave or has left.
+    pub fn check_clients_may_stay(&self) -> Result<(), RequestError> {
+        match self.clients.leaving.load(Ordering::Relaxed) {
+            true => Err(RequestError::not_serving("this node is leaving; connect to another node")),
+            false => self.check_not_drained(),
+        }
+    }
+
     /// Keeps serving for the drain delay, unless the node is resumed or already rejects clients.
     async fn wait_for_load_balancers(&self, attached: &ClusterComponents) {
         let env = &self.local.env;

@@ -15,6 +15,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::types::{GroupId, NodeId};
 
 use crate::dispatcher::ClusterComponents;
+use crate::quorum::rebalance::is_about_to_leave;
 use crate::service::cluster::{ClusterService, reachable_members};
 
 /// A node to which clients can connect.
@@ -45,13 +46,15 @@ impl<'a> Endpoints<'a> {
         let topology = attached.topology.load();
         let reachable = reachable_members(attached);
         let mut healthy = &reachable - &topology.drained;
+        healthy.retain(|id| !is_about_to_leave(&state, *id));
         if !topology.are_all_disks_stalled() {
             healthy = &healthy - &topology.stalled;
         }
         Ok(Endpoints { attached, state, reachable, healthy })
     }
 
-    /// Returns the nodes that are reachable, are not drained and have a working disk.
+    /// Returns the nodes that are reachable, have a working disk, and are neither drained nor about
+    /// to leave.
     pub fn healthy(&self) -> impl Iterator<Item = Endpoint> {
         self.healthy.iter().filter_map(|id| self.endpoint(*id))
     }

@@ -78,6 +78,35 @@ fn sentinel_names_the_leader_and_moves_clients_from_drained_and_isolated_nodes()
 }
 
 #[test]
+fn leaving_node_sends_clients_away_while_it_serves() {
+    // The last phase of a leave lasts for at least the request timeout.
+    let cluster = Cluster::start_with(2, &["--partitions=8", "--request-timeout=60s"]);
+    let [staying, leaving] = &cluster.nodes[..] else { unreachable!() };
+    let expect_replies = |node: &NodeProcess, commands: &[&str], expected: &str| {
+        wait_until(&format!("{commands:?} returns {expected}"), WAIT_TIMEOUT, || {
+            let mut client = connect(node);
+            let replies: Vec<String> = commands.iter().map(|one| client.pipeline(one)).collect();
+            let replies = replies.join("; ");
+            (replies == expected).then_some(()).ok_or(replies)
+        });
+    };
+    expect_replies(leaving, &["SET k 1", "PING"], "OK; PONG");
+    let mut subscriber = connect(leaving);
+    assert_eq!(subscriber.pipeline("SUBSCRIBE news"), "[subscribe news 1]");
+
+    let (code, _, error) = run_coterie_cli(staying, &["cluster", "leave", "n2", "--force"]);
+    assert_eq!(code, 0, "{error}");
+    expect_replies(staying, &["SENTINEL sentinels mymaster"], "[]");
+    assert_eq!(subscriber.read_reply().summary(), "LOADING");
+    expect_replies(leaving, &["BLPOP jobs 0"], "LOADING");
+    expect_replies(leaving, &["SET k 2", "PING"], "OK; closed");
+
+    let (code, _, error) = run_coterie_cli(staying, &["cluster", "join", "n2"]);
+    assert_eq!(code, 0, "{error}");
+    expect_replies(leaving, &["SET k 3", "PING"], "OK; PONG");
+}
+
+#[test]
 fn sentinel_needs_only_authentication_and_its_events_cannot_be_forged() {
     let node = SecureNode::start();
     node.run("user create guest");
