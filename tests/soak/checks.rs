@@ -13,12 +13,15 @@ use crate::timeline::{Operation, Records};
 pub(crate) const EXPLANATION_MARGIN: Duration = Duration::from_secs(10);
 /// A call that fails sooner than this has not timed out.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// What redis-py reports if a leaving node interrupts a `WATCH` or a blocked command.
+const DEPARTURE_ERRORS: [&str; 2] =
+    ["ConnectionError occurred while watching", "this node is leaving"];
 
 /// Checks the operations from the index `first`, and returns the index at which to continue.
 ///
 /// An error is explained by a status that is not OK, by the start of a fault, or by a rollback. A
 /// fault that continues explains nothing, because the status must report it. A slowdown explains
-/// only timeouts.
+/// only timeouts, and a node that leaves explains only [`DEPARTURE_ERRORS`].
 pub(crate) fn errors_are_explained(
     records: &Records,
     first: usize,
@@ -33,7 +36,9 @@ pub(crate) fn errors_are_explained(
         let Some(error) = error else { continue };
         let is_timeout = period.end - period.start >= MIN_TIMEOUT;
         let is_slow = is_timeout && records.slowdowns.iter().any(|at| near.contains(at));
-        if !is_slow && !has_explanation(records, &near) {
+        let is_sent_away = DEPARTURE_ERRORS.iter().any(|text| error.contains(*text))
+            && records.departures.iter().any(|at| near.contains(at));
+        if !is_slow && !is_sent_away && !has_explanation(records, &near) {
             bail!("{workload} failed during {period:.1?}, although the status was OK: {error}");
         }
     }
@@ -174,6 +179,16 @@ mod tests {
         assert!(errors_are_explained(&records, 0, at(200)).is_err());
         records.health.push(HealthSample { at: at(105), problem: Some("down".to_owned()) });
         assert_eq!(errors_are_explained(&records, 0, at(200)).unwrap(), 1);
+    }
+
+    #[test]
+    fn departure_does_not_explain_clients_that_stayed() {
+        let mut records = Records::default();
+        records.departures.push(at(100));
+        records.operations.push(call(98..98, Some("A ConnectionError occurred while watching")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_ok());
+        records.operations.push(call(99..99, Some("A BusyLoadingError occurred while watching")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_err());
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub(super) fn replace_disk(operator: &mut Operator) -> Result<()> {
 
 /// Stops a node once it has left the cluster.
 fn retire(operator: &Operator, old: &Machine) -> Result<()> {
+    let now = operator.cluster.timeline.now();
+    operator.cluster.timeline.records().departures.push(now);
     operator.run("cluster transfers --watch")?;
     operator.publish_access()?;
     old.stop()?;
