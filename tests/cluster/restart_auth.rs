@@ -151,6 +151,7 @@ fn token_revoked_during_downtime_is_rejected_after_restart() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
 fn failed_node_stops_serving_data_when_a_token_is_revoked() {
     let mut cluster = Cluster::prepare(3, &[]);
     let disk = FaultyDisk::attach(&mut cluster.nodes[2].spec, false);
