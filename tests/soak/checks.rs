@@ -13,9 +13,9 @@ use crate::timeline::{Operation, Records};
 pub(crate) const EXPLANATION_MARGIN: Duration = Duration::from_secs(10);
 /// A call that fails sooner than this has not timed out.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// What redis-py reports if a leaving node interrupts a `WATCH` or a blocked command.
-const DEPARTURE_ERRORS: [&str; 2] =
-    ["ConnectionError occurred while watching", "this node is leaving"];
+/// What redis-py reports if a leaving node closes a connection or ends a blocked command.
+const DEPARTURE_ERRORS: [&str; 3] =
+    ["ConnectionError: ", "ConnectionError occurred while watching", "this node is leaving"];
 
 /// Checks the operations from the index `first`, and returns the index at which to continue.
 ///
@@ -37,7 +37,7 @@ pub(crate) fn errors_are_explained(
         let is_timeout = period.end - period.start >= MIN_TIMEOUT;
         let is_slow = is_timeout && records.slowdowns.iter().any(|at| near.contains(at));
         let is_sent_away = DEPARTURE_ERRORS.iter().any(|text| error.contains(*text))
-            && records.departures.iter().any(|at| near.contains(at));
+            && records.departures.iter().any(|departure| overlaps(departure, &near));
         if !is_slow && !is_sent_away && !has_explanation(records, &near) {
             bail!("{workload} failed during {period:.1?}, although the status was OK: {error}");
         }
@@ -55,11 +55,14 @@ fn with_margin(period: &Range<Duration>) -> Range<Duration> {
     period.start.saturating_sub(EXPLANATION_MARGIN)..period.end + EXPLANATION_MARGIN
 }
 
+fn overlaps(first: &Range<Duration>, second: &Range<Duration>) -> bool {
+    first.start < second.end && second.start < first.end
+}
+
 fn has_explanation(records: &Records, near: &Range<Duration>) -> bool {
-    let overlaps = |period: &Range<Duration>| period.start < near.end && near.start < period.end;
     records.health.iter().rev().any(|sample| sample.problem.is_some() && near.contains(&sample.at))
         || records.disturbances.iter().any(|at| near.contains(at))
-        || records.rollbacks.iter().any(|rollback| overlaps(&rollback.period))
+        || records.rollbacks.iter().any(|rollback| overlaps(&rollback.period, near))
 }
 
 /// Checks that every workload has completed an operation that it started after `since`.
@@ -184,7 +187,8 @@ mod tests {
     #[test]
     fn departure_does_not_explain_clients_that_stayed() {
         let mut records = Records::default();
-        records.departures.push(at(100));
+        records.departures.push(at(50)..at(100));
+        records.operations.push(call(70..70, Some("ConnectionError: check_job: closed")));
         records.operations.push(call(98..98, Some("A ConnectionError occurred while watching")));
         assert!(errors_are_explained(&records, 0, at(200)).is_ok());
         records.operations.push(call(99..99, Some("A BusyLoadingError occurred while watching")));

@@ -105,8 +105,8 @@ pub(crate) struct Records {
     pub(crate) workloads: BTreeSet<&'static str>,
     /// The times at which a fault began.
     pub(crate) disturbances: Vec<Duration>,
-    /// The times at which a running node left the cluster.
-    pub(crate) departures: Vec<Duration>,
+    /// The periods in which a running node was leaving. One in progress ends at [`Duration::MAX`].
+    pub(crate) departures: Vec<Range<Duration>>,
     /// The times at which the host was short of CPU, or the status reported a slow node.
     pub(crate) slowdowns: Vec<Duration>,
     pub(crate) actions: Vec<ActionRecord>,

@@ -1,5 +1,7 @@
 //! Adding, removing and replacing nodes. The cluster always has three to five members afterward.
 
+use std::time::Duration;
+
 use anyhow::Result;
 
 use crate::machine::Machine;
@@ -22,8 +24,7 @@ pub(super) fn decommission(operator: &mut Operator) -> Result<()> {
     let old = pick_redundant_member(operator)?;
     operator.forget(old);
     operator.run(&format!("cluster plan --leave {}", old.name))?;
-    operator.run_once(&format!("cluster leave {} --wait", old.name), "no member")?;
-    retire(operator, old)
+    retire(operator, old, &format!("cluster leave {} --wait", old.name))
 }
 
 pub(super) fn remove_node(operator: &mut Operator) -> Result<()> {
@@ -44,8 +45,8 @@ pub(super) fn replace_node(operator: &mut Operator) -> Result<()> {
     operator.forget(old);
     operator.start_new_node(new, "manual")?;
     operator.wait_for_state(new, "up")?;
-    operator.run_once(&format!("cluster replace {} {} --wait", old.name, new.name), "no member")?;
-    if is_lost { Ok(()) } else { retire(operator, old) }
+    let command = format!("cluster replace {} {} --wait", old.name, new.name);
+    if is_lost { operator.run_once(&command, "no member") } else { retire(operator, old, &command) }
 }
 
 /// Brings a node back with an empty disk, under the same name and address.
@@ -56,10 +57,16 @@ pub(super) fn replace_disk(operator: &mut Operator) -> Result<()> {
     operator.add_nodes(&[machine])
 }
 
-/// Stops a node once it has left the cluster.
-fn retire(operator: &Operator, old: &Machine) -> Result<()> {
-    let now = operator.cluster.timeline.now();
-    operator.cluster.timeline.records().departures.push(now);
+/// Runs the command that makes a node leave the cluster, and then stops the node.
+fn retire(operator: &Operator, old: &Machine, command: &str) -> Result<()> {
+    let timeline = &operator.cluster.timeline;
+    let started = timeline.now();
+    timeline.records().departures.push(started..Duration::MAX);
+    operator.run_once(command, "no member")?;
+    let ended = timeline.now();
+    if let Some(departure) = timeline.records().departures.last_mut() {
+        departure.end = ended;
+    }
     operator.run("cluster transfers --watch")?;
     operator.publish_access()?;
     old.stop()?;
