@@ -142,11 +142,15 @@ impl DrainService {
     /// Checks that Redis clients may stay connected to this node.
     ///
     /// # Errors
-    /// [`RequestError::NotServing`] if the node is drained, is about to leave or has left.
+    /// [`RequestError::NotServing`] if the node is drained, is about to leave or is out of service,
+    /// for example because it was removed.
     pub fn check_clients_may_stay(&self) -> Result<(), RequestError> {
-        match self.clients.leaving.load(Ordering::Relaxed) {
-            true => Err(RequestError::not_serving("this node is leaving; connect to another node")),
-            false => self.check_not_drained(),
+        if self.clients.leaving.load(Ordering::Relaxed) {
+            return Err(RequestError::not_serving("this node is leaving; connect to another node"));
+        }
+        match self.local.health.out_of_service_reason() {
+            Some(reason) => Err(RequestError::not_serving(reason)),
+            None => self.check_not_drained(),
         }
     }
 

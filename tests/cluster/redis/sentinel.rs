@@ -107,6 +107,20 @@ fn leaving_node_sends_clients_away_while_it_serves() {
 }
 
 #[test]
+fn removed_node_disconnects_clients() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    let mut client = connect(&cluster.nodes[2]);
+    assert_eq!(client.pipeline("PING"), "PONG");
+    let remove = ["cluster", "remove", "n3", "--force"];
+    let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &remove);
+    assert_eq!(code, 0, "{error}");
+    wait_until("the connection is closed", WAIT_TIMEOUT, || {
+        let reply = client.pipeline("PING");
+        (reply == "closed").then_some(()).ok_or(reply)
+    });
+}
+
+#[test]
 fn sentinel_needs_only_authentication_and_its_events_cannot_be_forged() {
     let node = SecureNode::start();
     node.run("user create guest");
