@@ -71,6 +71,10 @@ use crate::quorum::{PrimaryReplica, timeout_error};
 use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, RowVersion, Version};
 use crate::version::dvv::Context;
 
+/// How much longer than the hedge delay a read relies on its blocking repairs. Unlike read
+/// requests, they wait for the replica's disk.
+const REPAIR_HEDGE_MARGIN: Duration = Duration::from_millis(500);
+
 /// The parameters of one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadParams {
@@ -159,6 +163,10 @@ pub struct ReadQuorum {
     rejections: Vec<(NodeId, ReplicaRejection)>,
     /// Whether a replica disconnected with a request in flight.
     any_lost: bool,
+    /// When blocking repairs become overdue. `None` if they already are, or are not hedged.
+    hedge_repairs_at: Option<Moment>,
+    /// Whether the read contacts more replicas instead of relying on unacknowledged repairs.
+    repairs_overdue: bool,
     /// Whether the result of the read has been determined.
     decided: bool,
     /// The result of the read, held until the coordinator polls it.
@@ -173,7 +181,9 @@ impl ReadQuorum {
     /// If too few replicas are reachable, the only effect is a `QuorumUnavailable` response.
     pub fn new(setup: ReadParams, now: Moment) -> Self {
         debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
+        let hedge_after = setup.hedge_after.filter(|_| setup.blocking_repair);
         let mut read = ReadQuorum {
+            hedge_repairs_at: hedge_after.map(|after| now + after + REPAIR_HEDGE_MARGIN),
             replicas: setup.primaries.iter().map(ReadReplicaState::new).collect(),
             newest: setup.at_least.map(RowVersion::from),
             setup,
@@ -291,7 +301,8 @@ impl ReadQuorum {
         let hedge_after = self.setup.hedge_after.filter(|_| !self.decided);
         let oldest = self.replicas.iter().filter_map(ReadReplicaState::sent_at_unless_slow).min();
         let hedge = hedge_after.zip(oldest).map(|(after, since)| since + after);
-        Some(hedge.map_or(self.setup.deadline, |at| at.min(self.setup.deadline)))
+        let repair_hedge = self.hedge_repairs_at.filter(|_| !self.decided);
+        [hedge, repair_hedge, Some(self.setup.deadline)].into_iter().flatten().min()
     }
 
     /// Returns the replicas with a read request in flight, and the time each request was sent.
@@ -323,6 +334,7 @@ impl ReadQuorum {
             self.replicas
                 .iter_mut()
                 .for_each(|replica| replica.mark_slow_if_overdue(now, hedge_after));
+            self.repairs_overdue |= self.hedge_repairs_at.take_if(|at| now >= *at).is_some();
         }
         // If the newest version's value is missing, request it from a replica that reported that
         // version. Do this before considering replicas that have not been contacted yet.
@@ -387,8 +399,13 @@ impl ReadQuorum {
             return ReplicaSet::default();
         }
         // Third, a blocking repair needs every quorum. Count the replicas that already have the
-        // newest record or can still be repaired.
-        let holders = self.replicas_where(|r| self.has_or_may_receive_newest_version(r)) | expected;
+        // newest record or can still be repaired in time. A replica with a stalled disk responds to
+        // reads, but does not acknowledge repairs.
+        let is_holder = |replica: &ReadReplicaState| match self.repairs_overdue {
+            true => self.has_newest_version(replica),
+            false => self.has_or_may_receive_newest_version(replica),
+        };
+        let holders = self.replicas_where(is_holder) | expected;
         ReplicaSet::members_of(quorums.iter().filter(|quorum| !quorum.is_met_by(holders)))
     }
 

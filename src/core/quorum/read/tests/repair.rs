@@ -1,7 +1,9 @@
 //! Tests of read repair. A blocking repair (`sync-repair` in the scripts) completes before the
 //! response is sent to the client. A background repair (`repair`) is sent after the response.
 
-use super::run_read_script;
+use super::{run_read_script, start_read};
+use crate::quorum::script::DEADLINE;
+use crate::types::Moment;
 
 #[test]
 fn non_blocking_repair_is_sent_after_client_response() {
@@ -50,6 +52,29 @@ fn response_does_not_wait_for_unneeded_repair() {
          found 3 v5 > sync-repair 2 v5
          found 1 v5 > ok v5 [1 2 3]; done",
     );
+}
+
+#[test]
+fn slow_repair_is_hedged() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking hedge 10 > get 1 value; get 2 version
+         found 1 v5 > -
+         found 2 #4 > sync-repair 2 v5
+         wait 509 > -
+         wait 1 > get 3 version
+         found 3 #5 > ok v5 [1 2 3]; done",
+    );
+}
+
+/// The coordinator sets a read's next timer only when the previous one expires.
+#[test]
+fn repair_hedge_is_scheduled_before_any_repair_is_sent() {
+    let mut read = start_read("primaries 1 2 3 r 2 blocking hedge 10").read;
+    for expected in [Moment(10_000), Moment(20_000), Moment(510_000), DEADLINE] {
+        while read.poll().is_some() {}
+        assert_eq!(read.next_deadline(), Some(expected));
+        read.on_tick(expected);
+    }
 }
 
 #[test]
