@@ -521,7 +521,7 @@ fn format_rejections(
     names: &BTreeMap<NodeId, String>,
 ) -> String {
     if rejections.is_empty() {
-        return "the others were unreachable or disconnected".to_owned();
+        return "the others were unreachable, disconnected or still refilling".to_owned();
     }
     let entry = |(node, rejection): &(NodeId, ReplicaRejection)| match names.get(node) {
         Some(name) => format!("{name} ({rejection})"),
