@@ -376,8 +376,9 @@ impl Coordinator {
     /// the read's deadline, or the time to send a hedged request to another replica.
     pub(super) fn on_read_deadline(&self, op_id: u64, now: Moment) {
         let next = self.reads.with_operation(op_id, |operation| {
-            let hedges = operation.core.next_deadline() < Some(operation.lookup.deadline);
-            (hedges, false)
+            // The responses that the timer was set for may have arrived in the meantime.
+            let due = operation.core.next_deadline().filter(|at| *at <= now);
+            (due.is_some_and(|at| at < operation.lookup.deadline), false)
         });
         if next == Some(true) {
             self.ownership.replica.metrics.reads_hedged.inc();
