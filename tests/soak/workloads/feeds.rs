@@ -32,6 +32,8 @@ const MAX_QUEUED_BATCHES: usize = 64;
 const DELIVERY_WAIT: Duration = Duration::from_secs(2);
 /// The age at which a checkpoint is replayed. It is well within the retention of the feeds.
 const REPLAY_AGE: Range<Duration> = Duration::from_secs(45)..Duration::from_secs(120);
+/// How long after a rollback a watch may report that it is lost. This covers the first replays.
+const MAX_LOSS_DELAY: Duration = Duration::from_secs(240);
 
 /// A task that forwards the batches of a watch, until the first error that the client returns.
 struct Consumer {
@@ -188,7 +190,8 @@ impl Feed {
     fn handle_error(&mut self, context: &Context, error: ClientError) -> Failure {
         self.consumer = None;
         if matches!(error, ClientError::WatchLost { .. }) {
-            if context.rollbacks().iter().all(|rollback| rollback.period.end < self.started) {
+            let since = self.started.max(context.now().saturating_sub(MAX_LOSS_DELAY));
+            if context.rollbacks().iter().all(|rollback| rollback.period.end < since) {
                 return Failure::Violation(format!("lost without a rollback: {error}"));
             }
             context.timeline().log(format_args!("{} starts again: {error}", context.name));
