@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use coterie_test_support::binary::coterie_command;
-use coterie_test_support::harness::run_to_completion;
+use coterie_test_support::harness::run_with_timeout;
 use coterie_test_support::rng::SimRng;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -21,6 +21,8 @@ use crate::workloads::Workloads;
 pub(crate) const OPERATOR: &str = "operator";
 
 const INITIAL_MEMBERS: usize = 4;
+/// The time for one command, which may have to move all cold data.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const EXIT_USAGE: i32 = 2;
 const EXIT_PANIC: i32 = 101;
@@ -137,7 +139,7 @@ impl<'a> Operator<'a> {
             };
         }
         self.cluster.timeline.log(format_args!("$ coterie {line}"));
-        run_to_completion(&mut command, input.as_bytes())
+        run_with_timeout(&mut command, input.as_bytes(), COMMAND_TIMEOUT)
     }
 
     /// Runs a command until it succeeds, and returns its output. Each failure is recorded, and must

@@ -499,6 +499,16 @@ pub fn run_coterie_cli(node: &NodeProcess, arguments: &[&str]) -> (i32, String, 
 /// timeout.
 #[track_caller]
 pub fn run_to_completion(command: &mut Command, input: &[u8]) -> (i32, String, String) {
+    run_with_timeout(command, input, COMMAND_TIMEOUT)
+}
+
+/// Like [`run_to_completion`], with another timeout.
+#[track_caller]
+pub fn run_with_timeout(
+    command: &mut Command,
+    input: &[u8],
+    timeout: Duration,
+) -> (i32, String, String) {
     let outputs = tempfile::tempdir().expect("a temporary directory");
     let path = |name| outputs.path().join(name);
     let file = |name| File::create(path(name)).expect("create an output file");
@@ -512,7 +522,7 @@ pub fn run_to_completion(command: &mut Command, input: &[u8]) -> (i32, String, S
         if let Some(status) = child.try_wait().expect("poll the command") {
             break status;
         }
-        if started.elapsed() > COMMAND_TIMEOUT {
+        if started.elapsed() > timeout {
             let _ = child.kill();
             let _ = child.wait();
             let arguments = command.get_args();
