@@ -6,6 +6,7 @@
 //!
 //! * `durability` checks that the system call with which sled flushes has been replaced.
 //! * `watchdog` detects calls that never return.
+//! * `garbage` limits the memory that readers use while a call is stalled.
 //! * `keyspace` splits large values into chunks.
 //! * `crate::engine::guard` converts panics into errors, and detects rows that were lost
 //!   because sled truncated its own log.
@@ -25,6 +26,7 @@
 
 mod durability;
 mod failure;
+mod garbage;
 mod keyspace;
 mod layout;
 mod open;
@@ -33,7 +35,7 @@ mod watchdog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
@@ -42,6 +44,7 @@ use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use parking_lot::RwLock;
 
+use self::garbage::{GarbageLimit, GarbageMarker};
 use self::keyspace::KeyspaceTrees;
 use self::watchdog::Watchdog;
 use crate::EngineKind;
@@ -59,6 +62,7 @@ pub struct SledEngine {
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
     guard: EngineGuard,
+    garbage_limit: GarbageLimit,
     disk_bytes: AtomicU64,
     /// The watchdog that detects stalled sled calls. This field is declared last so that it is
     /// dropped last. Dropping the watchdog stops its thread. That thread holds a clone of the
@@ -136,7 +140,12 @@ impl Engine for SledEngine {
         let row_key = layout::row_key(location.1, key);
         self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
             let _call = self.watchdog.track_call();
-            self.guard.run_point_read(|| trees.get(&row_key))
+            let value = self.guard.run_point_read(|| trees.get(&row_key))?;
+            // Without unflushed changes, no call waits for a sync, and a lookup must not block.
+            if self.guard.is_dirty() {
+                self.garbage_limit.record_read(value.iter().map(Bytes::len));
+            }
+            Ok(value)
         })
     }
 
@@ -173,7 +182,10 @@ impl Engine for SledEngine {
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
         let _call = self.watchdog.track_call();
         self.guard.run_read_operation("scanning a partition", || {
-            trees.scan(location.1, keys, direction, max_rows)
+            let page = trees.scan(location.1, keys, direction, max_rows)?;
+            let sizes = page.rows.iter().map(|(key, value)| key.as_bytes().len() + value.len());
+            self.garbage_limit.record_read(sizes);
+            Ok(page)
         })
     }
 
@@ -311,18 +323,9 @@ const MAX_PENDING_GARBAGE_BYTES: u64 = 40 << 20;
 /// dropped, a workload of a few large rows grew the file by 880 MB before any space was reused.
 #[allow(clippy::disallowed_methods, reason = "the clock limits work that is not simulated")]
 fn collect_garbage() {
-    let freed = Arc::new(AtomicBool::new(false));
-    let sentinel = Arc::clone(&freed);
-    let guard = ::sled::pin();
-    // Queue a task that sets `freed`. sled runs deferred tasks in order, so the flag is set only
-    // after all earlier garbage has been freed.
-    guard.defer(move || sentinel.store(true, Ordering::Release));
-    guard.flush();
-    drop(guard);
+    let marker = GarbageMarker::enqueue();
     let started = Instant::now();
-    while !freed.load(Ordering::Acquire) && started.elapsed() < MAX_GC_TIME {
-        ::sled::pin().flush();
-    }
+    while !marker.collect() && started.elapsed() < MAX_GC_TIME {}
 }
 
 /// The minimum amount of disk space that a node must keep free when it uses sled.

@@ -12,6 +12,7 @@ use coterie_core::types::{KeyspaceId, Lsn};
 use parking_lot::RwLock;
 
 use super::failure::classify_open_error;
+use super::garbage::GarbageLimit;
 use super::keyspace::KeyspaceTrees;
 use super::layout::{
     self, APPLIED_KEY, CHUNKS_PREFIX, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
@@ -89,6 +90,7 @@ impl SledEngine {
                 applied: AtomicU64::new(applied.0),
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
+                garbage_limit: GarbageLimit::default(),
                 disk_bytes: AtomicU64::new(db.size_on_disk().unwrap_or(0)),
                 watchdog: watchdog.with_operation_context("starting the watchdog thread")?,
             })

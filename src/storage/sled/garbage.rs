@@ -1,0 +1,99 @@
+//! Limits the memory of pages that sled has evicted from its cache but cannot free yet.
+//!
+//! sled frees an evicted page only after all calls that were running at the time have returned.
+//! While one call waits for a stalled disk, every page that other threads read therefore stays in
+//! memory, regardless of the cache size. [`GarbageLimit`] makes those threads wait too.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+/// The bytes that are read between two markers. Readers get at most two such windows ahead of
+/// sled's garbage collection.
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// The estimated size of a page of small rows. Even a read that finds nothing loads a page.
+const PAGE_BYTES: usize = 4096;
+
+/// The estimated memory that a row takes in a page, in addition to its key and value.
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// How often a waiting reader checks whether sled has freed the garbage.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A position in sled's queue of garbage, which sled frees in order.
+pub(super) struct GarbageMarker(Arc<AtomicBool>);
+
+impl GarbageMarker {
+    /// Marks the current end of the queue.
+    pub(super) fn enqueue() -> GarbageMarker {
+        let freed = Arc::new(AtomicBool::new(false));
+        let marker = GarbageMarker(Arc::clone(&freed));
+        let guard = ::sled::pin();
+        guard.defer(move || freed.store(true, Ordering::Release));
+        guard.flush();
+        marker
+    }
+
+    /// Frees some garbage, and returns whether all garbage before the marker has been freed.
+    pub(super) fn collect(&self) -> bool {
+        ::sled::pin().flush();
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// Keeps readers from getting far ahead of sled's garbage collection.
+#[derive(Default)]
+pub(super) struct GarbageLimit(Mutex<Window>);
+
+#[derive(Default)]
+struct Window {
+    start: Option<GarbageMarker>,
+    read_bytes: usize,
+}
+
+impl GarbageLimit {
+    /// Counts a finished read of rows with the given sizes. If that fills the window, blocks until
+    /// the garbage from before the window is freed, which has normally happened long ago.
+    #[allow(clippy::disallowed_methods, reason = "sled's garbage collection cannot be awaited")]
+    pub(super) fn record_read(&self, row_sizes: impl Iterator<Item = usize>) {
+        let bytes: usize = row_sizes.map(|size| size + ROW_OVERHEAD_BYTES).sum();
+        let mut window = self.0.lock();
+        window.read_bytes += PAGE_BYTES + bytes;
+        if window.read_bytes < WINDOW_BYTES {
+            return;
+        }
+        // Keep the lock, so that the other readers wait as well.
+        while window.start.as_ref().is_some_and(|marker| !marker.collect()) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        *window = Window { start: Some(GarbageMarker::enqueue()), read_bytes: 0 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn reader_waits_while_a_stalled_call_keeps_pages_in_memory() {
+        let limit = GarbageLimit::default();
+        let stalled_call = ::sled::pin();
+        limit.record_read([WINDOW_BYTES].into_iter());
+        limit.record_read([WINDOW_BYTES / 2].into_iter());
+        let (sender, finished) = channel();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                limit.record_read([WINDOW_BYTES / 2].into_iter());
+                sender.send(()).unwrap();
+            });
+            let early = finished.recv_timeout(Duration::from_millis(20));
+            drop(stalled_call);
+            assert!(early.is_err(), "the read that fills the second window must wait");
+        });
+    }
+}
