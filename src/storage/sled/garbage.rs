@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The bytes that are read between two markers. Readers get at most two such windows ahead of
-/// sled's garbage collection.
+/// The bytes that are read between two markers. Readers wait when they are two such windows ahead
+/// of sled's garbage collection.
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// The estimated size of a page of small rows. Even a read that finds nothing loads a page.
@@ -22,6 +22,10 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 
 /// How often a waiting reader checks whether sled has freed the garbage.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Limits the wait for each window to about a second. Dropping a large keyspace is one long sled
+/// call, and the watchdog would abort the process if a reader waited for all of it.
+const MAX_POLLS: usize = 1000;
 
 /// A position in sled's queue of garbage, which sled frees in order.
 pub(super) struct GarbageMarker(Arc<AtomicBool>);
@@ -56,18 +60,26 @@ struct Window {
 
 impl GarbageLimit {
     /// Counts a finished read of rows with the given sizes. If that fills the window, blocks until
-    /// the garbage from before the window is freed, which has normally happened long ago.
+    /// the garbage from before the window is freed, which has normally happened long ago. The wait
+    /// is limited by [`MAX_POLLS`].
     #[allow(clippy::disallowed_methods, reason = "sled's garbage collection cannot be awaited")]
     pub(super) fn record_read(&self, row_sizes: impl Iterator<Item = usize>) {
         let bytes: usize = row_sizes.map(|size| size + ROW_OVERHEAD_BYTES).sum();
+        self.record_bytes(PAGE_BYTES + bytes, || std::thread::sleep(POLL_INTERVAL));
+    }
+
+    fn record_bytes(&self, bytes: usize, mut pause: impl FnMut()) {
         let mut window = self.0.lock();
-        window.read_bytes += PAGE_BYTES + bytes;
+        window.read_bytes += bytes;
         if window.read_bytes < WINDOW_BYTES {
             return;
         }
         // Keep the lock, so that the other readers wait as well.
-        while window.start.as_ref().is_some_and(|marker| !marker.collect()) {
-            std::thread::sleep(POLL_INTERVAL);
+        for _ in 0..MAX_POLLS {
+            if window.start.as_ref().is_none_or(GarbageMarker::collect) {
+                break;
+            }
+            pause();
         }
         *window = Window { start: Some(GarbageMarker::enqueue()), read_bytes: 0 };
     }
@@ -75,25 +87,17 @@ impl GarbageLimit {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
-
     use super::*;
 
     #[test]
     fn reader_waits_while_a_stalled_call_keeps_pages_in_memory() {
         let limit = GarbageLimit::default();
-        let stalled_call = ::sled::pin();
-        limit.record_read([WINDOW_BYTES].into_iter());
-        limit.record_read([WINDOW_BYTES / 2].into_iter());
-        let (sender, finished) = channel();
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                limit.record_read([WINDOW_BYTES / 2].into_iter());
-                sender.send(()).unwrap();
-            });
-            let early = finished.recv_timeout(Duration::from_millis(20));
-            drop(stalled_call);
-            assert!(early.is_err(), "the read that fills the second window must wait");
+        let _stalled_call = ::sled::pin();
+        let pauses = [WINDOW_BYTES, WINDOW_BYTES / 2, WINDOW_BYTES / 2].map(|bytes| {
+            let mut count = 0;
+            limit.record_bytes(bytes, || count += 1);
+            count
         });
+        assert_eq!(pauses, [0, 0, MAX_POLLS]);
     }
 }

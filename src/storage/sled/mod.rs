@@ -184,7 +184,10 @@ impl Engine for SledEngine {
         self.guard.run_read_operation("scanning a partition", || {
             let page = trees.scan(location.1, keys, direction, max_rows)?;
             let sizes = page.rows.iter().map(|(key, value)| key.as_bytes().len() + value.len());
-            self.garbage_limit.record_read(sizes);
+            // Without unflushed changes, Raft groups scan on async workers, which must not block.
+            if self.guard.is_dirty() {
+                self.garbage_limit.record_read(sizes);
+            }
             Ok(page)
         })
     }
