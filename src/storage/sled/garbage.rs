@@ -5,7 +5,7 @@
 //! memory, regardless of the cache size. [`GarbageLimit`] makes those threads wait too.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,10 +22,6 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 
 /// How often a waiting reader checks whether sled has freed the garbage.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Limits the wait for each window to about a second. Dropping a large keyspace is one long sled
-/// call, and the watchdog would abort the process if a reader waited for all of it.
-const MAX_POLLS: usize = 1000;
 
 /// A position in sled's queue of garbage, which sled frees in order.
 pub(super) struct GarbageMarker(Arc<AtomicBool>);
@@ -50,7 +46,10 @@ impl GarbageMarker {
 
 /// Keeps readers from getting far ahead of sled's garbage collection.
 #[derive(Default)]
-pub(super) struct GarbageLimit(Mutex<Window>);
+pub(super) struct GarbageLimit {
+    window: Mutex<Window>,
+    suspensions: AtomicUsize,
+}
 
 #[derive(Default)]
 struct Window {
@@ -59,9 +58,16 @@ struct Window {
 }
 
 impl GarbageLimit {
+    /// Runs a sled call that is long even on a healthy disk, and lets readers continue meanwhile.
+    pub(super) fn suspend_during<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.suspensions.fetch_add(1, Ordering::Relaxed);
+        let result = call();
+        self.suspensions.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
     /// Counts a finished read of rows with the given sizes. If that fills the window, blocks until
-    /// the garbage from before the window is freed, which has normally happened long ago. The wait
-    /// is limited by [`MAX_POLLS`].
+    /// the garbage from before the window is freed, which has normally happened long ago.
     #[allow(clippy::disallowed_methods, reason = "sled's garbage collection cannot be awaited")]
     pub(super) fn record_read(&self, row_sizes: impl Iterator<Item = usize>) {
         let bytes: usize = row_sizes.map(|size| size + ROW_OVERHEAD_BYTES).sum();
@@ -69,16 +75,15 @@ impl GarbageLimit {
     }
 
     fn record_bytes(&self, bytes: usize, mut pause: impl FnMut()) {
-        let mut window = self.0.lock();
+        let mut window = self.window.lock();
         window.read_bytes += bytes;
         if window.read_bytes < WINDOW_BYTES {
             return;
         }
         // Keep the lock, so that the other readers wait as well.
-        for _ in 0..MAX_POLLS {
-            if window.start.as_ref().is_none_or(GarbageMarker::collect) {
-                break;
-            }
+        while self.suspensions.load(Ordering::Relaxed) == 0
+            && !window.start.as_ref().is_none_or(GarbageMarker::collect)
+        {
             pause();
         }
         *window = Window { start: Some(GarbageMarker::enqueue()), read_bytes: 0 };
@@ -89,15 +94,31 @@ impl GarbageLimit {
 mod tests {
     use super::*;
 
+    /// Fills the first window, and returns a call that keeps its garbage in memory.
+    fn stall(limit: &GarbageLimit) -> ::sled::Guard {
+        let call = ::sled::pin();
+        limit.record_bytes(WINDOW_BYTES, || panic!("the first window needs no wait"));
+        call
+    }
+
     #[test]
     fn reader_waits_while_a_stalled_call_keeps_pages_in_memory() {
         let limit = GarbageLimit::default();
-        let _stalled_call = ::sled::pin();
-        let pauses = [WINDOW_BYTES, WINDOW_BYTES / 2, WINDOW_BYTES / 2].map(|bytes| {
-            let mut count = 0;
-            limit.record_bytes(bytes, || count += 1);
-            count
+        let mut stalled_call = Some(stall(&limit));
+        limit.record_bytes(WINDOW_BYTES / 2, || panic!("the window is not full"));
+        let mut pauses = 0;
+        limit.record_bytes(WINDOW_BYTES / 2, || {
+            pauses += 1;
+            stalled_call.take_if(|_| pauses == 2000);
+            std::thread::yield_now();
         });
-        assert_eq!(pauses, [0, 0, MAX_POLLS]);
+        assert!(stalled_call.is_none(), "the reader continued after {pauses} pauses");
+    }
+
+    #[test]
+    fn reader_does_not_wait_while_the_limit_is_suspended() {
+        let limit = GarbageLimit::default();
+        let _long_call = stall(&limit);
+        limit.suspend_during(|| limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited")));
     }
 }

@@ -108,7 +108,8 @@ impl Engine for SledEngine {
         self.guard.write_and_mark_dirty("dropping a keyspace", || {
             for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
                 let tree = layout::tree_name(prefix, keyspace);
-                self.db.drop_tree(tree).with_operation_context("dropping a keyspace")?;
+                let dropped = self.garbage_limit.suspend_during(|| self.db.drop_tree(tree));
+                dropped.with_operation_context("dropping a keyspace")?;
             }
             self.meta
                 .remove(layout::stored_bytes_key(keyspace))
