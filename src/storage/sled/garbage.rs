@@ -48,7 +48,7 @@ impl GarbageMarker {
 #[derive(Default)]
 pub(super) struct GarbageLimit {
     window: Mutex<Window>,
-    suspensions: AtomicUsize,
+    suspensions: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
@@ -58,11 +58,15 @@ struct Window {
 }
 
 impl GarbageLimit {
-    /// Runs a sled call that is long even on a healthy disk, and lets readers continue meanwhile.
+    /// Runs a sled call that is long even on a healthy disk. The limit is off until its
+    /// garbage has been freed, which takes quadratic time in the number of pages.
     pub(super) fn suspend_during<T>(&self, call: impl FnOnce() -> T) -> T {
         self.suspensions.fetch_add(1, Ordering::Relaxed);
         let result = call();
-        self.suspensions.fetch_sub(1, Ordering::Relaxed);
+        let suspensions = Arc::clone(&self.suspensions);
+        let guard = ::sled::pin();
+        guard.defer(move || suspensions.fetch_sub(1, Ordering::Relaxed));
+        guard.flush();
         result
     }
 
@@ -118,7 +122,12 @@ mod tests {
     #[test]
     fn reader_does_not_wait_while_the_limit_is_suspended() {
         let limit = GarbageLimit::default();
-        let _long_call = stall(&limit);
+        let long_call = stall(&limit);
         limit.suspend_during(|| limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited")));
+        limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited for the call's garbage"));
+        drop(long_call);
+        while limit.suspensions.load(Ordering::Relaxed) > 0 {
+            ::sled::pin().flush();
+        }
     }
 }
