@@ -13,12 +13,15 @@ use crate::timeline::{Operation, Records};
 pub(crate) const EXPLANATION_MARGIN: Duration = Duration::from_secs(10);
 /// A call that fails sooner than this has not timed out.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// What redis-py reports if a leaving node closes a connection or ends a blocked command.
+const DEPARTURE_ERRORS: [&str; 3] =
+    ["ConnectionError: ", "ConnectionError occurred while watching", "this node is leaving"];
 
 /// Checks the operations from the index `first`, and returns the index at which to continue.
 ///
 /// An error is explained by a status that is not OK, by the start of a fault, or by a rollback. A
 /// fault that continues explains nothing, because the status must report it. A slowdown explains
-/// only timeouts.
+/// only timeouts, and a node that leaves explains only [`DEPARTURE_ERRORS`].
 pub(crate) fn errors_are_explained(
     records: &Records,
     first: usize,
@@ -33,7 +36,9 @@ pub(crate) fn errors_are_explained(
         let Some(error) = error else { continue };
         let is_timeout = period.end - period.start >= MIN_TIMEOUT;
         let is_slow = is_timeout && records.slowdowns.iter().any(|at| near.contains(at));
-        if !is_slow && !has_explanation(records, &near) {
+        let is_sent_away = DEPARTURE_ERRORS.iter().any(|text| error.contains(*text))
+            && records.departures.iter().any(|departure| overlaps(departure, &near));
+        if !is_slow && !is_sent_away && !has_explanation(records, &near) {
             bail!("{workload} failed during {period:.1?}, although the status was OK: {error}");
         }
     }
@@ -50,11 +55,14 @@ fn with_margin(period: &Range<Duration>) -> Range<Duration> {
     period.start.saturating_sub(EXPLANATION_MARGIN)..period.end + EXPLANATION_MARGIN
 }
 
+fn overlaps(first: &Range<Duration>, second: &Range<Duration>) -> bool {
+    first.start < second.end && second.start < first.end
+}
+
 fn has_explanation(records: &Records, near: &Range<Duration>) -> bool {
-    let overlaps = |period: &Range<Duration>| period.start < near.end && near.start < period.end;
     records.health.iter().rev().any(|sample| sample.problem.is_some() && near.contains(&sample.at))
         || records.disturbances.iter().any(|at| near.contains(at))
-        || records.rollbacks.iter().any(|rollback| overlaps(&rollback.period))
+        || records.rollbacks.iter().any(|rollback| overlaps(&rollback.period, near))
 }
 
 /// Checks that every workload has completed an operation that it started after `since`.
@@ -72,30 +80,60 @@ pub(crate) fn workloads_progress(records: &Records, since: Duration) -> Result<(
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Quantity {
     name: &'static str,
+    /// The number of measured units, such as bytes, in the unit that the name states.
+    unit: u64,
     percent: u64,
     slack: u64,
 }
 
-const MEMORY: Quantity = Quantity { name: "resident bytes", percent: 10, slack: 16 << 20 };
-const DISK: Quantity = Quantity { name: "disk bytes", percent: 25, slack: 16 << 20 };
-const DESCRIPTORS: Quantity = Quantity { name: "file descriptors", percent: 10, slack: 16 };
-const LATENCY: Quantity = Quantity { name: "microseconds of latency", percent: 100, slack: 20_000 };
+const MEMORY: Quantity = Quantity { name: "Memory (MiB)", unit: 1 << 20, percent: 10, slack: 16 };
+const DISK: Quantity = Quantity { name: "Disk (MiB)", unit: 1 << 20, percent: 25, slack: 16 };
+const DESCRIPTORS: Quantity = Quantity { name: "Descriptors", unit: 1, percent: 10, slack: 16 };
+const LATENCY: Quantity = Quantity { name: "Latency (ms)", unit: 1000, percent: 100, slack: 20 };
 
-/// Checks that resources and latencies level off during `period`, in which no node was restarted.
+/// Two medians of a quantity, for one node or workload.
+pub(crate) struct Growth<'a> {
+    pub(crate) quantity: &'static str,
+    pub(crate) owner: &'a str,
+    pub(crate) before: f64,
+    pub(crate) after: f64,
+    /// The highest value of `after` that passes.
+    pub(crate) limit: f64,
+}
+
+/// Measures the growth of resources and latencies during `period`, in which no node was restarted.
 ///
 /// Caches and logs fill during the first half. The median of the last sixth is compared with that
 /// of the sixth that follows the first half.
-pub(crate) fn usage_levels_off(records: &Records, period: &Range<Duration>) -> Result<()> {
+pub(crate) fn measure_growth<'a>(
+    records: &'a Records,
+    period: &Range<Duration>,
+) -> Vec<Growth<'a>> {
     let sixth = (period.end - period.start) / 6;
     let middle = period.start + 3 * sixth;
     let earlier = medians(records, &(middle..middle + sixth));
-    let later = medians(records, &(period.end - sixth..period.end));
-    ensure!(!later.is_empty(), "nothing was sampled during {period:.0?}");
-    for ((owner, quantity), after) in later {
-        let Some(before) = earlier.get(&(owner, quantity)) else { continue };
-        let limit = before + before * quantity.percent / 100 + quantity.slack;
-        ensure!(after <= limit, "{owner} grew from {before} to {after} {}", quantity.name);
+    let mut growths = Vec::new();
+    for ((quantity, owner), after) in medians(records, &(period.end - sixth..period.end)) {
+        let Some(&before) = earlier.get(&(quantity, owner)) else { continue };
+        let [before, after] = [before, after].map(|value| value as f64 / quantity.unit as f64);
+        let limit = before + before * quantity.percent as f64 / 100.0 + quantity.slack as f64;
+        growths.push(Growth { quantity: quantity.name, owner, before, after, limit });
     }
+    growths
+}
+
+/// Checks that resources and latencies level off in the steady phase, if the run has completed one.
+pub(crate) fn usage_levels_off(records: &Records) -> Result<()> {
+    let Some(period) = &records.steady_phase else { return Ok(()) };
+    let growths = measure_growth(records, period);
+    ensure!(!growths.is_empty(), "nothing was sampled during {period:.0?}");
+    let mut offenders = Vec::new();
+    for Growth { quantity, owner, before, after, limit } in growths {
+        if after > limit {
+            offenders.push(format!("{quantity} of {owner} grew from {before:.1} to {after:.1}"));
+        }
+    }
+    ensure!(offenders.is_empty(), "{}", offenders.join("\n"));
     Ok(())
 }
 
@@ -103,9 +141,9 @@ pub(crate) fn usage_levels_off(records: &Records, period: &Range<Duration>) -> R
 fn medians<'a>(
     records: &'a Records,
     period: &Range<Duration>,
-) -> BTreeMap<(&'a str, Quantity), u64> {
+) -> BTreeMap<(Quantity, &'a str), u64> {
     let mut series: BTreeMap<_, Vec<u64>> = BTreeMap::new();
-    let mut add = |owner, quantity, value| series.entry((owner, quantity)).or_default().push(value);
+    let mut add = |owner, quantity, value| series.entry((quantity, owner)).or_default().push(value);
     for sample in records.resources.iter().filter(|sample| period.contains(&sample.at)) {
         add(sample.node.as_str(), MEMORY, sample.resident_bytes);
         add(sample.node.as_str(), DISK, sample.disk_bytes);
@@ -147,6 +185,17 @@ mod tests {
     }
 
     #[test]
+    fn departure_does_not_explain_clients_that_stayed() {
+        let mut records = Records::default();
+        records.departures.push(at(50)..at(100));
+        records.operations.push(call(70..70, Some("ConnectionError: check_job: closed")));
+        records.operations.push(call(98..98, Some("A ConnectionError occurred while watching")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_ok());
+        records.operations.push(call(99..99, Some("A BusyLoadingError occurred while watching")));
+        assert!(errors_are_explained(&records, 0, at(200)).is_err());
+    }
+
+    #[test]
     fn slowdown_explains_only_timeouts() {
         let mut records = Records::default();
         records.slowdowns.push(at(100));
@@ -181,7 +230,8 @@ mod tests {
                 });
                 records.operations.push(call(second - value(LATENCY) / 500..second, None));
             }
-            usage_levels_off(&records, &(at(0)..at(600))).is_ok()
+            records.steady_phase = Some(at(0)..at(600));
+            usage_levels_off(&records).is_ok()
         };
         for quantity in [MEMORY, DISK, DESCRIPTORS, LATENCY] {
             assert!(levels_off(quantity, 300) && !levels_off(quantity, 600), "{}", quantity.name);

@@ -28,6 +28,10 @@ const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
+const COLD_KEYS_PER_HOUR: usize = 200_000;
+const MIN_COLD_KEYS: usize = 500;
+const MAX_COLD_KEYS: usize = 1_000_000;
+
 pub(crate) struct Plan {
     pub(crate) title: String,
     pub(crate) duration: Duration,
@@ -35,6 +39,14 @@ pub(crate) struct Plan {
     /// The names of the actions to run in order, separated by commas. The default is all of them.
     pub(crate) actions: Option<String>,
     pub(crate) planted_bug: Option<&'static str>,
+}
+
+impl Plan {
+    /// Returns how many keys to load before the first action.
+    fn cold_keys(&self) -> usize {
+        let seconds = self.duration.as_secs() as usize;
+        (seconds * COLD_KEYS_PER_HOUR / 3600).clamp(MIN_COLD_KEYS, MAX_COLD_KEYS)
+    }
 }
 
 /// Runs the test, and returns the violations. All files stay until the next run with the same seed.
@@ -61,6 +73,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
         let result =
             panic::catch_unwind(AssertUnwindSafe(|| operate(&mut operator, plan, actions)));
         timeline.report_failure("the run", result.unwrap_or(Ok(())));
+        // A violation ends the run, so this follows the final checks of the data.
+        let growth = checks::usage_levels_off(&timeline.records());
+        timeline.report_failure("growth", growth);
         timeline.end();
     });
     let ended = timeline.now();
@@ -113,7 +128,9 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
         operator.run(&format!("keyspace create {name} --if-not-exists {}", flags.join(" ")))?;
     }
     operator.wait_until_healthy()?;
-    operator.start_workloads(plan.seed)?;
+    operator.start_workloads(plan.seed, plan.cold_keys())?;
+    // A replica may have fallen behind during the load.
+    operator.wait_until_healthy()?;
     let end = timeline.now() + plan.duration;
 
     // A restart hides a leak, so a long run keeps all processes during its last third.
@@ -128,9 +145,10 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
         let started = timeline.now();
         schedule.actions.retain(|action| action.is_steady);
         schedule.pause = STEADY_PAUSE;
-        schedule.run_until(operator, end)?;
+        // The previous action may have ended late, which must not shorten the warm-up.
+        schedule.run_until(operator, started + steady_phase)?;
         let period = started..timeline.now();
-        checks::usage_levels_off(&timeline.records(), &period)?;
+        timeline.records().steady_phase = Some(period);
     }
 
     operator.workloads.take().context("the workloads are not running")?.finish();

@@ -105,12 +105,16 @@ pub(crate) struct Records {
     pub(crate) workloads: BTreeSet<&'static str>,
     /// The times at which a fault began.
     pub(crate) disturbances: Vec<Duration>,
+    /// The periods in which a running node was leaving. One in progress ends at [`Duration::MAX`].
+    pub(crate) departures: Vec<Range<Duration>>,
     /// The times at which the host was short of CPU, or the status reported a slow node.
     pub(crate) slowdowns: Vec<Duration>,
     pub(crate) actions: Vec<ActionRecord>,
     pub(crate) health: Vec<HealthSample>,
     pub(crate) resources: Vec<ResourceSample>,
     pub(crate) rollbacks: Vec<Rollback>,
+    /// The last part of a long run, in which no node restarts. It is set when it has ended.
+    pub(crate) steady_phase: Option<Range<Duration>>,
     pub(crate) violations: Vec<Violation>,
 }
 

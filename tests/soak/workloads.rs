@@ -10,6 +10,7 @@
 #[path = "../containers/accounts.rs"]
 mod accounts;
 mod bank;
+mod cold;
 mod collections;
 mod context;
 mod counter;
@@ -27,11 +28,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use coterie_test_support::binary::selected_binary;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::bank::Bank;
+use self::cold::{Cold, KEYS_PER_BATCH};
 use self::collections::Collections;
 use self::context::{Context, Environment};
 use self::feeds::Feed;
@@ -51,8 +54,6 @@ pub(crate) const KEYSPACES: &[(&str, &[&str])] = &[
     ("redis-0", &["--mode", "strong", "--shards", "1"]),
 ];
 
-/// The factor by which rates and numbers of keys are multiplied.
-const SCALE: u32 = if cfg!(debug_assertions) { 1 } else { 5 };
 /// How long the models keep past states. No backup or disk image may be older when it is restored.
 const RETENTION: Duration = Duration::from_secs(2 * 3600);
 /// How long a write with an unknown outcome may stay invisible. No node may be away for longer.
@@ -60,6 +61,12 @@ const MAX_WRITE_DELAY: Duration = Duration::from_secs(600);
 /// How long a workload may wait for progress while the cluster is healthy.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the factor by which rates and numbers of keys are multiplied. The dev build is too slow
+/// for the full load.
+fn scale() -> u32 {
+    if selected_binary().is_some() { 5 } else { 1 }
+}
 
 /// The reason why a step or a check did not complete.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,7 +79,7 @@ enum Failure {
 
 /// An application with a model of its data.
 trait Workload: Send {
-    /// Returns the pause between two steps at a [`SCALE`] of 1.
+    /// Returns the pause between two steps at a [`scale`] of 1.
     fn pause(&self) -> Duration;
 
     /// Sends a few requests, and checks the responses.
@@ -138,6 +145,19 @@ impl Runner {
     }
 }
 
+/// Runs all `runners` concurrently and without pauses, until each has completed `steps` steps.
+fn complete_steps(runners: &mut [Runner], goal: &str, steps: usize) {
+    thread::scope(|scope| {
+        for runner in runners {
+            scope.spawn(move || {
+                for _ in 0..steps {
+                    runner.complete(goal, |workload, context| workload.step(context));
+                }
+            });
+        }
+    });
+}
+
 /// All running workloads. Dropping this stops them without the final checks.
 pub(crate) struct Workloads {
     runners: Vec<Arc<Mutex<Runner>>>,
@@ -146,20 +166,30 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    /// Starts the workloads, and returns when each has completed its first step.
+    /// Loads `cold_keys` keys and starts the workloads. Returns when each has completed a step.
     pub(crate) fn start(
         timeline: Arc<Timeline>,
         access: watch::Receiver<Access>,
         seed: u64,
+        cold_keys: usize,
     ) -> Workloads {
         let environment = Arc::new(Environment::new(timeline, access));
         let mut workloads =
             Workloads { runners: Vec::new(), threads: Vec::new(), is_stopping: Arc::default() };
-        let mut runners = Vec::new();
-        let mut add = |name, keyspace, workload: Box<dyn Workload>| {
+        let new_runner = |name, keyspace, workload: Box<dyn Workload>| {
             let rng = SimRng::new(seed).fork(name);
             let context = Context::new(Arc::clone(&environment), name, keyspace, rng);
-            runners.push(Runner { workload, context });
+            Runner { workload, context }
+        };
+        let batches = (cold_keys / 2).div_ceil(KEYS_PER_BATCH);
+        let mut runners = vec![
+            new_runner("quorum cold data", "values", Box::new(Cold::new(batches))),
+            new_runner("strong cold data", "bank", Box::new(Cold::new(batches))),
+        ];
+        complete_steps(&mut runners, "load the keys", batches);
+
+        let mut add = |name, keyspace, workload: Box<dyn Workload>| {
+            runners.push(new_runner(name, keyspace, workload));
         };
         add("quorum values", "values", Box::new(Values::permanent()));
         add("quorum TTLs", "values", Box::new(Values::expiring()));
@@ -172,18 +202,13 @@ impl Workloads {
         add("collections", "redis-0", Box::new(Collections::new("transaction")));
         add("scripts", "redis-0", Box::new(Collections::new("script")));
         add("job queue", "redis-0", Box::<Jobs>::default());
-        thread::scope(|scope| {
-            for runner in &mut runners {
-                scope
-                    .spawn(|| runner.complete("start", |workload, context| workload.step(context)));
-            }
-        });
+        complete_steps(&mut runners, "start", 1);
         runners.into_iter().for_each(|runner| workloads.spawn(runner));
         workloads
     }
 
     fn spawn(&mut self, runner: Runner) {
-        let pause = runner.workload.pause() / SCALE;
+        let pause = runner.workload.pause() / scale();
         let runner = Arc::new(Mutex::new(runner));
         self.runners.push(Arc::clone(&runner));
         let is_stopping = Arc::clone(&self.is_stopping);

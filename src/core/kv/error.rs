@@ -322,9 +322,9 @@ pub enum RequestError {
          key, and if this persists, reconnect or remove the members that are down"
     )]
     ShardTimeBehind,
-    /// No leader of the Raft group could be reached before the deadline. The request
-    /// was not started.
-    #[error("{} has no leader: {reason}; safe to retry", format_group(group))]
+    /// The Raft group has no reachable leader, or its leader could not process the request before
+    /// the deadline. The request had no effect.
+    #[error("{} is unavailable: {reason}; safe to retry", format_group(group))]
     NoLeader {
         /// The name of the Raft group, such as `orders/3` or `system`.
         group: String,
@@ -521,7 +521,7 @@ fn format_rejections(
     names: &BTreeMap<NodeId, String>,
 ) -> String {
     if rejections.is_empty() {
-        return "the others were unreachable or disconnected".to_owned();
+        return "the others were unreachable, disconnected or still refilling".to_owned();
     }
     let entry = |(node, rejection): &(NodeId, ReplicaRejection)| match names.get(node) {
         Some(name) => format!("{name} ({rejection})"),

@@ -189,7 +189,7 @@ impl Coordinator {
         if let Some(other) = rule.placement.write_only_ring(partition)
             && is_majority
         {
-            self.append_missing_owners(&mut primaries, &topology.up, other.primaries(partition));
+            self.append_missing_owners(&mut primaries, topology, other.primaries(partition));
             quorums.extend(rule.quorums(other, partition, &primaries, OwnerRole::Secondary)?);
         }
         let blocking_repair = quorums.len() > 1 || quorums[0].required > 1;
@@ -229,7 +229,7 @@ impl Coordinator {
         quorums_among: impl Fn(&[PrimaryReplica]) -> Result<OwnerQuorums, RequestError>,
     ) -> Result<ReadParams, RequestError> {
         let mut primaries = ReplicaList::new();
-        self.append_missing_owners(&mut primaries, &topology.up, owners);
+        self.append_missing_owners(&mut primaries, topology, owners);
         let mut quorums = quorums_among(&primaries)?;
         let is_by_region = quorums.len() > 1 || quorums[0].members.len() as usize != owners.len();
         if is_by_region {
@@ -376,8 +376,9 @@ impl Coordinator {
     /// the read's deadline, or the time to send a hedged request to another replica.
     pub(super) fn on_read_deadline(&self, op_id: u64, now: Moment) {
         let next = self.reads.with_operation(op_id, |operation| {
-            let hedges = operation.core.next_deadline() < Some(operation.lookup.deadline);
-            (hedges, false)
+            // The responses that the timer was set for may have arrived in the meantime.
+            let due = operation.core.next_deadline().filter(|at| *at <= now);
+            (due.is_some_and(|at| at < operation.lookup.deadline), false)
         });
         if next == Some(true) {
             self.ownership.replica.metrics.reads_hedged.inc();

@@ -25,6 +25,7 @@ use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
 use crate::quorum::rebalance::is_about_to_leave;
+use crate::raft::gateway::OUTDATED_PERMISSIONS_REASON;
 use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 
@@ -114,6 +115,23 @@ impl ClusterService {
         Err(RequestError::not_serving(self.local.health.out_of_service_reason().unwrap_or(reason)))
     }
 
+    /// Checks that this node has not missed a change of permissions because of a disk fault.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] until the node has stored the change.
+    pub fn check_permissions_not_outdated(&self) -> Result<(), RequestError> {
+        self.attached().map_or(Ok(()), |it| it.groups.gateway.check_permissions_not_outdated())
+    }
+
+    /// Rejects a metadata change on a failed node, so that the client tries another node.
+    ///
+    /// A failed node can still forward the change to the leader, but its Raft drivers have exited.
+    /// It would never apply the committed change, and would wait for it until the timeout.
+    pub(super) fn check_can_apply_changes(&self) -> Result<(), RequestError> {
+        let Some(cause) = self.local.health.failure_cause() else { return Ok(()) };
+        Err(RequestError::not_serving(cause))
+    }
+
     /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
     /// Raft group that stores the metadata), and waits until the change is committed.
     ///
@@ -132,7 +150,7 @@ impl ClusterService {
     ///
     /// # Errors
     /// Same as [`Self::propose`], and [`RequestError::OutcomeUnknown`] if the change is not applied
-    /// locally before the timeout.
+    /// locally before the timeout. [`RequestError::NotServing`] if this node has failed.
     pub async fn propose_and_wait_until_applied<T>(
         &self,
         command: SystemCommand,
@@ -140,6 +158,7 @@ impl ClusterService {
         find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
+        self.check_can_apply_changes()?;
         let started = self.local.env.now();
         let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
         let reply = attached.groups.system.propose(command, timeout).await?;
@@ -167,6 +186,7 @@ impl ClusterService {
         describe: impl Fn(&Keyspace, &SystemState, bool) -> T,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
+        self.check_can_apply_changes()?;
         let env = &self.local.env;
         let started = env.now();
         let deadline = started + timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
@@ -340,6 +360,9 @@ impl ClusterService {
         }
         if let Some(reason) = permission_sync_rejection_reason(attached) {
             return Some(reason.to_owned());
+        }
+        if self.check_permissions_not_outdated().is_err() {
+            return Some(OUTDATED_PERMISSIONS_REASON.to_owned());
         }
         if self.local.health.is_rolled_back() {
             return Some(rolled_back_reason(attached).to_owned());

@@ -139,6 +139,21 @@ impl DrainService {
         }
     }
 
+    /// Checks that Redis clients may stay connected to this node.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] if the node is drained, is about to leave or is out of service,
+    /// for example because it was removed.
+    pub fn check_clients_may_stay(&self) -> Result<(), RequestError> {
+        if self.clients.leaving.load(Ordering::Relaxed) {
+            return Err(RequestError::not_serving("this node is leaving; connect to another node"));
+        }
+        match self.local.health.out_of_service_reason() {
+            Some(reason) => Err(RequestError::not_serving(reason)),
+            None => self.check_not_drained(),
+        }
+    }
+
     /// Keeps serving for the drain delay, unless the node is resumed or already rejects clients.
     async fn wait_for_load_balancers(&self, attached: &ClusterComponents) {
         let env = &self.local.env;

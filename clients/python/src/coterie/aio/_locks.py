@@ -22,6 +22,7 @@ from coterie._errors import (
 )
 from coterie._model import Condition, Key, Value, to_bytes
 from coterie._retry import Deadline
+from coterie._routing import hashed_part
 from coterie.aio._core import ClientCore, logger
 from coterie.aio._runtime import Event, Mutex, Task, run_to_completion, sleep
 
@@ -103,11 +104,17 @@ class Renewable(ABC):
         """Waits until it is lost or released. Returns `False` if `timeout` seconds pass first."""
         return await self._ended.wait(timeout)
 
+    def _require_acquired(self) -> None:
+        if self._renewal is None and not self._ended.is_set():
+            raise RuntimeError(
+                f"{self._description} has not been acquired; use a `with` block or call `acquire`"
+            )
+
     async def _stop_and_delete(self) -> bool:
         was_held = self.is_held
         renewal = self._renewal
-        self._renewal = None
         self._ended.set()
+        self._renewal = None
         if renewal is not None:
             await renewal.join()
         # The keys still exist if the renewals have only ended because their task was canceled.
@@ -185,6 +192,7 @@ class Lock(Renewable):
 
     def check(self) -> op.Operation:
         """Returns an operation that aborts a transaction unless this lock is still held."""
+        self._require_acquired()
         return op.check(self._key, Condition.equals(self._value))
 
     async def _create(self) -> None:
@@ -276,11 +284,15 @@ class Lease(Renewable):
         Raises:
             LockLostError: The lease has expired. Nothing was written.
         """
+        self._require_acquired()
         key = to_bytes(key)
         info = await self._core.lookup_keyspace(self._keyspace.name, Deadline(MAX_WRITE_TIMEOUT))
         # A transaction across shards has no single version for the next one to check.
-        if info.shard_of(key) != info.shard_of(self._name):
-            raise ValueError(f"key {key!r} must have the same hash tag as {self._description}")
+        if info.shard_count != 1 and hashed_part(key) != hashed_part(self._name):
+            raise ValueError(
+                f"key {key!r} must have the same hash tag as {self._description}; put the same "
+                'text in braces in both, as in "web:{7}:address" and "web:{7}"'
+            )
         # The first operation is padding: a put uses at least as many operations as later renewals
         # will. If the lease grows too large for a transaction, the put fails and not the renewal.
         operations = [op.expire(key, self._ttl), op.put(key, value), op.expire(key, self._ttl)]

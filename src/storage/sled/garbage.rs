@@ -1,0 +1,133 @@
+//! Limits the memory of pages that sled has evicted from its cache but cannot free yet.
+//!
+//! sled frees an evicted page only after all calls that were running at the time have returned.
+//! While one call waits for a stalled disk, every page that other threads read therefore stays in
+//! memory, regardless of the cache size. [`GarbageLimit`] makes those threads wait too.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+/// The bytes that are read between two markers. Readers wait when they are two such windows ahead
+/// of sled's garbage collection.
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// The estimated size of a page of small rows. Even a read that finds nothing loads a page.
+const PAGE_BYTES: usize = 4096;
+
+/// The estimated memory that a row takes in a page, in addition to its key and value.
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// How often a waiting reader checks whether sled has freed the garbage.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A position in sled's queue of garbage, which sled frees in order.
+pub(super) struct GarbageMarker(Arc<AtomicBool>);
+
+impl GarbageMarker {
+    /// Marks the current end of the queue.
+    pub(super) fn enqueue() -> GarbageMarker {
+        let freed = Arc::new(AtomicBool::new(false));
+        let marker = GarbageMarker(Arc::clone(&freed));
+        let guard = ::sled::pin();
+        guard.defer(move || freed.store(true, Ordering::Release));
+        guard.flush();
+        marker
+    }
+
+    /// Frees some garbage, and returns whether all garbage before the marker has been freed.
+    pub(super) fn collect(&self) -> bool {
+        ::sled::pin().flush();
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// Keeps readers from getting far ahead of sled's garbage collection.
+#[derive(Default)]
+pub(super) struct GarbageLimit {
+    window: Mutex<Window>,
+    suspensions: Arc<AtomicUsize>,
+}
+
+#[derive(Default)]
+struct Window {
+    start: Option<GarbageMarker>,
+    read_bytes: usize,
+}
+
+impl GarbageLimit {
+    /// Runs a sled call that is long even on a healthy disk. The limit is off until its
+    /// garbage has been freed, which takes quadratic time in the number of pages.
+    pub(super) fn suspend_during<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.suspensions.fetch_add(1, Ordering::Relaxed);
+        let result = call();
+        let suspensions = Arc::clone(&self.suspensions);
+        let guard = ::sled::pin();
+        guard.defer(move || suspensions.fetch_sub(1, Ordering::Relaxed));
+        guard.flush();
+        result
+    }
+
+    /// Counts a finished read of rows with the given sizes. If that fills the window, blocks until
+    /// the garbage from before the window is freed, which has normally happened long ago.
+    #[allow(clippy::disallowed_methods, reason = "sled's garbage collection cannot be awaited")]
+    pub(super) fn record_read(&self, row_sizes: impl Iterator<Item = usize>) {
+        let bytes: usize = row_sizes.map(|size| size + ROW_OVERHEAD_BYTES).sum();
+        self.record_bytes(PAGE_BYTES + bytes, || std::thread::sleep(POLL_INTERVAL));
+    }
+
+    fn record_bytes(&self, bytes: usize, mut pause: impl FnMut()) {
+        let mut window = self.window.lock();
+        window.read_bytes += bytes;
+        if window.read_bytes < WINDOW_BYTES {
+            return;
+        }
+        // Keep the lock, so that the other readers wait as well.
+        while self.suspensions.load(Ordering::Relaxed) == 0
+            && !window.start.as_ref().is_none_or(GarbageMarker::collect)
+        {
+            pause();
+        }
+        *window = Window { start: Some(GarbageMarker::enqueue()), read_bytes: 0 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fills the first window, and returns a call that keeps its garbage in memory.
+    fn stall(limit: &GarbageLimit) -> ::sled::Guard {
+        let call = ::sled::pin();
+        limit.record_bytes(WINDOW_BYTES, || panic!("the first window needs no wait"));
+        call
+    }
+
+    #[test]
+    fn reader_waits_while_a_stalled_call_keeps_pages_in_memory() {
+        let limit = GarbageLimit::default();
+        let mut stalled_call = Some(stall(&limit));
+        limit.record_bytes(WINDOW_BYTES / 2, || panic!("the window is not full"));
+        let mut pauses = 0;
+        limit.record_bytes(WINDOW_BYTES / 2, || {
+            pauses += 1;
+            stalled_call.take_if(|_| pauses == 2000);
+            std::thread::yield_now();
+        });
+        assert!(stalled_call.is_none(), "the reader continued after {pauses} pauses");
+    }
+
+    #[test]
+    fn reader_does_not_wait_while_the_limit_is_suspended() {
+        let limit = GarbageLimit::default();
+        let long_call = stall(&limit);
+        limit.suspend_during(|| limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited")));
+        limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited for the call's garbage"));
+        drop(long_call);
+        while limit.suspensions.load(Ordering::Relaxed) > 0 {
+            ::sled::pin().flush();
+        }
+    }
+}
