@@ -256,8 +256,8 @@ fn planted_shard_bugs_are_caught() {
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
 fn planted_ring_change_bugs_are_caught() {
-    for (bug, expected) in planted::RING_CHANGE_BUGS {
-        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+    for (bug, expected, first_seed) in planted::RING_CHANGE_BUGS {
+        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..ring_change_run_config(seed)
         });

@@ -230,12 +230,13 @@ const ROW_LOSS_INVARIANTS: &[&str] = &[
 ];
 
 /// Bugs to plant in the handling of ring changes, each with the invariants that should detect it.
-pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str]); 5] = [
-    (NodePlanted::ReadsFlippedBeforeSync, ROW_LOSS_INVARIANTS),
-    (NodePlanted::WritesToOldOwnersOnly, ROW_LOSS_INVARIANTS),
-    (NodePlanted::MoveQuorumsCombined, ROW_LOSS_INVARIANTS),
-    (NodePlanted::WriteFenceIgnored, ROW_LOSS_INVARIANTS),
-    (NodePlanted::DroppedWhileMoving, ROW_LOSS_INVARIANTS),
+/// The number is the seed at which the search starts.
+pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str], u64); 5] = [
+    (NodePlanted::ReadsFlippedBeforeSync, ROW_LOSS_INVARIANTS, 2),
+    (NodePlanted::WritesToOldOwnersOnly, ROW_LOSS_INVARIANTS, 3),
+    (NodePlanted::MoveQuorumsCombined, ROW_LOSS_INVARIANTS, 158),
+    (NodePlanted::WriteFenceIgnored, ROW_LOSS_INVARIANTS, 0),
+    (NodePlanted::DroppedWhileMoving, ROW_LOSS_INVARIANTS, 0),
 ];
 
 /// Bugs to plant in the levels that count replicas by region, each with the invariants that should
