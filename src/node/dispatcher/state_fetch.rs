@@ -57,6 +57,7 @@ impl Dispatcher {
         let mut last_polled = attached.ownership.local_id;
         // The latest revision that was fetched during a disk fault. It is not fetched repeatedly.
         let mut checked_revision = 0;
+        let mut durable_revision = 0;
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
             // A node without any state needs the leader anyway, to register and get a snapshot.
@@ -69,7 +70,9 @@ impl Dispatcher {
             }
             let has_leader = attached.leader_contact.is_recent(now) || gateway.stats().leads_system;
             let is_frozen = attached.may_have_frozen_permissions();
-            if !is_frozen {
+            // The driver ignores states while it stores one, so fetch them again afterwards.
+            if !is_frozen || durable_revision != state.revision() {
+                durable_revision = state.revision();
                 checked_revision = 0;
             }
             if has_leader

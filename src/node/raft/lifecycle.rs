@@ -75,16 +75,15 @@ impl ReplicaLifecycle {
     }
 
     /// Stores and then publishes `state`, if it is newer than this node's state and lists this node
-    /// with its current incarnation.
+    /// with its current incarnation. Ignores it until the previous fetched state is durable.
     pub(super) fn adopt_fetched_state(&mut self, host: &mut GroupHost, state: Arc<SystemState>) {
         let group = GroupId::SYSTEM;
         if has_system_state_diverged(&self.deps, host) {
             return;
         }
-        let latest = host.system.latest(&self.deps.gateway);
-        let is_newer = latest.is_some_and(|latest| latest.revision() < state.revision());
+        let can_adopt = host.system.can_adopt(&state, &self.deps.gateway);
         let replica = state.local_replica(group, self.deps.local_id, self.deps.incarnation);
-        let Some(replica) = replica.filter(|_| is_newer) else { return };
+        let Some(replica) = replica.filter(|_| can_adopt) else { return };
         // The node stops registering once it sees itself in the state, and may then never receive
         // the reply that would start this replica.
         self.start_replica(host, group, replica, &BTreeMap::new());

@@ -49,6 +49,14 @@ impl SystemStateVersions {
         self.pending.clone().or_else(|| gateway.durable_system_state())
     }
 
+    /// Returns whether `fetched` is newer than the latest state, and the previous fetched state is
+    /// durable. The second condition keeps states from queuing up while the WAL is full.
+    pub(super) fn can_adopt(&self, fetched: &SystemState, gateway: &RaftGateway) -> bool {
+        let durable_revision = gateway.durable_system_state().map(|state| state.revision());
+        self.fetched_revision <= durable_revision
+            && self.latest(gateway).is_some_and(|latest| latest.revision() < fetched.revision())
+    }
+
     /// Returns whether the rest of the node sees the latest state.
     pub(super) fn is_published(&self) -> bool {
         self.pending.is_none()
@@ -91,4 +99,32 @@ pub(super) fn fetched_state_record(state: &SystemState) -> WalRecord {
     let record = Record::new(version, Some(state.encode().into()));
     let row = Row { keyspace, key: Key::from(FETCHED_STATE_KEY), record };
     WalRecord::Rows(vec![(partition, row)])
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::cluster::system::fixtures::{ClusterFixture, create_strong_keyspace_command};
+
+    use super::*;
+
+    #[test]
+    fn only_one_fetched_state_waits_for_the_wal() {
+        let mut cluster = ClusterFixture::with_nodes(3);
+        let [durable, first, second] = ["orders", "locks", "jobs"].map(|name| {
+            cluster.apply(create_strong_keyspace_command(name, 3)).unwrap();
+            Arc::new(cluster.state.clone())
+        });
+        let gateway = RaftGateway::new(Some(durable), 1);
+        let mut versions = SystemStateVersions::default();
+        assert!(versions.can_adopt(&first, &gateway));
+
+        versions.fetched_revision = Some(first.revision());
+        versions.set_latest(Arc::clone(&first));
+        versions.add_to_batch();
+        assert!(!versions.can_adopt(&second, &gateway));
+
+        versions.publish(&gateway);
+        assert!(versions.can_adopt(&second, &gateway));
+        assert!(!versions.can_adopt(&first, &gateway));
+    }
 }
