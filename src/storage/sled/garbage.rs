@@ -23,6 +23,9 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 /// How often a waiting reader checks whether sled has freed the garbage.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// How many collections a reader attempts before it pauses. Each frees only a few pages.
+const COLLECTIONS_PER_POLL: usize = 64;
+
 /// A position in sled's queue of garbage, which sled frees in order.
 pub(super) struct GarbageMarker(Arc<AtomicBool>);
 
@@ -84,9 +87,10 @@ impl GarbageLimit {
         if window.read_bytes < WINDOW_BYTES {
             return;
         }
+        let is_freed = |marker: &GarbageMarker| (0..COLLECTIONS_PER_POLL).any(|_| marker.collect());
         // Keep the lock, so that the other readers wait as well.
         while self.suspensions.load(Ordering::Relaxed) == 0
-            && !window.start.as_ref().is_none_or(GarbageMarker::collect)
+            && !window.start.as_ref().is_none_or(is_freed)
         {
             pause();
         }

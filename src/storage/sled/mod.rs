@@ -141,9 +141,10 @@ impl Engine for SledEngine {
         let row_key = layout::row_key(location.1, key);
         self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
             let _call = self.watchdog.track_call();
-            let value = self.guard.run_point_read(|| trees.get(&row_key))?;
             // Without unflushed changes, no call waits for a sync, and a lookup must not block.
-            if self.guard.is_dirty() {
+            let may_block = self.guard.is_dirty();
+            let value = self.guard.run_point_read(|| trees.get(&row_key))?;
+            if may_block {
                 self.garbage_limit.record_read(value.iter().map(Bytes::len));
             }
             Ok(value)
@@ -182,11 +183,12 @@ impl Engine for SledEngine {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
         let _call = self.watchdog.track_call();
+        // Without unflushed changes, Raft groups scan on async workers, which must not block.
+        let may_block = self.guard.is_dirty();
         self.guard.run_read_operation("scanning a partition", || {
             let page = trees.scan(location.1, keys, direction, max_rows)?;
             let sizes = page.rows.iter().map(|(key, value)| key.as_bytes().len() + value.len());
-            // Without unflushed changes, Raft groups scan on async workers, which must not block.
-            if self.guard.is_dirty() {
+            if may_block {
                 self.garbage_limit.record_read(sizes);
             }
             Ok(page)
