@@ -10,7 +10,7 @@ use crate::error::Result;
 pub(crate) const BENCHMARKS: [&str; 6] =
     ["compare", "counters", "redis", "regions", "size", "transactions"];
 
-/// Builds the benchmarks, and the server as `cargo install` does. Returns their directory.
+/// Builds the server and the benchmarks without test features, and returns their directory.
 pub(crate) fn build_release() -> Result<PathBuf> {
     // `cargo bench` and `--workspace` are not used, because they could enable test features.
     command("cargo build --locked --release --package coterie --package coterie-bench").run()?;

@@ -59,7 +59,7 @@ impl Drop for MemoryLimit {
     }
 }
 
-/// Removes the groups of runs that were killed. Creating the network has killed their nodes.
+/// Removes the groups of runs that were killed. The network setup already stopped their nodes.
 fn remove_abandoned_groups(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)?.flatten() {
         if is_abandoned(&entry.file_name().to_string_lossy(), PREFIX) {

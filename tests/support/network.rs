@@ -105,8 +105,8 @@ pub fn is_abandoned(name: &str, prefix: &str) -> bool {
     })
 }
 
-/// Deletes a namespace with its processes. It may not exist, if the setup failed early or another
-/// test is also cleaning up.
+/// Kills the processes in a namespace, and deletes it. A missing namespace is ignored, because the
+/// setup may have failed early, or another test may have deleted it.
 fn delete_namespace(namespace: &str) {
     for pid in try_ip(&format!("netns pids {namespace}")).lines() {
         let _ = Command::new("sh").args(["-c", r#"kill -KILL "$0""#, pid]).output();

@@ -85,7 +85,7 @@ impl Workload for Cold {
     }
 }
 
-/// Returns a key that sorts by `index`, and whose hash tag is that of its batch.
+/// Returns a key that sorts by `index`. All keys of a batch share a hash tag.
 fn key(index: usize) -> String {
     format!("{PREFIX}{:04}}}/{index:07}", index / KEYS_PER_BATCH)
 }

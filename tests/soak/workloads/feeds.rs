@@ -87,7 +87,7 @@ struct Checkpoint {
     at: Duration,
     token: String,
     latest: BTreeMap<String, WatchEvent>,
-    /// The last write to each key that was first delivered since.
+    /// For each key, the last write whose first delivery came after this checkpoint.
     later_writes: BTreeMap<String, Undelivered>,
 }
 
