@@ -164,22 +164,22 @@ impl<'a> Operator<'a> {
 
     fn retry(&self, line: &str, input: &str, already_done: Option<&str>) -> Result<String> {
         let timeline = &self.cluster.timeline;
-        let deadline = timeline.now() + STEP_TIMEOUT;
-        let mut is_retry = false;
+        let mut first_failure = None;
         loop {
             timeline.check_running()?;
             let started = timeline.now();
             let (code, output, errors) = self.execute(line, input);
+            let is_retry = first_failure.is_some();
             if code == 0 || (is_retry && already_done.is_some_and(|text| errors.contains(text))) {
                 return Ok(output.trim().to_owned());
             }
             let error = format!("`coterie {line}` exited with {code}: {}", errors.trim());
+            let deadline = *first_failure.get_or_insert(timeline.now()) + STEP_TIMEOUT;
             if matches!(code, EXIT_USAGE | EXIT_PANIC) || timeline.now() > deadline {
                 bail!(error);
             }
             timeline.record_operation(OPERATOR, started, Some(error));
             timeline.sleep(RETRY_INTERVAL)?;
-            is_retry = true;
         }
     }
 

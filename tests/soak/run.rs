@@ -141,6 +141,8 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
     let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause, rng };
     schedule.run_until(operator, end - steady_phase)?;
     if has_steady_phase {
+        // Fill the caches, so that the first full scan does not look like a leak.
+        operator.run("repair")?;
         timeline.log("the steady phase begins");
         let started = timeline.now();
         schedule.actions.retain(|action| action.is_steady);

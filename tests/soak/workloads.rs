@@ -134,10 +134,11 @@ impl Runner {
         goal: &str,
         action: impl Fn(&mut dyn Workload, &mut Context) -> Result<(), Failure>,
     ) {
-        let deadline = self.context.now() + PROGRESS_TIMEOUT;
+        let mut first_failure = None;
         while !self.context.timeline().has_failed() {
             let Err(Failure::Transient(error)) = self.run(&action) else { return };
-            if self.context.now() > deadline {
+            let now = self.context.now();
+            if now > *first_failure.get_or_insert(now) + PROGRESS_TIMEOUT {
                 self.context.report_violation(&format!("could not {goal}: {error}"));
             }
             thread::sleep(RETRY_INTERVAL);

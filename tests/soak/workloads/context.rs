@@ -85,6 +85,8 @@ pub(super) struct Context {
     pub(super) name: &'static str,
     pub(super) keyspace_name: &'static str,
     pub(super) rng: SimRng,
+    /// No progress is expected before this time, while the cold data is being loaded.
+    created: Duration,
     /// The number of rollbacks that the workload's model allows for.
     applied_rollbacks: usize,
     clients: Clients,
@@ -99,7 +101,8 @@ impl Context {
         rng: SimRng,
     ) -> Context {
         let clients = environment.clients.lock().clone();
-        Context { name, keyspace_name, rng, applied_rollbacks: 0, clients, environment }
+        let created = environment.timeline.now();
+        Context { name, keyspace_name, rng, created, applied_rollbacks: 0, clients, environment }
     }
 
     pub(super) fn timeline(&self) -> &Arc<Timeline> {
@@ -176,6 +179,7 @@ impl Context {
 
     /// Returns whether the cluster has been healthy for a total of [`PROGRESS_TIMEOUT`] after `since`.
     pub(super) fn is_overdue(&self, since: Duration) -> bool {
+        let since = since.max(self.created);
         let records = self.timeline().records();
         let recent = records.health.windows(2).rev().take_while(|pair| pair[0].at >= since);
         let healthy = recent.filter(|pair| pair.iter().all(|sample| sample.problem.is_none()));
