@@ -1,7 +1,7 @@
 //! Tests of authorization right after a node starts. The node must not serve clients before it
 //! knows any permissions, and must try to confirm that its stored permissions are current before it
 //! uses them. It must also keep rejecting the users and nodes on its deny list. A node whose disk
-//! has failed must not serve data with outdated permissions either.
+//! has failed or is full must not serve data with outdated permissions either.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -27,6 +27,7 @@ const UNAUTHORIZED: &str = "HTTP/1.1 401";
 const FORBIDDEN: &str = "HTTP/1.1 403";
 const UNAVAILABLE: &str = "HTTP/1.1 503";
 const STALE_PERMISSIONS_WARNING: &str = "permissions may be stale";
+const OUTDATED_PERMISSIONS_ERROR: &str = "cannot store the current permissions";
 
 /// An access token of the admin user.
 struct AdminToken {
@@ -150,36 +151,98 @@ fn token_revoked_during_downtime_is_rejected_after_restart() {
     wait_warning(false);
 }
 
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
-fn failed_node_stops_serving_data_when_a_token_is_revoked() {
-    let mut cluster = Cluster::prepare(3, &[]);
-    let disk = FaultyDisk::attach(&mut cluster.nodes[2].spec, false);
-    let cluster = start_prepared_cluster_securely(cluster);
-    let runtime = Runtime::new().expect("a runtime");
-    let [healthy, _, failed] = &cluster.nodes[..] else { panic!("three nodes") };
-    let [kept, revoked] = [(); 2].map(|()| AdminToken::create(&cluster));
-    let wait_for_response = |token: &AdminToken, path: &str, status: &str, text: &str| {
+/// A secure cluster that stores the key `k`, and whose third node has a simulated disk.
+struct DiskFaultTestbed {
+    cluster: Cluster,
+    disk: FaultyDisk,
+    runtime: Runtime,
+}
+
+impl DiskFaultTestbed {
+    fn start() -> Self {
+        let mut cluster = Cluster::prepare(3, &[]);
+        let disk = FaultyDisk::attach(&mut cluster.nodes[2].spec, false);
+        let cluster = start_prepared_cluster_securely(cluster);
+        let healthy = &cluster.nodes[0];
+        assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "v", "-w", "3"]).0, 0);
+        DiskFaultTestbed { cluster, disk, runtime: Runtime::new().expect("a runtime") }
+    }
+
+    /// Creates a token, and waits until the third node accepts it.
+    fn create_token(&self) -> AdminToken {
+        let token = AdminToken::create(&self.cluster);
+        self.wait_for_response(&token, "/kv/k", OK, "");
+        token
+    }
+
+    /// Requests `path` from the third node, and returns the raw HTTP response.
+    fn get(&self, token: &AdminToken, path: &str) -> String {
+        token.get(&self.cluster, &self.cluster.nodes[2], &self.runtime, path)
+    }
+
+    fn wait_for_response(&self, token: &AdminToken, path: &str, status: &str, text: &str) {
         wait_until(&format!("the response to {path} is {status}"), WAIT_TIMEOUT, || {
-            let response = token.get(&cluster, failed, &runtime, path);
+            let response = self.get(token, path);
             let is_match = response.starts_with(status) && response.contains(text);
             if is_match { Ok(()) } else { Err(response) }
         });
-    };
-    assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "v", "-w", "3"]).0, 0);
-    wait_for_response(&revoked, "/kv/k", OK, "");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
+fn failed_node_stops_serving_data_when_a_token_is_revoked() {
+    let testbed = DiskFaultTestbed::start();
+    let healthy = &testbed.cluster.nodes[0];
+    let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
 
     // Fail the WAL first. If a leader failed during the revocation, its outcome would be unknown.
-    disk.inject_fault("eio", "sync wal/");
+    testbed.disk.inject_fault("eio", "sync wal/");
     assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "w"]).0, 0);
-    wait_for_response(&kept, "/readyz", UNAVAILABLE, "nput/output error");
-    revoked.revoke(&cluster);
+    testbed.wait_for_response(&kept, "/readyz", UNAVAILABLE, "nput/output error");
+    revoked.revoke(&testbed.cluster);
     for path in ["/kv/k", "/backup-schedules"] {
-        wait_for_response(&revoked, path, UNAVAILABLE, "cannot store the current permissions");
+        testbed.wait_for_response(&revoked, path, UNAVAILABLE, OUTDATED_PERMISSIONS_ERROR);
     }
     for path in ["/status", "/metrics"] {
-        wait_for_response(&kept, path, OK, "");
+        testbed.wait_for_response(&kept, path, OK, "");
     }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
+fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
+    let testbed = DiskFaultTestbed::start();
+    let healthy = &testbed.cluster.nodes[0];
+    let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
+
+    testbed.disk.inject_fault("size", "1");
+    wait_until("the disk is full", WAIT_TIMEOUT, || {
+        let status = testbed.get(&kept, "/status").replace(' ', "");
+        if status.contains(r#""disk_full":true"#) { Ok(()) } else { Err(status) }
+    });
+    // A leader with a full disk may step down during the revocation, whose outcome is then unknown.
+    // Check the effect of the command instead of its exit code.
+    wait_until("a healthy node rejects the token", WAIT_TIMEOUT, || {
+        let output = run_with_node_certificate(healthy, healthy, &["token", "drop", &revoked.id]);
+        let response = revoked.read_key_with_token(&testbed.cluster, healthy, &testbed.runtime);
+        if response.starts_with(UNAUTHORIZED) { Ok(()) } else { Err((output, response)) }
+    });
+    // The node either stores the revocation in a preallocated WAL segment, or stops serving data.
+    wait_until("the node with the full disk rejects the token", WAIT_TIMEOUT, || {
+        let response = testbed.get(&revoked, "/kv/k");
+        let is_rejected =
+            response.starts_with(UNAUTHORIZED) || response.contains(OUTDATED_PERMISSIONS_ERROR);
+        if is_rejected { Ok(()) } else { Err(response) }
+    });
+
+    testbed.disk.clear_fault("size");
+    testbed.wait_for_response(&kept, "/kv/k", OK, "");
+    wait_until("the node has stored the revocation", WAIT_TIMEOUT, || {
+        let response = testbed.get(&revoked, "/kv/k");
+        assert!(!response.starts_with(OK), "{response}");
+        if response.starts_with(UNAUTHORIZED) { Ok(()) } else { Err(response) }
+    });
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Tests that hostile Lua scripts cannot exceed a node's limits or stall its other clients.
+//! Tests that hostile Lua scripts cannot exceed a node's limits or stall its other clients, and
+//! that scripts can be disabled.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -159,4 +160,17 @@ fn harness_fails_a_test_whose_node_reports_a_slow_poll() {
         if node.read_log().contains("blocked an async worker") { Ok(()) } else { Err("not yet") }
     });
     assert!(catch_unwind(AssertUnwindSafe(|| drop(node))).is_err());
+}
+
+#[test]
+fn disabled_scripts_are_rejected_while_other_commands_work() {
+    let cluster = start_node(&["--redis-scripts=false"]);
+    let mut connection = connect(&cluster.nodes[0], 0);
+    let evalsha = format!("EVALSHA {} 0", "0".repeat(40));
+    for command in ["EVAL return 0", evalsha.as_str(), "SCRIPT LOAD return"] {
+        assert_error(&connection.call(command), "-ERR scripting is disabled");
+        let replies = connection.pipeline(&format!("MULTI; SET a 2; {command}; EXEC; GET a"));
+        assert_eq!(replies, "OK; QUEUED; ERR; EXECABORT; 1", "{command}");
+    }
+    assert_eq!(connection.pipeline("MULTI; GET a; EXEC"), "OK; QUEUED; [1]");
 }
