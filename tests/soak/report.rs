@@ -186,6 +186,7 @@ impl Report<'_> {
         let errors = self.records.operations.iter().filter_map(|call| call.error.as_deref());
         for (code, errors) in group_by(errors, |error| error.split(':').next().unwrap_or_default())
         {
+            let code = code.replace('`', "");
             let code = if code.is_empty() { "None".to_owned() } else { format!("`{code}`") };
             text += &format!("\n| {code} | {} |", errors.len());
         }
