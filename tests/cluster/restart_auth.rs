@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use coterie_test_support::certificates::unix_time;
-use coterie_test_support::disk::FaultyDisk;
+use coterie_test_support::disk::{FaultyDisk, list_files};
 use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ports::free_address;
 use serde_json::Value;
@@ -216,7 +216,12 @@ fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
     let healthy = &testbed.cluster.nodes[0];
     let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
 
-    testbed.disk.inject_fault("size", "1");
+    // Leave less than half of the reserve. Without any space, a pending checkpoint of sled would
+    // fail the node until its restart.
+    let data = &testbed.disk.data;
+    let files = list_files(data).into_iter().filter_map(|file| data.join(file).metadata().ok());
+    let used: u64 = files.map(|file| file.len()).sum();
+    testbed.disk.inject_fault("size", &(used + (96 << 20)).to_string());
     wait_until("the disk is full", WAIT_TIMEOUT, || {
         let status = testbed.get(&kept, "/status").replace(' ', "");
         if status.contains(r#""disk_full":true"#) { Ok(()) } else { Err(status) }
@@ -228,7 +233,7 @@ fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
         let response = revoked.read_key_with_token(&testbed.cluster, healthy, &testbed.runtime);
         if response.starts_with(UNAUTHORIZED) { Ok(()) } else { Err((output, response)) }
     });
-    // The node either stores the revocation in a preallocated WAL segment, or stops serving data.
+    // The node either stores the revocation in the remaining space, or stops serving data.
     wait_until("the node with the full disk rejects the token", WAIT_TIMEOUT, || {
         let response = testbed.get(&revoked, "/kv/k");
         let is_rejected =
