@@ -16,7 +16,7 @@ use crate::access::REGIONS;
 use crate::machine::{Machine, new_key, write_secret};
 use crate::timeline::Timeline;
 
-/// The time within which any one step of a procedure must complete, even during a fault.
+/// How long a procedure waits for a condition or retries a failed command, even during a fault.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
 const MACHINES_PER_REGION: usize = 2;

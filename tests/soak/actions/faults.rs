@@ -13,8 +13,8 @@ use crate::machine::Machine;
 const DURATIONS_IN_SECONDS: [u64; 4] = [2, 6, 12, 30];
 /// The time after which the status must report any fault.
 const DETECTION_TIME: Duration = Duration::from_secs(30);
-/// Free space between half and all of the default `--disk-reserve`, and below half of it. The node
-/// must stay below its reserve even after it has trimmed its logs.
+/// Free space between half and all of the default `--disk-reserve`, and below half of it. It must
+/// stay below the reserve even after the node has trimmed its Raft logs.
 const FREE_BYTES: [u64; 2] = [144 << 20, 96 << 20];
 
 /// Injects a fault, waits, and heals it.

@@ -85,7 +85,7 @@ pub(super) struct Context {
     pub(super) name: &'static str,
     pub(super) keyspace_name: &'static str,
     pub(super) rng: SimRng,
-    /// No progress is expected before this time, while the cold data is being loaded.
+    /// When the workload was created. No progress is expected before this time.
     created: Duration,
     /// The number of rollbacks that the workload's model allows for.
     applied_rollbacks: usize,
