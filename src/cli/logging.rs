@@ -7,7 +7,10 @@ use coterie_node::config::running::LogLevelSetter;
 use coterie_node::config::settings::{self, LOG_LEVEL_NAME};
 use coterie_node::config::{LogFormat, LogOptions};
 use coterie_node::context::audit::escape_control_chars;
-use tracing_subscriber::{EnvFilter, reload};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output;
@@ -30,22 +33,16 @@ const RUST_LOG: &str = "RUST_LOG";
 
 /// Installs the global subscriber and returns a callback that changes the log level.
 pub(crate) fn init_logging(options: &LogOptions) -> Result<LogLevelSetter> {
-    let filter = build_startup_log_filter(options, std::env::var(RUST_LOG).ok())?;
-    let initial = filter.to_string();
-    let subscriber =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| EscapingWriter);
-    let (set_level, started) = match options.format {
-        LogFormat::Text => {
-            let subscriber = subscriber.with_ansi(false).with_filter_reloading();
-            (new_log_level_setter(subscriber.reload_handle(), initial), subscriber.try_init())
-        }
-        LogFormat::Json => {
-            let subscriber = subscriber.json().flatten_event(true).with_filter_reloading();
-            (new_log_level_setter(subscriber.reload_handle(), initial), subscriber.try_init())
-        }
+    let initial = build_startup_log_filter(options, std::env::var(RUST_LOG).ok())?;
+    let (filter, handle) = reload::Layer::new(initial.clone());
+    let subscriber = Registry::default().with(filter);
+    let output = fmt::layer().with_writer(|| EscapingWriter);
+    let started = match options.format {
+        LogFormat::Text => subscriber.with(output.with_ansi(false)).try_init(),
+        LogFormat::Json => subscriber.with(output.json().flatten_event(true)).try_init(),
     };
     started.map_err(Failure::with_action_context("initialize logging"))?;
-    Ok(set_level)
+    Ok(new_log_level_setter(handle, initial))
 }
 
 /// Copies `RUST_LOG` into the configuration as the value of the `log-level` setting, and records
@@ -64,14 +61,15 @@ pub(crate) fn copy_rust_log_into_config(loaded: &mut LoadedConfig) {
 
 /// Returns a callback that changes the log level at runtime. Calling it with `None` restores
 /// `initial`, the filter that was set at startup.
-fn new_log_level_setter<S: 'static>(
-    handle: reload::Handle<EnvFilter, S>,
-    initial: String,
+fn new_log_level_setter(
+    handle: reload::Handle<Targets, Registry>,
+    initial: Targets,
 ) -> LogLevelSetter {
     Box::new(move |level| {
-        let directives =
-            level.map_or_else(|| Ok(initial.clone()), filter_directives_for_runtime_level)?;
-        let filter = EnvFilter::try_new(directives)?;
+        let filter = match level {
+            Some(level) => filter_directives_for_runtime_level(level)?.parse()?,
+            None => initial.clone(),
+        };
         Ok(handle.reload(filter)?)
     })
 }
@@ -138,7 +136,7 @@ impl Write for EscapingWriter {
 /// Builds the log filter to use at startup. It comes from the `log-level` setting if that is set,
 /// otherwise from `RUST_LOG`, and otherwise from the default. A setting that is only a level, such
 /// as `debug`, applies only to Coterie's modules.
-fn build_startup_log_filter(options: &LogOptions, rust_log: Option<String>) -> Result<EnvFilter> {
+fn build_startup_log_filter(options: &LogOptions, rust_log: Option<String>) -> Result<Targets> {
     let is_bare = |level: &str| LEVELS.contains(&level.trim());
     let directives = match (&options.level, rust_log) {
         (Some(level), _) if is_bare(level) => format!("{DEPENDENCY_DIRECTIVES},coterie={level}"),
@@ -146,7 +144,9 @@ fn build_startup_log_filter(options: &LogOptions, rust_log: Option<String>) -> R
         (None, Some(directives)) if !directives.trim().is_empty() => directives,
         (None, _) => format!("{DEPENDENCY_DIRECTIVES},coterie=info"),
     };
-    EnvFilter::try_new(&directives).map_err(|error| {
+    let items: Vec<&str> =
+        directives.split(',').map(str::trim).filter(|item| !item.is_empty()).collect();
+    items.join(",").parse::<Targets>().map_err(|error| {
         let expected = "expected error, warn, info, debug, trace, or directives like coterie=debug";
         Failure::invalid_usage(format!("invalid log-level {directives:?}: {error}; {expected}"))
     })
@@ -169,6 +169,7 @@ mod tests {
     fn log_level_setting_overrides_rust_log() {
         assert_eq!(effective_filter(Some("h2=trace"), Some("error")).as_deref(), Some("h2=trace"));
         assert_eq!(effective_filter(None, Some("error")).as_deref(), Some("error"));
+        assert_eq!(effective_filter(None, Some(" info,")).as_deref(), Some("info"));
         let default = effective_filter(None, None).expect("a filter");
         assert!(
             default.contains("coterie=info") && default.contains("chitchat=error"),
@@ -191,7 +192,7 @@ mod tests {
     fn runtime_level_applies_only_to_coterie_modules() {
         let directives = filter_directives_for_runtime_level("error, coterie_net=debug")
             .expect("valid directives");
-        let filter = EnvFilter::new(directives).to_string();
+        let filter = directives.parse::<Targets>().expect("a filter").to_string();
         assert!(filter.contains("coterie=error") && !filter.contains("coterie=info"), "{filter}");
         assert!(filter.contains("coterie_net=debug"), "{filter}");
         for other in ["h2=trace", "debug,ureq=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
