@@ -63,9 +63,10 @@ on 1 coterie --version | grep -E 'commit [0-9a-f]{12}'
 [[ $(on 1 man coterie) == *"EXIT CODES"* && $(on 1 man coterie-serve) == *peer-listen* ]]
 [ "$(on 1 stat -c '%U %a' /var/lib/coterie)" = "coterie 700" ]
 
-on 1 systemctl enable --now coterie
-eventually cli 1 token create --join >"$dir/token"
-for node in 2 3; do
+on 1 coterie token generate >"$dir/token"
+seeds=$(for node in "${nodes[@]}"; do printf '"%s:7401", ' "$(address "$node")"; done)
+for node in "${nodes[@]}"; do
+    on "$node" sed -i "s/^#seeds = .*/seeds = [$seeds]/" /etc/coterie/coterie.toml
     echo "COTERIE_JOIN_TOKEN=$(cat "$dir/token")" |
         docker exec -i "$project-$node" install -m 600 /dev/stdin /etc/coterie/coterie.env
     on "$node" systemctl enable --now coterie

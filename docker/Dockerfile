@@ -7,7 +7,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
 COPY . .
 # Shown by `coterie --version`.
 ARG COTERIE_COMMIT
-RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir /data /join
+RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir /data
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /src/target/dist/coterie /usr/local/bin/coterie
@@ -15,7 +15,6 @@ COPY LICENSE /usr/share/doc/coterie/LICENSE
 COPY src/redis-engine/lua/LICENSE /usr/share/doc/coterie/LICENSE.lua
 # A new volume inherits the owner of the directory that it is mounted on.
 COPY --from=build --chown=65532:65532 /data /data
-COPY --from=build --chown=65532:65532 /join /join
 VOLUME /data
 EXPOSE 7400/tcp 7401/tcp 7401/udp
 ENV COTERIE_DATA_DIR=/data

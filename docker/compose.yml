@@ -3,6 +3,7 @@
 #
 # Start the cluster:
 #   docker build -f docker/Dockerfile -t coterie .
+#   export COTERIE_JOIN_TOKEN=$(docker run --rm coterie token generate)
 #   docker-compose -f docker/compose.yml up -d
 #
 # The cluster requires authentication. Print a login command, which is valid for 30 minutes:
@@ -17,11 +18,11 @@
 #   TOKEN=$(coterie token create admin --expires 1d)
 #   curl --cacert ca.pem -H "Authorization: Bearer $TOKEN" https://localhost:7410/kv/greeting
 #
-# At each startup, n1 writes a join token to a shared volume, where new nodes wait for it. The token
-# expires after 30 minutes. To add a node later, restart n1.
+# The nodes find each other through the name `peers`, which resolves to all of them. They need the
+# join token only until they have joined.
 #
 # Variables:
-#   COTERIE_INSECURE=true  Bootstrap an insecure cluster. Traffic is plaintext, and anyone with
+#   COTERIE_INSECURE=true  Use this instead of a join token. Traffic is plaintext, and anyone with
 #                          access to the network can read and change all data.
 #   COTERIE_EXPECTED_NODES A new cluster serves no keys until this many nodes have joined. Lower it
 #                          if you start only some of the five.
@@ -43,6 +44,8 @@ x-environment: &environment
   COTERIE_DATA_DIR: /data
   COTERIE_LISTEN: 0.0.0.0:7400
   COTERIE_PEER_LISTEN: 0.0.0.0:7401
+  COTERIE_SEEDS: peers:7401
+  COTERIE_JOIN_TOKEN:
   COTERIE_INSECURE: "${COTERIE_INSECURE:-false}"
   COTERIE_EXPECTED_NODES: "${COTERIE_EXPECTED_NODES:-5}"
   COTERIE_REPLICATION_FACTOR: 3
@@ -50,68 +53,52 @@ x-environment: &environment
   COTERIE_WRITE_QUORUM: 2
   COTERIE_REQUEST_TIMEOUT: "${COTERIE_REQUEST_TIMEOUT:-2s}"
 
-x-joining: &joining
-  <<: *environment
-  COTERIE_SEEDS: n1:7401
-  COTERIE_JOIN_TOKEN_FILE: /join/token
-
 services:
   n1:
     <<: *node
-    networks: { ring: { ipv4_address: "${COTERIE_NETWORK:-172.30.74}.11" } }
+    networks: { ring: { aliases: [peers], ipv4_address: "${COTERIE_NETWORK:-172.30.74}.11" } }
     ports: ["127.0.0.1:${COTERIE_PORT_1:-7400}:7400"]
-    volumes: ["n1:/data", "join:/join"]
+    volumes: ["n1:/data"]
     environment:
       <<: *environment
       COTERIE_NAME: n1
       COTERIE_ZONE: a
-      COTERIE_JOIN_TOKEN_OUT: /join/token
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.11:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.11:7401"
   n2:
     <<: *node
-    networks: { ring: { ipv4_address: "${COTERIE_NETWORK:-172.30.74}.12" } }
+    networks: { ring: { aliases: [peers], ipv4_address: "${COTERIE_NETWORK:-172.30.74}.12" } }
     ports: ["127.0.0.1:${COTERIE_PORT_2:-7410}:7400"]
-    volumes: ["n2:/data", "join:/join:ro"]
+    volumes: ["n2:/data"]
     environment:
-      <<: *joining
+      <<: *environment
       COTERIE_NAME: n2
       COTERIE_ZONE: b
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.12:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.12:7401"
   n3:
     <<: *node
-    networks: { ring: { ipv4_address: "${COTERIE_NETWORK:-172.30.74}.13" } }
+    networks: { ring: { aliases: [peers], ipv4_address: "${COTERIE_NETWORK:-172.30.74}.13" } }
     ports: ["127.0.0.1:${COTERIE_PORT_3:-7420}:7400"]
-    volumes: ["n3:/data", "join:/join:ro"]
+    volumes: ["n3:/data"]
     environment:
-      <<: *joining
+      <<: *environment
       COTERIE_NAME: n3
       COTERIE_ZONE: c
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.13:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.13:7401"
   n4:
     <<: *node
-    networks: { ring: { ipv4_address: "${COTERIE_NETWORK:-172.30.74}.14" } }
+    networks: { ring: { aliases: [peers], ipv4_address: "${COTERIE_NETWORK:-172.30.74}.14" } }
     ports: ["127.0.0.1:${COTERIE_PORT_4:-7430}:7400"]
-    volumes: ["n4:/data", "join:/join:ro"]
+    volumes: ["n4:/data"]
     environment:
-      <<: *joining
+      <<: *environment
       COTERIE_NAME: n4
       COTERIE_ZONE: a
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.14:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.14:7401"
   n5:
     <<: *node
-    networks: { ring: { ipv4_address: "${COTERIE_NETWORK:-172.30.74}.15" } }
+    networks: { ring: { aliases: [peers], ipv4_address: "${COTERIE_NETWORK:-172.30.74}.15" } }
     ports: ["127.0.0.1:${COTERIE_PORT_5:-7440}:7400"]
-    volumes: ["n5:/data", "join:/join:ro"]
+    volumes: ["n5:/data"]
     environment:
-      <<: *joining
+      <<: *environment
       COTERIE_NAME: n5
       COTERIE_ZONE: b
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.15:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK:-172.30.74}.15:7401"
 
 networks:
   ring:
@@ -119,7 +106,6 @@ networks:
       config: [{ subnet: "${COTERIE_NETWORK:-172.30.74}.0/24" }]
 
 volumes:
-  join:
   n1:
   n2:
   n3:

@@ -10,8 +10,10 @@ write_files:
       # The URL and SHA-256 of the tarball that `cargo xtask dist` builds.
       URL=''
       SHA256=''
-      # `bootstrap` on the first machine, to bootstrap the cluster. On the others, a join token.
-      JOIN=''
+      # The peer addresses of all machines, as HOST:7401,..., or one name that resolves to all.
+      SEEDS=''
+      # The output of `coterie token generate`.
+      TOKEN=''
       # The machine's region. Leave it empty unless the cluster spans several regions.
       REGION=''
       # The machine's zone. If empty, it is read from the instance metadata.
@@ -19,7 +21,7 @@ write_files:
       # The number of machines in the new cluster. It serves no keys until all of them have joined.
       NODES=3
 
-      : "${URL:?must be set}" "${SHA256:?must be set}" "${JOIN:?must be bootstrap or a join token}"
+      : "${URL:?must be set}" "${SHA256:?must be set}" "${SEEDS:?must be set}" "${TOKEN:?must be set}"
       [ -n "$ZONE" ] || ZONE=$(cloud-init query v1.availability_zone)
       case $ZONE in '' | None | null) echo "no zone in the instance metadata: set ZONE" >&2; exit 1 ;; esac
       # Look up the source address of the default route. This sends no packets.
@@ -39,12 +41,13 @@ write_files:
       COTERIE_NAME=$(uname -n | cut -d . -f 1)
       COTERIE_REGION=$REGION
       COTERIE_ZONE=$ZONE
+      COTERIE_SEEDS=$SEEDS
+      COTERIE_JOIN_TOKEN=$TOKEN
       COTERIE_EXPECTED_NODES=$NODES
       COTERIE_LISTEN=0.0.0.0:7400
       COTERIE_ADVERTISE=${address:?the machine has no default route}:7400
       COTERIE_PEER_LISTEN=$address:7401
       SETTINGS
-      [ "$JOIN" = bootstrap ] || echo "COTERIE_JOIN_TOKEN=$JOIN" >>/etc/coterie/coterie.env
       systemctl daemon-reload
       systemctl enable --now coterie
 runcmd:

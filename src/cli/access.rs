@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
-use crate::cli::login::{create_join_token, format_login_command};
+use crate::cli::login::{create_join_token, format_login_command, generate_join_token};
 use crate::cli::operator::select_node;
 use crate::cli::output::{OutputFormat, columns};
 use crate::cli::positive_duration;
@@ -111,6 +111,8 @@ pub(crate) enum TokenCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
         nodes: u32,
     },
+    /// Generate a join token with which to start a new secure cluster. Needs no running node.
+    Generate,
     /// List user tokens and join tokens.
     List {
         /// List only the tokens of this user.
@@ -240,6 +242,10 @@ pub(crate) async fn run_token_command(
         TokenCommand::Create { user: Some(user), expires, login, .. } => {
             let ttl_ms = expires.and_then(|expires| u64::try_from(expires.as_millis()).ok());
             create(user, ttl_ms, login).await
+        }
+        TokenCommand::Generate => {
+            let token = generate_join_token();
+            out.print_result(|| json!({ "token": token }), || token.clone())
         }
         TokenCommand::List { user } => {
             let mut tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;

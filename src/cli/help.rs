@@ -143,6 +143,7 @@ const EXAMPLES: &[&str] = &[
     "token create alice --expires 90d",
     "token create alice --login",
     "token create --join --nodes 2",
+    "token generate",
     "token list alice",
     "token drop 12ab34cd",
     "token rotate 12ab34cd",

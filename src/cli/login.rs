@@ -9,12 +9,12 @@ use std::path;
 
 use console::Term;
 use coterie_client::low_level::{bearer_token, validate_address};
+use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::access::{AccessControl, INITIAL_USER};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Sha256;
-use coterie_net::tls::key_dir::write_secret;
+use coterie_net::tls::key_dir::KeyDir;
 use coterie_net::tls::{self, pinned};
-use coterie_node::config::EnrollmentOptions;
 use coterie_node::service::Node;
 use coterie_proto::v1;
 use serde_json::json;
@@ -74,14 +74,19 @@ pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Res
 /// are routinely reused by other clusters, for example by `coterie dev`.
 ///
 /// Returns the login to use. It is empty if the server has no TLS, so that no credentials are sent
-/// to it. It lists no nodes if the server belongs to another secure cluster, so that a command meant
-/// for that server does not fail over to the login's cluster.
+/// to it.
 pub(crate) fn check_local_login(node: &str, login: SavedLogin) -> Result<SavedLogin> {
     // `validate_address` accepts only loopback addresses for plaintext secrets.
     let (Some(ca), Ok(node)) = (&login.ca, validate_address(node, true)) else { return Ok(login) };
     Ok(match build_current_thread_runtime()?.block_on(probe_tls(&node, ca)) {
         TlsProbe::Consistent => login,
-        TlsProbe::Untrusted => SavedLogin { nodes: Vec::new(), ..login },
+        TlsProbe::Untrusted => {
+            output::print_diagnostic(format_args!(
+                "note: skipping {node}, because its certificate is not from the cluster of the \
+                 saved login; to use that node, run `coterie logout {node}` and log in again"
+            ));
+            login
+        }
         TlsProbe::Plaintext => {
             output::print_diagnostic(format_args!(
                 "note: ignoring the saved login for {node}, because that node does not use TLS; \
@@ -191,12 +196,14 @@ pub(crate) async fn log_out(cluster: &ClusterEndpoints, out: OutputFormat) -> Re
     out.print_result(|| json!({ "token_dropped": dropped.is_ok() }), || "logged out".to_owned())
 }
 
-/// Number of nodes that can join with a token written by `--join-token-out`.
-const TOKEN_FILE_MAX_JOINS: u32 = 32;
-
 /// The start of the example command that is printed for adding a node. Callers append the flags
 /// that join the cluster.
 const SERVE_COMMAND: &str = "coterie serve --listen HOST:7400 --peer-listen HOST:7401";
+
+/// Returns a random join token for a cluster that does not exist yet.
+pub(crate) fn generate_join_token() -> String {
+    GeneratedToken { secret: rand::random() }.to_string()
+}
 
 /// Runs `coterie token create --join`.
 pub(crate) async fn create_join_token(
@@ -221,36 +228,12 @@ pub(crate) async fn rotate_ca(cluster: &ClusterEndpoints, out: OutputFormat) -> 
     out.print_result(|| json!({ "requested": true }), || message.to_owned())
 }
 
-/// Writes a join token to the `--join-token-out` file, if one is set. On the bootstrap node of a
-/// new secure cluster, also prints how to log in and add nodes.
-pub(crate) async fn write_join_token_and_print_next_steps(node: &Node) {
-    if let Err(error) = write_join_token(node).await {
-        tracing::error!(%error, "cannot write a join token to the --join-token-out file");
-    }
+/// On the bootstrap node of a new secure cluster, prints how to log in and add nodes.
+pub(crate) async fn print_next_steps(node: &Node) {
     match getting_started_message(node).await {
         Ok(text) => output::write_best_effort(io::stdout(), text.as_bytes()),
         Err(error) => tracing::warn!(%error, "cannot create the initial login code"),
     }
-}
-
-/// Creates a join token and writes it to the `--join-token-out` file. Does nothing if that option
-/// is not set or the cluster is insecure.
-async fn write_join_token(node: &Node) -> anyhow::Result<()> {
-    use RequestError::{NoLeader, OutcomeUnknown};
-    let EnrollmentOptions { join_token_out, insecure, .. } = &node.config.enrollment;
-    let Some(file) = join_token_out.clone().filter(|_| !insecure) else { return Ok(()) };
-    let token = loop {
-        match node.enrollment().create_join_token(TOKEN_FILE_MAX_JOINS, None).await {
-            // The system Raft group may have no leader yet because other nodes are still starting,
-            // so retry. Each attempt blocks for a few seconds, so no backoff is needed.
-            Err(error @ (NoLeader { .. } | OutcomeUnknown { .. })) => {
-                tracing::warn!(%error, "cannot create a join token for --join-token-out; retrying");
-            }
-            created => break created?,
-        }
-    };
-    let written = tokio::task::spawn_blocking(move || write_secret(&file, &token.to_string()));
-    Ok(written.await??)
 }
 
 /// Returns the getting-started message if `node` is the bootstrap node of a secure cluster that no
@@ -268,60 +251,62 @@ async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
     if !state.is_some_and(|state| is_new(state.access())) {
         return Ok(String::new());
     }
-    // If stdout is not a terminal, the output may end up in a log. In that case, return
-    // instructions that do not contain the secret login code and join token.
-    if !io::stdout().is_terminal() {
-        return Ok(setup_instructions(node));
+    // If stdout is not a terminal, the output may end up in a log, and must contain no secrets.
+    let may_show_secrets = io::stdout().is_terminal();
+    let login = login_instructions(node, may_show_secrets).await?;
+    let mut message = format!("Bootstrapped a new secure cluster. {login}\n");
+    if node.config.seeds.is_empty() {
+        message += &join_instructions(node, may_show_secrets).await?;
+        message += "\nAfterward, give this node the others as --seeds, so that it does not \
+                    bootstrap a second cluster if it loses its disk.\n";
+    }
+    Ok(message)
+}
+
+async fn login_instructions(node: &Node, may_show_secrets: bool) -> Result<String, RequestError> {
+    if !may_show_secrets {
+        return Ok(format!(
+            "To create the first login, run this on this machine:\n  {} token create \
+             {INITIAL_USER} --login",
+            command_as_node(node)
+        ));
     }
     let code = node.access().create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
     let credentials = node_credentials(node);
-    let (trust_flag, join_command) = if credentials.as_node.is_some() {
-        let token = node.enrollment().create_join_token(0, None).await?;
-        let trust_flag = format!("--ca-fingerprint {}", token.ca_fingerprint);
-        (trust_flag, format!("{SERVE_COMMAND} --join-token {token}"))
+    let trust_flag = if let Some(data_dir) = &credentials.as_node {
+        let fingerprint = KeyDir::new(data_dir).ca_fingerprint();
+        format!("--ca-fingerprint {}", fingerprint.map_err(RequestError::not_serving)?)
     } else if node.config.tls.client_certs {
-        (credentials.to_flags(), format_join_command_with_certificates(node))
+        credentials.to_flags()
     } else {
-        (
-            format_file_flags(&[("--ca", &credentials.ca)]),
-            format_join_command_with_certificates(node),
-        )
+        format_file_flags(&[("--ca", &credentials.ca)])
     };
-    let login = format_login_command(
-        &node.cluster().initial_gossip_metadata().client_address.to_string(),
-        Some(trust_flag),
-        &code,
-    );
+    let address = node.cluster().initial_gossip_metadata().client_address.to_string();
+    let login = format_login_command(&address, Some(trust_flag), &code);
+    Ok(format!("Log in within 30 minutes:\n  {login}"))
+}
+
+async fn join_instructions(node: &Node, may_show_secrets: bool) -> Result<String, RequestError> {
+    let flags = if node.tls.node_name().is_none() {
+        let seed = node.cluster().initial_gossip_metadata().peer_address;
+        format!("--seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
+    } else if may_show_secrets {
+        format!("--join-token {}", node.enrollment().create_join_token(0, None).await?)
+    } else {
+        return Ok(format!(
+            "To create a join token for more nodes, run:\n  {} token create --join",
+            command_as_node(node)
+        ));
+    };
     Ok(format!(
-        "Bootstrapped a new secure cluster. Log in within 30 minutes:\n  {login}\nThen start two \
-         more nodes, each with its own addresses:\n  {join_command}\n"
+        "Then start two more nodes, each with its own addresses:\n  {SERVE_COMMAND} {flags}"
     ))
 }
 
-/// Returns instructions for creating the first login and adding nodes. They contain no secrets, so
-/// they are safe to write to a log.
-fn setup_instructions(node: &Node) -> String {
-    let credentials = node_credentials(node);
-    let base_command = format!(
-        "coterie {} --node {}",
-        credentials.to_flags(),
-        node.cluster().initial_gossip_metadata().client_address
-    );
-    let join_instructions = match credentials.as_node {
-        Some(_) => {
-            format!(
-                "To create a join token for more nodes, run:\n  {base_command} token create --join"
-            )
-        }
-        None => {
-            let join_command = format_join_command_with_certificates(node);
-            format!("Other nodes join with their certificates and need no token:\n  {join_command}")
-        }
-    };
-    format!(
-        "Bootstrapped a new secure cluster. To create the first login, run this on this \
-         machine:\n  {base_command} token create {INITIAL_USER} --login\n{join_instructions}\n"
-    )
+/// Returns the start of a command that connects to this node with the node's own identity.
+fn command_as_node(node: &Node) -> String {
+    let address = node.cluster().initial_gossip_metadata().client_address;
+    format!("coterie {} --node {address}", node_credentials(node).to_flags())
 }
 
 /// Returns the options that let a command authenticate with this node's identity. That identity has
@@ -334,10 +319,4 @@ fn node_credentials(node: &Node) -> SecurityArgs {
         }
         None => SecurityArgs::from_tls_options(&node.config.tls),
     }
-}
-
-/// Returns the command that starts an additional node with operator-provided certificates.
-fn format_join_command_with_certificates(node: &Node) -> String {
-    let seed = node.cluster().initial_gossip_metadata().peer_address;
-    format!("{SERVE_COMMAND} --seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
 }

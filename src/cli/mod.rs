@@ -147,8 +147,7 @@ fn build_current_thread_runtime() -> Result<Runtime> {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node. Without --seeds, bootstrap a new cluster or resume an existing one; with
-    /// --seeds, join a cluster.
+    /// Run a node. Nodes with the same --seeds discover each other and form one cluster.
     Serve(serve::ServeArgs),
     /// Run a local development cluster, with one process per node.
     Dev(dev::DevArgs),
@@ -443,6 +442,7 @@ fn run(cli: Cli) -> Result<()> {
         | Command::Dev(_)
         | Command::Completions { .. }
         | Command::Man { .. }
+        | Command::Token(access::TokenCommand::Generate)
         | Command::Login(_) => false,
         _ => load_credentials(&mut client, &command)?,
     };

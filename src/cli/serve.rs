@@ -17,6 +17,7 @@ use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
 use coterie_node::config::running::{LogLevelSetter, RunningSettings};
 use coterie_node::config::settings::{self, Setting};
 use coterie_node::launch::launch_node;
+use coterie_node::launch::seeds::infer_advertised_addresses;
 use coterie_node::service::Node;
 use coterie_node::telemetry::process::resident_bytes;
 use coterie_redis_engine::RedisProcedure;
@@ -26,7 +27,7 @@ use tokio::task::JoinHandle;
 
 use crate::cli::config_file;
 use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::login::write_join_token_and_print_next_steps;
+use crate::cli::login::print_next_steps;
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_multi_thread_runtime, logging, output};
 
@@ -79,9 +80,13 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
 }
 
 /// Starts the node and serves clients until a stop signal arrives or the server fails.
-async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
-    let config = loaded.config.clone();
+async fn serve(mut loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
     let mut signals = StopSignals::new()?;
+    tokio::select! { biased;
+        _ = signals.recv() => return Ok(()),
+        () = infer_advertised_addresses(&mut loaded.config) => {}
+    }
+    let config = loaded.config.clone();
     let _trim_task = config.memory.map(|max| tokio::spawn(trim_heap_periodically(max)));
     // Bind the client port before the node recovers its data, which can be slow, so that a port
     // conflict is reported immediately.
@@ -221,14 +226,14 @@ async fn print_message_when_ready(name: &str, node: &Node) -> Infallible {
     let is_forming = cluster.is_waiting_for_expected_nodes();
     if is_forming {
         print_line_best_effort(format!("{name} is waiting for the other nodes to join"));
-        write_join_token_and_print_next_steps(node).await;
+        print_next_steps(node).await;
         while !cluster.readiness().ready {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
     print_line_best_effort(format!("{name} is ready"));
     if !is_forming {
-        write_join_token_and_print_next_steps(node).await;
+        print_next_steps(node).await;
     }
     pending().await
 }

@@ -8,6 +8,10 @@
 /// A deliberate bug that a test can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlantedBug {
+    /// Bug: new nodes elect a bootstrap node although some of their seeds are unreachable.
+    BootstrapIgnoresMissingSeeds,
+    /// Bug: a new node withdraws its vote from a candidate that may already have won.
+    BootstrapVoteNotBinding,
     /// Bug: the new owners of a partition serve reads before they have its rows.
     ReadsFlippedBeforeSync,
     /// Bug: after the replication factor is raised, the added owners serve reads before they have

@@ -22,6 +22,7 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::names;
@@ -104,14 +105,10 @@ with_defaults! {
         pub peer_listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7401)),
         /// The advertised peer address. Defaults to `peer_listen`.
         pub peer_advertise: Option<SocketAddr> = None,
-        /// Peer addresses (`host:port`) through which to join a cluster. If empty, a new node
+        /// Peer addresses (`host:port`) through which to form or join a cluster. If empty, a new node
         /// bootstraps a cluster, and a restarted node remains in its existing cluster.
         pub seeds: Vec<String> = Vec::new(),
-        /// The name of the node that bootstraps a new cluster if none of the seed nodes belongs to
-        /// a cluster yet.
-        pub bootstrap_node: Option<String> = None,
-        /// The number of nodes that a new cluster waits for before it serves keys. Used only by the
-        /// bootstrap node.
+        /// The number of nodes that a new cluster waits for before it serves keys.
         pub expected_nodes: u32 = 1,
         /// Declares that the data directory is an earlier copy: a label, optionally followed by `@`
         /// and the names of the nodes to which it applies. Each label takes effect once.
@@ -318,6 +315,21 @@ impl Config {
             .collect()
     }
 
+    /// Returns the address at which other nodes reach this node.
+    pub(crate) fn peer_address(&self) -> SocketAddr {
+        self.peer_advertise.unwrap_or(self.peer_listen)
+    }
+
+    /// Returns the name of a node without `--name`, which differs for each peer address.
+    pub(crate) fn default_name(&self) -> String {
+        let address = self.peer_address();
+        if address.ip() == Ipv4Addr::LOCALHOST {
+            format!("node-{}", address.port())
+        } else {
+            format!("node-{}-{}", address.ip(), address.port())
+        }
+    }
+
     /// Returns the formatted values of the settings that must match on all nodes, by name.
     pub(crate) fn cluster_wide_settings(&self) -> BTreeMap<String, String> {
         let draft =
@@ -382,8 +394,14 @@ pub struct EnrollmentOptions {
     pub join_token: Option<String>,
     /// A file that contains the join token. If the file does not exist yet, the node waits for it.
     pub join_token_file: Option<PathBuf>,
-    /// A file to which the node writes a new join token at startup.
-    pub join_token_out: Option<PathBuf>,
+}
+
+impl EnrollmentOptions {
+    /// Returns the join token if it is a generated one. May block to read the token file.
+    pub(crate) fn generated_token(&self) -> Option<GeneratedToken> {
+        let read_file = || std::fs::read_to_string(self.join_token_file.as_ref()?).ok();
+        GeneratedToken::parse(&self.join_token.clone().or_else(read_file)?)
+    }
 }
 
 /// The format of the server log.

@@ -11,25 +11,28 @@ mod gossip_keys;
 pub mod key_sealing;
 mod open_files;
 mod removal_check;
+pub mod seeds;
 mod startup_wait;
+mod token_discovery;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use coterie_backup::encryption::BackupKeys;
+use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
-use coterie_core::cluster::membership::{Member, MemberSet};
+use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::kv::RequestError;
-use coterie_core::types::{ClusterId, NodeId};
+use coterie_core::types::{ClusterId, Sha256};
 use coterie_net::connections::RemoteIdentity;
 use coterie_net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
 use coterie_net::peer::PeerTransport;
-use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info, probe_unjoined_seed};
+use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info};
 use coterie_net::peer::link::PeerInfo;
+use coterie_net::peer::probe::SeedStatus;
 use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
 use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
 use coterie_storage::data_keys;
@@ -40,7 +43,6 @@ use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::prerelease;
-use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -51,20 +53,14 @@ use crate::context::start_error::StartError;
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
 use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
+use crate::launch::seeds::{
+    ClusterSeed, PollOutcome, SEED_RETRY_INTERVAL, SEED_TIMEOUT, SeedPoller, WaitLog,
+};
+use crate::launch::token_discovery::UnopenedNode;
 use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::service::Node;
 use crate::service::backup::schedules;
 use crate::telemetry::Condition;
-
-/// Timeout of a request to one seed.
-const SEED_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Delay between attempts to join through the seeds.
-const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A node that is waiting to join remembers each reason for the wait, so that it logs the reason
-/// only once. This is the maximum number of reasons that it remembers.
-const MAX_LOGGED_REASONS: usize = 64;
 
 /// Maximum number of remembered caller addresses. A caller is a node that recently requested
 /// cluster information from this node. If this node is the only member of its cluster, it queries
@@ -82,19 +78,22 @@ const MAX_RECENT_CALLERS: usize = 8;
 pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     let file_budget = OpenFileBudget::raise_limit(config.limits.max_connections);
     config.limits.max_connections = file_budget.client_connection_limit(0);
-    let peer_listener = TcpListener::bind(config.peer_listen).await.map_err(|error| {
-        let context = format!("cannot listen on {} (--peer-listen)", config.peer_listen);
-        StartError::new(&context, &error)
-    })?;
+    let listen_context = format!("cannot listen on {} (--peer-listen)", config.peer_listen);
+    let listen_error = |error| StartError::new(&listen_context, &error);
+    let peer_listener = TcpListener::bind(config.peer_listen).await;
+    let peer_listener = peer_listener.and_then(TcpListener::into_std).map_err(listen_error)?;
     let env = Arc::new(SystemEnv::new());
     let lock_config = config.clone();
     let random_env = Arc::clone(&env);
     let (files, identity) =
         run_blocking_step(move || lock_data_dir(&lock_config, &random_env)).await?;
     config.tls.key_sealer = files.cipher().cloned().map(key_sealing::new_key_sealer);
-    // Obtain the node certificate before writing any data, because the certificate determines the
-    // ID of a new node.
-    enrollment::ensure_certificate(&mut config, identity.as_ref(), &*env).await?;
+    let files: Arc<dyn Files> = Arc::new(files);
+    // Obtain the node certificate before writing any data, so that data without a certificate
+    // identifies an incomplete restore.
+    let unopened = UnopenedNode { env: &*env, files: &files, peer_listener: &peer_listener };
+    enrollment::ensure_certificate(&mut config, identity.as_ref(), &unopened).await?;
+    let peer_listener = TcpListener::from_std(peer_listener).map_err(listen_error)?;
     let warning = enrollment::plaintext_exposure_warning(&config);
     let node = run_blocking_step(move || open_node(config, files, env)).await?;
     if node.audit().log().is_some() {
@@ -107,8 +106,12 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         node.local.health.add_operator_notice(Condition::Plaintext, warning);
     }
     let recent_callers = Arc::<RecentCallers>::default();
-    let introducer =
-        NodeIntroducer { node: Arc::downgrade(&node), recent_callers: Arc::clone(&recent_callers) };
+    let introducer = NodeIntroducer {
+        node: Arc::downgrade(&node),
+        recent_callers: Arc::clone(&recent_callers),
+        token: node.config.enrollment.generated_token(),
+        ca_fingerprint: node.config.key_dir().ca_fingerprint().ok(),
+    };
     let server = PeerServer::new(Arc::new(introducer));
     let mut stop = node.tasks.stop_signal();
     let peer_server = Arc::clone(&server);
@@ -164,10 +167,9 @@ fn lock_data_dir(
 /// cluster.
 fn open_node(
     config: Config,
-    files: DiskFiles,
+    files: Arc<dyn Files>,
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
-    let files: Arc<dyn Files> = Arc::new(files);
     let engine_error =
         |error: EngineError| StartError::new("cannot open the storage engine", &error);
     // This removes the copy of an interrupted rewrite, which could make the disk look full.
@@ -257,6 +259,7 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
         return (cluster, MemberSet::default(), StartMode::Resuming);
     }
     if !node.config.seeds.is_empty()
+        && !was_elected_with_token(node)
         && let Some(ClusterInfo { cluster, members, .. }) = poll_seeds(node).await
     {
         return (cluster, members, StartMode::Joining);
@@ -272,72 +275,69 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
     (cluster, MemberSet::default(), StartMode::Bootstrapping)
 }
 
+/// Returns whether this node won the election before it had a certificate, and created the CA. A
+/// certificate from another node would have come with a list of members.
+fn was_elected_with_token(node: &Node) -> bool {
+    let identity = node.local.identity.get();
+    let is_candidate = identity.bootstrap_vote == Some(identity.node_id);
+    is_candidate && identity.certified && node.config.key_dir().seeds().is_empty()
+}
+
 /// Polls the seed nodes until one responds with its cluster's settings and members. Returns `None`
 /// if this node should bootstrap a new cluster instead.
 async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
-    let seeds = &node.config.seeds;
-    let local_address = node.cluster().initial_gossip_metadata().peer_address.to_string();
-    let may_bootstrap = node.config.bootstrap_node.as_ref() == Some(&node.config.name);
-    let mut logged = BTreeSet::new();
+    let poller = SeedPoller {
+        config: &node.config,
+        env: &*node.local.env,
+        identity: &node.local.identity,
+        tls: &node.tls,
+        token: None,
+    };
+    let mut log = WaitLog::default();
+    let mut report = |reason: String| {
+        log.report(&reason);
+        node.cluster().set_not_joined_reason(reason);
+    };
     loop {
-        if may_bootstrap && all_seeds_are_new(node).await {
-            return None;
-        }
-        // Skip this node's own address, unless it is the only seed. In that case the resulting
-        // error shows the operator that another seed is needed.
-        for seed in seeds.iter().filter(|seed| **seed != local_address || seeds.len() == 1) {
-            match fetch_cluster_info(&node.tls, seed, None, SEED_TIMEOUT).await {
-                Ok(introduction) => match find_conflicting_member(node, &introduction.members) {
-                    None => return Some(introduction),
-                    Some(reason) => report_join_wait_reason(node, reason, &mut logged),
-                },
-                Err(error) => report_join_wait_reason(
-                    node,
-                    format!("waiting for a seed: {error}"),
-                    &mut logged,
-                ),
+        match poller.poll().await {
+            PollOutcome::Elected => return None,
+            PollOutcome::Wait(reason) => report(reason),
+            PollOutcome::Found(seeds) => {
+                for ClusterSeed { peer_address, .. } in seeds {
+                    let seed = peer_address.to_string();
+                    match fetch_cluster_info(&node.tls, &seed, None, SEED_TIMEOUT).await {
+                        Ok(info) => match find_conflicting_member(node, &info.members) {
+                            None => return Some(info),
+                            Some(reason) => report(reason),
+                        },
+                        Err(error) => report(format!("waiting for a seed: {error}")),
+                    }
+                }
             }
         }
         tokio::time::sleep(SEED_RETRY_INTERVAL).await;
     }
 }
 
-/// Returns whether every seed reports that it has no cluster yet.
+/// Returns a reason not to join if the cluster already has a member with this node's name or
+/// address. The name takes precedence, because addresses may be reassigned.
 ///
-/// All seeds must respond, because an unreachable seed may already belong to a cluster. The
-/// responses must come from distinct nodes, because a stale DNS record could make two seed names
-/// resolve to the same node.
-async fn all_seeds_are_new(node: &Node) -> bool {
-    let seeds = &node.config.seeds;
-    let responses =
-        join_all(seeds.iter().map(|seed| probe_unjoined_seed(&node.tls, seed, SEED_TIMEOUT)));
-    responses.await.into_iter().flatten().collect::<BTreeSet<NodeId>>().len() == seeds.len()
-}
-
-/// Returns a reason not to join if the cluster already has a member at this node's address. With
-/// `--bootstrap-node`, members are matched by name instead, because addresses may be reassigned.
-///
-/// Such a member is assumed to be this node's previous identity, which was lost with its data
-/// directory. Joining would then stall: the old member's partitions would wait for the old member
-/// to return, and this node's join would wait for those partitions. The check is skipped for manual
+/// That member is probably this node before it lost its disk. Its partitions would wait for it to
+/// return, and this node's join would wait for those partitions. The check is skipped for manual
 /// joins, because the operator can then replace the old member with this node.
 fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
-    let local_address = node.cluster().initial_gossip_metadata().peer_address;
-    let by_name = node.config.bootstrap_node.is_some();
-    let is_predecessor = |member: &Member| match by_name {
-        true => member.name == node.config.name,
-        false => member.peer_address == local_address,
-    };
-    let mut matches = members.iter().filter(|(_, member)| is_predecessor(member));
-    let (id, member) = matches.next().filter(|_| node.config.join == Trigger::Auto)?;
+    let local_address = node.config.peer_address();
+    let by_name = members.iter().find(|(_, member)| member.name == node.config.name);
+    let by_address = members.iter().find(|(_, member)| member.peer_address == local_address);
+    let (id, member) = by_name.or(by_address).filter(|_| node.config.join == Trigger::Auto)?;
     // In a secure cluster, removing the old member also invalidates the certificates of nodes that
     // have not joined yet, including this one. This node then has to enroll again.
     let next_step = match node.tls.node_name() {
         Some(_) => "then restart this node with an empty data directory and a new join token",
         None => "this node then joins in its place",
     };
-    let matched_by = if by_name {
-        "with this node's name".to_owned()
+    let matched_by = if by_name.is_some() {
+        "with this node's --name".to_owned()
     } else {
         format!("at this node's address {local_address}")
     };
@@ -347,18 +347,6 @@ fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
          another node, with --allow-fewer-replicas if it reports too few nodes; {next_step}",
         member.name
     ))
-}
-
-/// Records why the node has not joined its cluster yet, so that the node's status shows it. Logs
-/// each distinct reason only once.
-fn report_join_wait_reason(node: &Node, reason: String, logged: &mut BTreeSet<String>) {
-    if logged.len() >= MAX_LOGGED_REASONS {
-        logged.clear();
-    }
-    if logged.insert(reason.clone()) {
-        tracing::info!("cannot join the cluster yet: {reason}");
-    }
-    node.cluster().set_not_joined_reason(reason);
 }
 
 /// Starts the peer transport and gossip, and then creates the node's cluster components and
@@ -452,6 +440,9 @@ async fn start_gossip(
 struct NodeIntroducer {
     node: Weak<Node>,
     recent_callers: Arc<RecentCallers>,
+    token: Option<GeneratedToken>,
+    /// The fingerprint at startup. It is used only with `token`, which a CA rotation revokes.
+    ca_fingerprint: Option<Sha256>,
 }
 
 #[async_trait]
@@ -489,9 +480,18 @@ impl ClusterInfoProvider for NodeIntroducer {
         Some(ClusterInfo { responder, cluster, members, version, gossip_keys })
     }
 
-    fn unjoined_node_id(&self) -> Option<NodeId> {
-        let identity = self.node.upgrade()?.local.identity.get();
-        identity.cluster.is_none().then_some(identity.node_id)
+    fn seed_status(&self) -> Option<SeedStatus> {
+        Some(match self.node.upgrade()?.local.identity.get().ballot() {
+            Some(ballot) => SeedStatus::New(ballot),
+            None => SeedStatus::InCluster {
+                ca_fingerprint: self.ca_fingerprint,
+                client_address: self.client_address()?,
+            },
+        })
+    }
+
+    fn generated_token(&self) -> Option<&GeneratedToken> {
+        self.token.as_ref()
     }
 
     fn on_connection_rejected(&self, from: Option<SocketAddr>) {

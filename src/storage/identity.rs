@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
 use coterie_core::cluster::access::DenyEntry;
+use coterie_core::cluster::bootstrap::Ballot;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::rollback::RollbackState;
 use coterie_core::cluster::system::settings::ClusterSettings;
@@ -20,7 +21,7 @@ use crate::files::{Files, replace_atomically};
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 8;
+const FORMAT: u32 = 9;
 const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
 
 /// The contents of `identity.json`.
@@ -35,6 +36,8 @@ pub struct NodeIdentity {
     pub generation: u64,
     /// The cluster that the node belongs to, or `None` until it has bootstrapped or joined one.
     pub cluster: Option<ClusterSettings>,
+    /// The candidate for which this node has voted in the election of the bootstrap node.
+    pub bootstrap_vote: Option<NodeId>,
     /// Whether this node bootstrapped the cluster.
     pub is_bootstrap_node: bool,
     /// The cluster members that this node knows about, and the IDs of the nodes that were removed
@@ -102,6 +105,13 @@ pub enum IdentityError {
 }
 
 impl NodeIdentity {
+    /// Returns the node's state in the election of the bootstrap node, or `None` if the node is
+    /// already tied to a cluster.
+    pub fn ballot(&self) -> Option<Ballot> {
+        let is_new = self.cluster.is_none() && !self.certified;
+        is_new.then_some(Ballot { node: self.node_id, vote: self.bootstrap_vote })
+    }
+
     /// Reads `identity.json`, or returns `None` if the file does not exist, as in a new data
     /// directory.
     ///
@@ -187,6 +197,7 @@ mod tests {
                 partitions: 256,
                 replication: Replication::default(),
             }),
+            bootstrap_vote: None,
             is_bootstrap_node: false,
             members: MemberSet::default(),
             clock_floor: Timestamp(u64::MAX - 1),
@@ -238,12 +249,12 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":8,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":9,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
                         clock_floor reap_fence rollback rebuilding encrypted certified denied \
-                        lagging_replicas";
+                        lagging_replicas bootstrap_vote";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 
@@ -273,9 +284,9 @@ mod tests {
     #[test]
     fn newer_identity_format_is_reported() {
         let files = files_with_identity(1);
-        files.edit_file(FILE_NAME, |bytes| bytes[ENVELOPE_PREFIX.len()] = b'9');
+        files.edit_file(FILE_NAME, |bytes| bytes.insert(ENVELOPE_PREFIX.len(), b'1'));
         let error = NodeIdentity::load(&files).unwrap_err();
-        assert!(matches!(error, IdentityError::UnknownFormat { got: 9, supported: 8 }), "{error}");
+        assert!(matches!(error, IdentityError::UnknownFormat { got: 19, supported: 9 }), "{error}");
     }
 
     #[test]

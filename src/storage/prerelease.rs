@@ -11,7 +11,7 @@ use crate::hint_log::entry::HINTS_DIR;
 use crate::wal::WAL_DIR;
 
 /// The name and the first bytes of each pre-release file that has a fixed name.
-const FILE_SIGNATURES: [(&str, &[u8]); 10] = [
+const FILE_SIGNATURES: [(&str, &[u8]); 11] = [
     ("identity.json", b"{\"format\":"),
     // In format 1, all strong keyspaces shared one Raft group per partition.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":1,"),
@@ -27,6 +27,8 @@ const FILE_SIGNATURES: [(&str, &[u8]); 10] = [
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":6,"),
     // Format 7 predates streams, quotas and discard records.
     ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":7,"),
+    // In format 8, all join tokens expired.
+    ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":8,"),
     ("data-keys", b"CoterKEY"),
     // A format byte, and the high bytes of a big-endian LSN. Both engines wrote this file.
     ("engine/checkpoint-mark", b"\x01\0\0"),

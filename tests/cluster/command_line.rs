@@ -188,7 +188,8 @@ fn saved_login_fails_over_and_does_not_break_a_later_cluster() {
     wait_for_result("whoami", 0, "admin");
     assert_eq!(run(&format!("whoami --node {address}")).0, 4, "--node must be exact");
 
-    // Other clusters reuse the address. No command for them may reach the login's cluster.
+    // Other clusters reuse the address. The login skips a secure one, and is ignored for a
+    // plaintext one.
     let start_on_same_address = |name: &str, arguments: &[&str]| {
         let mut spec = NodeSpec::new(&root, name, &[]);
         spec.client_address = address;
@@ -198,7 +199,8 @@ fn saved_login_fails_over_and_does_not_break_a_later_cluster() {
         node
     };
     let secure = start_on_same_address("secure", &["--partitions=8", "--secure"]);
-    wait_for_result("whoami", 4, "coterie logout");
+    wait_for_result("whoami", 0, &format!("skipping {address}"));
+    wait_for_result(&format!("whoami --node {address}"), 4, "coterie logout");
     drop(secure);
     let mut plaintext = start_on_same_address("plaintext", &["--partitions=8"]);
     plaintext.wait_ready();

@@ -17,7 +17,7 @@ use coterie_test_support::binary::coterie_command;
 use coterie_test_support::certificates;
 use coterie_test_support::certificates::{DAY, soon_expiring_certificate_pem, unix_time};
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for, wait_until,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -46,18 +46,29 @@ fn start_secure_cluster(count: usize) -> Cluster {
     start_prepared_cluster_securely(Cluster::prepare(count, &[]))
 }
 
-/// Starts a secure cluster. The first node bootstraps the cluster, and the others join with the
-/// join token that the first node writes.
+/// Returns a `--join-token` flag with a newly generated token.
+pub(crate) fn generated_token_flag() -> String {
+    let (code, token, error) =
+        run_to_completion(coterie_command().args(["token", "generate"]), b"");
+    assert_eq!(code, 0, "{error}");
+    format!("--join-token={}", token.trim())
+}
+
+/// Starts a secure cluster from one generated join token.
 pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
-    let count = cluster.nodes.len();
-    let token = cluster.root.path().join("join-token").display().to_string();
-    let bootstrap_args = ["--secure".to_owned(), format!("--join-token-out={token}")];
-    cluster.nodes[0].spec.arguments.extend(bootstrap_args);
-    for node in &mut cluster.nodes[1..] {
-        node.spec.seeds.clear();
-        node.spec.arguments.push(format!("--join-token-file={token}"));
+    let token = generated_token_flag();
+    for node in &mut cluster.nodes {
+        node.spec.arguments.extend(node.spec.seeds.is_empty().then(|| "--secure".to_owned()));
+        node.spec.arguments.push(token.clone());
+        node.start();
     }
-    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    wait_until_formed_securely(&cluster);
+    cluster
+}
+
+/// Waits until all nodes of a secure cluster are ready members.
+pub(crate) fn wait_until_formed_securely(cluster: &Cluster) {
+    let count = cluster.nodes.len();
     for node in &cluster.nodes {
         wait_until("all nodes see each other", WAIT_TIMEOUT, || {
             let status = fetch_status(node)?;
@@ -67,7 +78,6 @@ pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
             if up == count && is_ready { Ok(()) } else { Err(status.to_string()) }
         });
     }
-    cluster
 }
 
 /// Creates a join token that admits at most the number of nodes given in `nodes`.
@@ -191,7 +201,8 @@ fn join_token_is_limited_to_its_node_count_and_cluster() {
     let token = create_join_token(&cluster, "1");
     let others = Cluster::prepare(3, &[]).nodes;
     let start = |mut node: NodeProcess, token: &str| {
-        node.spec.data_dir = cluster.root.path().join(node.spec.name.replace('n', "joiner-"));
+        node.spec.name = node.spec.name.replace('n', "joiner-");
+        node.spec.data_dir = cluster.root.path().join(&node.spec.name);
         node.spec.log = node.spec.data_dir.with_extension("log");
         node.spec.seeds.clear();
         node.spec.arguments = vec![format!("--join-token={token}")];
@@ -237,6 +248,7 @@ fn rejected_token_is_reported_while_a_member_is_down() {
     let token = JoinToken { secret: [7; 32], ..token };
     cluster.nodes[1].terminate();
     let mut node = Cluster::prepare(1, &[]).nodes.remove(0);
+    node.spec.name = "joiner".to_owned();
     node.spec.data_dir = cluster.root.path().join("joiner");
     node.spec.log = node.spec.data_dir.with_extension("log");
     node.spec.seeds.clear();

@@ -6,7 +6,8 @@ use coterie_test_support::harness::{
 };
 use serde_json::Value;
 
-use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::bootstrap::wait_for_log;
+use crate::enrollment::{create_join_token, run_with_node_certificate, wait_until_formed_securely};
 
 /// Waits until `node` reports that it is not ready for the given reason.
 #[track_caller]
@@ -83,8 +84,13 @@ fn commands_skip_a_listed_node_that_has_left() {
 
 #[test]
 fn secure_cluster_issues_join_tokens_while_it_waits_for_nodes() {
-    let prepared = Cluster::prepare(2, &["--expected-nodes=2", "--partitions=8"]);
-    let cluster = start_prepared_cluster_securely(prepared);
+    let mut cluster = Cluster::prepare(2, &["--expected-nodes=2", "--partitions=8", "--secure"]);
+    cluster.nodes[0].start();
+    wait_for_log(&cluster.nodes[0], "waiting for the other nodes");
+    let token = create_join_token(&cluster, "1");
+    cluster.nodes[1].spec.arguments.push(format!("--join-token={token}"));
+    cluster.nodes[1].start();
+    wait_until_formed_securely(&cluster);
     let put = run_with_node_certificate(&cluster.nodes[0], &cluster.nodes[0], &["put", "k", "v"]);
     assert_eq!(put.0, 0, "{put:?}");
 }

@@ -1,7 +1,6 @@
 //! Node identity: wrong clusters, lost or copied data directories, bootstrapping and leaving.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use coterie_client::Client;
@@ -30,7 +29,7 @@ fn cluster_id(node: &NodeProcess) -> String {
 }
 
 /// Kills a node and deletes its data directory.
-fn wipe_node(node: &mut NodeProcess) {
+pub(crate) fn wipe_node(node: &mut NodeProcess) {
     node.kill();
     fs::remove_dir_all(&node.spec.data_dir).expect("a data directory");
 }
@@ -193,44 +192,6 @@ fn wiped_node_rejoins_after_old_member_is_removed() {
     cluster.nodes[0].spec.seeds = vec![cluster.nodes[1].spec.peer_address];
     cluster.nodes[0].start();
     rejoin(&mut cluster, 0, 1, &id);
-}
-
-/// Waits until a node reports that it is waiting for `seed`.
-fn wait_for_seed_error(node: &NodeProcess, seed: SocketAddr) {
-    wait_until_not_serving(node, &["waiting for a seed", &seed.to_string()]);
-}
-
-#[test]
-fn bootstrap_node_waits_until_every_seed_is_a_distinct_new_node() {
-    let mut cluster = Cluster::prepare(3, &["--bootstrap-node=n1", "--partitions=8"]);
-    let seeds: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.spec.peer_address).collect();
-    cluster.nodes.iter_mut().for_each(|node| node.spec.seeds.clone_from(&seeds));
-    cluster.nodes[1].start();
-    wait_for_seed_error(&cluster.nodes[1], seeds[2]);
-    // In n1's seed list, replace the address of n3 with that of n2, as a stale DNS name might. n1
-    // must not bootstrap, because two of its seeds are the same node.
-    cluster.nodes[0].spec.seeds[2] = seeds[1];
-    cluster.nodes[0].start();
-    wait_for_seed_error(&cluster.nodes[0], seeds[1]);
-    cluster.nodes[0].kill();
-    // Correct n1's seed list. n1 must still wait instead of bootstrapping, because its seed n3 is
-    // not running yet.
-    cluster.nodes[0].spec.seeds[2] = seeds[2];
-    cluster.nodes[0].start();
-    wait_for_seed_error(&cluster.nodes[0], seeds[2]);
-    cluster.nodes[2].start();
-    cluster.wait_until_formed();
-
-    // After losing its data, the bootstrap node must not bootstrap a second cluster.
-    let id = cluster.nodes[0].node_id();
-    wipe_node(&mut cluster.nodes[0]);
-    cluster.nodes[0].spec.peer_address = free_address();
-    cluster.nodes[0].spec.seeds[0] = cluster.nodes[0].spec.peer_address;
-    cluster.nodes[0].start();
-    wait_until_not_serving(
-        &cluster.nodes[0],
-        &["member n1", &format!("coterie cluster remove {id}")],
-    );
 }
 
 #[test]

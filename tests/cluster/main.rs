@@ -14,6 +14,7 @@ mod backup_destinations;
 mod backups;
 mod batches;
 mod binary_keys;
+mod bootstrap;
 mod bulk;
 mod churn;
 mod client_names;

@@ -36,8 +36,6 @@ const CLIENTS: usize = 2;
 /// Number of distinct hash tags used by the Redis clients. A hash tag is the `{tag}` part of a key,
 /// and selects the key's partition.
 const TAGS: usize = 8;
-/// The file to which the first node writes a join token at each startup.
-const JOIN_TOKEN_PATH: &str = "/join/token";
 /// The CLI exit codes for "unavailable" and "outcome unknown".
 const UNAVAILABLE_EXIT_CODES: [i32; 2] = [4, 5];
 
@@ -162,17 +160,12 @@ fn wait_for_connectivity(compose: &ComposeProject, victims: &[usize]) {
     }
 }
 
-/// Restarts all nodes with their renewed certificates, and checks that a new join token is issued.
+/// Restarts all nodes with their renewed certificates.
 fn restart_cluster(compose: &mut ComposeProject, workers: &WriterPool) {
-    let token = compose.read_file(0, JOIN_TOKEN_PATH);
     compose.run_compose_command(&["stop"]);
     compose.run_compose_command(&["start"]);
     compose.cluster.wait_until_formed();
     workers.reconnect_to_all_nodes();
-    wait_until("n1 has written another join token", WAIT_TIMEOUT, || {
-        let found = compose.read_file(0, JOIN_TOKEN_PATH);
-        if found.is_ok() && found != token { Ok(()) } else { Err(found) }
-    });
 }
 
 /// Allows any request to the nodes in `victims` to fail, and sets the expected behavior of all

@@ -3,10 +3,12 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::process::{Command, Output};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::docker::{assert_success_and_get_stdout, run_docker, try_run_docker};
@@ -38,6 +40,10 @@ const REQUEST_TIMEOUT: &str = "5s";
 /// The number of subnets from which a test picks a free one for its Docker network: 172.30.0.0/24
 /// to 172.30.255.0/24.
 const NETWORKS: u32 = 256;
+
+/// The join token of the secure clusters.
+static JOIN_TOKEN: LazyLock<String> =
+    LazyLock::new(|| GeneratedToken { secret: rand::random() }.to_string());
 
 /// Serializes the tests, because concurrent clusters would compete for CPU and distort the results.
 static SERIAL_LOCK: Mutex<()> = Mutex::new(());
@@ -114,9 +120,12 @@ impl ComposeProject {
     fn start_nodes_and_wait_for_cluster(mut self, names: &[&str]) -> Self {
         self.run_compose_command(&[&["up", "--detach"], names].concat());
         if !self.is_insecure {
-            let description = "n1 has a certificate";
-            let certificate =
-                wait_for(description, WAIT_TIMEOUT, || self.read_file(0, CERTIFICATE_PATH));
+            // Until n1 is a member, it has a provisional certificate that clients do not trust.
+            wait_until("n1 is a member", WAIT_TIMEOUT, || {
+                let output = self.exec_coterie(0, &["whoami"]);
+                if output.status.success() { Ok(()) } else { Err(output) }
+            });
+            let certificate = self.read_file(0, CERTIFICATE_PATH).expect("a certificate");
             let nodes = self.cluster.nodes.iter().chain(&self.pending_nodes);
             let routes = nodes.map(|node| (node.spec.client_address, self.published_address(node)));
             self._tunnels = Some(TlsTunnels::open(&certificate, routes));
@@ -195,6 +204,10 @@ impl ComposeProject {
         command.env("COTERIE_IMAGE", &self.image.tag).env("COTERIE_NETWORK", &self.network);
         command.env("COTERIE_REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.env("COTERIE_INSECURE", self.is_insecure.to_string());
+        match self.is_insecure {
+            true => command.env_remove("COTERIE_JOIN_TOKEN"),
+            false => command.env("COTERIE_JOIN_TOKEN", &*JOIN_TOKEN),
+        };
         for (number, node) in (1..).zip(nodes()) {
             let port = self.published_address(node).port().to_string();
             command.env(format!("COTERIE_PORT_{number}"), port);

@@ -46,7 +46,7 @@ impl Drop for ContainerImage {
 
 /// Creates the image's file system under `root`.
 fn populate_image_root(root: &Path, binary: &Path) {
-    for directory in ["backups", "data", "join", "tmp"] {
+    for directory in ["backups", "data", "tmp"] {
         fs::create_dir(root.join(directory)).expect("a directory");
     }
     let copy = copy_into_image(root, binary, Path::new(BINARY_PATH));

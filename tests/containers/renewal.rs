@@ -1,14 +1,14 @@
 //! Helpers for testing certificate renewal under load.
 
 use coterie_test_support::certificates::soon_expiring_certificate_pem;
-use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_for, wait_until};
 
 use crate::compose::{CERTIFICATE_PATH, ComposeProject};
 
 /// Replaces each running node's certificate with one that is due for renewal. Returns the new
 /// certificates.
 pub(crate) fn install_expiring_certificates(compose: &ComposeProject) -> Vec<String> {
-    let read = |path| compose.read_file(0, path).expect("a file of n1");
+    let read = |path| wait_for(path, WAIT_TIMEOUT, || compose.read_file(0, path));
     let ca = read("/data/keys/ca.pem");
     let ca_key = read("/data/keys/ca.key");
     let shortened = compose.cluster.nodes.iter().enumerate().map(|(number, node)| {

@@ -5,7 +5,7 @@ services:
     restart: "no"
     networks: { ring: { ipv4_address: "${COTERIE_NETWORK}.16" } }
     ports: ["127.0.0.1:${COTERIE_PORT_6}:7400"]
-    volumes: ["n6:/data", "join:/join:ro"]
+    volumes: ["n6:/data"]
     environment:
       COTERIE_DATA_DIR: /data
       COTERIE_LISTEN: 0.0.0.0:7400
@@ -13,9 +13,8 @@ services:
       COTERIE_REQUEST_TIMEOUT: "${COTERIE_REQUEST_TIMEOUT}"
       COTERIE_NAME: n6
       COTERIE_ZONE: c
-      COTERIE_JOIN_TOKEN_FILE: /join/token
-      COTERIE_ADVERTISE: "${COTERIE_NETWORK}.16:7400"
-      COTERIE_PEER_ADVERTISE: "${COTERIE_NETWORK}.16:7401"
+      COTERIE_SEEDS: peers:7401
+      COTERIE_JOIN_TOKEN:
 
 volumes:
   n6:

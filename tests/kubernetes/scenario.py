@@ -145,7 +145,7 @@ class Release:
         wait_until_healthy()
 
     def lose_a_volume(self):
-        """The bootstrap node starts first, without data. Each pod gets the address of another."""
+        """One node starts first, without data. Each pod gets the address of another."""
         addresses = list(pod_addresses().values())
         kill_nodes()
         run("kubectl delete persistentvolumeclaim data-coterie-0")

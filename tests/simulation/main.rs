@@ -14,6 +14,7 @@
 mod anti_entropy;
 mod backups;
 mod batches;
+mod bootstrap;
 mod budgets;
 mod clocks;
 mod cluster;

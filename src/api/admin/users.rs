@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coterie_core::cluster::access::{
-    self, BUILT_IN_ROLES, DEFAULT_JOIN_AND_LOGIN_TTL_MS, Grant, Permission,
-};
+use coterie_core::cluster::access::{self, BUILT_IN_ROLES, Grant, Permission};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::types::Sha256;
 use coterie_node::service::Node;
@@ -61,8 +59,8 @@ pub(super) fn tokens_to_proto(state: &SystemState) -> Vec<v1::Token> {
     let join_tokens = state.access().join_tokens().map(|(hash, entry)| v1::Token {
         id: hash.short_id(),
         user: entry.creator.clone(),
-        created_ms: entry.expires_ms.saturating_sub(DEFAULT_JOIN_AND_LOGIN_TTL_MS),
-        expires_ms: Some(entry.expires_ms),
+        created_ms: entry.created_ms,
+        expires_ms: entry.expires_ms,
         login: false,
         joins_left: Some(entry.max_nodes.saturating_sub(entry.used_by.len() as u32)),
     });

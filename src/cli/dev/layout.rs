@@ -5,7 +5,10 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use coterie_net::tls::key_dir::write_secret;
+
 use crate::cli::failure::{Failure, Result};
+use crate::cli::login::generate_join_token;
 
 /// Port offset between consecutive nodes, chosen to keep addresses easy to remember.
 const PORT_STEP: u16 = 10;
@@ -82,15 +85,14 @@ impl DevLayout {
         (bootstrap_node != node).then_some(bootstrap_node.peer)
     }
 
-    /// Returns the flags with which `node` joins a secure cluster that uses the built-in CA.
-    ///
-    /// The bootstrap node writes a join token to a file, and the other nodes read it.
-    pub(super) fn join_flags(&self, node: &NodeLayout) -> Vec<String> {
-        let token = self.directory.join("join-token").display().to_string();
-        match self.seed_address_for(node) {
-            None => vec!["--secure".to_owned(), format!("--join-token-out={token}")],
-            Some(_) => vec![format!("--join-token-file={token}")],
+    /// Returns the path of the cluster's join token, and generates it if the cluster is new.
+    pub(super) fn ensure_join_token(&self) -> Result<PathBuf> {
+        let path = self.directory.join("join-token");
+        if !self.nodes[0].data_dir().exists() {
+            let written = write_secret(&path, &generate_join_token());
+            written.map_err(Failure::with_action_context(format!("write {}", path.display())))?;
         }
+        Ok(path)
     }
 
     /// Checks that the client and peer ports of all nodes are free.

@@ -253,23 +253,17 @@ impl LocalCluster<'_> {
 
     async fn start_nodes(&mut self, layout: &DevLayout, serve_args: &[String]) -> Result<()> {
         // Nodes need a join token only if the cluster uses the built-in CA, and `as_node` is set
-        // only in that case. Nodes with operator-provided certificates, or without TLS, join
-        // through a seed address.
+        // only in that case.
         let uses_join_token =
             self.credentials.as_ref().is_some_and(|credentials| credentials.as_node.is_some());
-        let secure_flag = self.args.secure.then(|| "--secure".to_owned());
+        let mut flags = Vec::from_iter(self.args.secure.then(|| "--secure".to_owned()));
+        if uses_join_token {
+            flags.push(format!("--join-token-file={}", layout.ensure_join_token()?.display()));
+        }
+        flags.extend_from_slice(serve_args);
         for node_layout in &layout.nodes {
-            let (seed, join_flags) = match uses_join_token {
-                true => (None, layout.join_flags(node_layout)),
-                false => {
-                    (layout.seed_address_for(node_layout), Vec::from_iter(secure_flag.clone()))
-                }
-            };
-            self.nodes.push(NodeProcess::start(
-                node_layout,
-                seed,
-                &[&join_flags, serve_args].concat(),
-            )?);
+            let seed = layout.seed_address_for(node_layout);
+            self.nodes.push(NodeProcess::start(node_layout, seed, &flags)?);
         }
         print_progress(self.out, &format!("starting {} nodes ...", self.nodes.len()));
         if let Some(credentials) = self.credentials.clone() {

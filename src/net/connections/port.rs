@@ -89,6 +89,11 @@ pub trait ConnectionHandler: Send + Sync {
         Box::pin(std::future::ready(Ok(response)))
     }
 
+    /// Returns whether `request` is served on a plaintext connection even if TLS is required.
+    fn allows_plaintext(&self, _request: &Request<Incoming>) -> bool {
+        false
+    }
+
     /// Returns the port's current connection limit, if the handler determines it. Called at least
     /// once per second.
     fn connection_limit(&self) -> Option<usize> {
@@ -271,8 +276,7 @@ async fn negotiate_and_serve(
     // receives an error that explains the requirement.
     let is_rejected = matches!(stream, Either::Left(_)) && tls.is_required();
     if is_rejected {
-        service.handler.on_connection_rejected(address);
-        // The connection will only receive errors, so do not let it buffer a large frame.
+        // The connection carries no large requests, so do not let it buffer a large frame.
         protocol.http2().max_frame_size(MIN_HTTP2_FRAME_BYTES);
     }
     let mut stream = MeteredStream::new(stream, &state);
@@ -286,6 +290,9 @@ async fn negotiate_and_serve(
         },
     };
     if client_protocol == ClientProtocol::Redis {
+        if is_rejected {
+            service.handler.on_connection_rejected(address);
+        }
         state.is_redis.store(true, Ordering::Relaxed);
         let connection = Arc::clone(&state);
         let finish = Arc::new(Notify::new());
@@ -400,8 +407,8 @@ async fn poll_with_coalesced_writes<F: Future>(
 struct ConnectionService {
     handler: Arc<dyn ConnectionHandler>,
     guard: ConnectionGuard,
-    /// Set if the connection is plaintext although TLS is required. Every request is then rejected
-    /// with this error message.
+    /// Set if the connection is plaintext although TLS is required. Requests are then rejected with
+    /// this error message, unless the handler allows them in plaintext.
     rejection: Option<&'static str>,
 }
 
@@ -428,7 +435,10 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             // The connection is about to be dropped, so do not start work that allocates memory.
             let message = "too many open requests; the connection is being closed";
             (Status::unavailable(message), StatusCode::SERVICE_UNAVAILABLE)
-        } else if let Some(message) = self.rejection {
+        } else if let Some(message) = self.rejection
+            && !self.handler.allows_plaintext(&request)
+        {
+            self.handler.on_connection_rejected(connection.remote_identity().0);
             (Status::failed_precondition(message), StatusCode::UPGRADE_REQUIRED)
         } else {
             return self.handler.handle(request, connection).with_charge(charge);

@@ -81,6 +81,15 @@ pub enum SeedError {
         /// The seed's address.
         seed: String,
     },
+    /// The seed did not prove that it has this node's generated join token.
+    #[error(
+        "seed {seed} was not started with this node's join token; restart with the same token on \
+         all nodes or, to join an existing cluster, with one from `coterie token create --join`"
+    )]
+    WrongToken {
+        /// The seed's address.
+        seed: String,
+    },
     /// The seed's response is malformed.
     #[error("seed {seed} sent invalid cluster information: {cause}")]
     InvalidResponse {
@@ -125,9 +134,8 @@ pub async fn fetch_cluster_info(
     caller: Option<SocketAddr>,
     timeout: Duration,
 ) -> Result<ClusterInfo, SeedError> {
-    let result = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, caller)).await;
-    let reply = result.unwrap_or_else(|_| Err(format!("no response within {timeout:?}").into()));
-    let reply = reply.map_err(|cause| SeedError::Unreachable { seed: seed.to_owned(), cause })?;
+    let reply =
+        with_seed_timeout(seed, timeout, send_cluster_info_request(tls, seed, caller)).await?;
     if reply.magic != wire::MAGIC {
         return Err(SeedError::Prerelease { seed: seed.to_owned() });
     }
@@ -149,14 +157,19 @@ pub async fn fetch_cluster_info(
         .map_err(|cause| SeedError::InvalidResponse { seed: seed.to_owned(), cause })
 }
 
-/// Checks whether a seed is a new node that has not joined a cluster yet, and if so returns its
-/// node ID. Returns `None` if the seed belongs to a cluster or does not respond within `timeout`.
-pub async fn probe_unjoined_seed(tls: &NodeTls, seed: &str, timeout: Duration) -> Option<NodeId> {
-    let reply = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, None))
-        .await
-        .ok()?
-        .ok()?;
-    reply.new_node.filter(|_| reply.magic == wire::MAGIC).map(NodeId)
+/// Runs an operation on `seed` for at most `timeout`.
+///
+/// # Errors
+///
+/// Returns [`SeedError::Unreachable`] if the operation fails or times out.
+pub async fn with_seed_timeout<T>(
+    seed: &str,
+    timeout: Duration,
+    operation: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, SeedError> {
+    let result = tokio::time::timeout(timeout, operation).await;
+    let result = result.unwrap_or_else(|_| Err(format!("no response within {timeout:?}").into()));
+    result.map_err(|cause| SeedError::Unreachable { seed: seed.to_owned(), cause })
 }
 
 pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduction {
@@ -202,7 +215,8 @@ pub(super) fn decode_cluster_info(
     Ok(ClusterInfo { responder, cluster, members, version, gossip_keys })
 }
 
-type BoxError = Box<dyn Error + Send + Sync>;
+/// An error from the resolver, the transport or TLS.
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Connects to `seed` and calls its `Introduce` RPC, which returns the cluster settings and
 /// members.

@@ -43,6 +43,7 @@ pub mod enrollment;
 mod handshake;
 pub mod introduce;
 pub mod link;
+pub mod probe;
 mod registry;
 mod rejections;
 pub mod server;

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::RequestError;
 use coterie_core::types::NodeId;
@@ -32,9 +33,12 @@ use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
     MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES, keep_alive_interval,
 };
+use crate::peer::probe::{self, SeedStatus};
 use crate::peer::{PeerTransport, enrollment, introduce};
 use crate::proto::peer_server::{Peer, PeerServer as PeerService};
-use crate::proto::{EnrollReply, EnrollRequest, Frame, IntroduceReply, IntroduceRequest};
+use crate::proto::{
+    EnrollReply, EnrollRequest, Frame, IntroduceReply, IntroduceRequest, ProbeReply, ProbeRequest,
+};
 use crate::tls::ca::{CertificateRequest, IssuedCertificate, NodeDnsName};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{NodeTls, PortKind};
@@ -61,8 +65,13 @@ pub trait ClusterInfoProvider: Send + Sync {
     /// `None` if it wants to join.
     fn cluster_info(&self, caller: Option<SocketAddr>) -> Option<ClusterInfo>;
 
-    /// Returns this node's ID if it does not belong to a cluster yet.
-    fn unjoined_node_id(&self) -> Option<NodeId> {
+    /// Returns the response to a probe, or `None` if the node cannot provide one at present.
+    fn seed_status(&self) -> Option<SeedStatus> {
+        None
+    }
+
+    /// Returns the generated join token that authenticates the responses to probes.
+    fn generated_token(&self) -> Option<&GeneratedToken> {
         None
     }
 
@@ -247,6 +256,10 @@ impl ConnectionHandler for PeerHandler {
         ResponseFuture::unauthenticated(self.service.clone().call(request), from, Some(exemption))
     }
 
+    fn allows_plaintext(&self, request: &hyper::Request<Incoming>) -> bool {
+        request.uri().path() == probe::PATH
+    }
+
     fn connection_limit(&self) -> Option<usize> {
         Some(self.server.peer_count() + MAX_EXTRA_CONNECTIONS)
     }
@@ -288,6 +301,13 @@ impl Peer for PeerServer {
         Ok(Response::new(outgoing))
     }
 
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
+        let status = self.info_provider.seed_status();
+        let status = status.ok_or_else(|| Status::unavailable("node is starting or stopping"))?;
+        let token = self.info_provider.generated_token();
+        probe::encode_reply(status, &request.get_ref().nonce, token).map(Response::new)
+    }
+
     async fn introduce(
         &self,
         request: Request<IntroduceRequest>,
@@ -309,7 +329,6 @@ impl Peer for PeerServer {
             magic: crate::proto::MAGIC,
             protocol_version: version.0,
             introduction: introduction.as_ref().map(introduce::encode_cluster_info),
-            new_node: self.info_provider.unjoined_node_id().map(|node| node.0),
         }))
     }
 

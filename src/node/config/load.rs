@@ -89,7 +89,7 @@ pub fn load(values: Vec<SettingValue>) -> Result<LoadedConfig, ConfigError> {
     let replication = user_specified_replication(&draft);
     let ConfigDraft { mut config, name, log, worker_threads, .. } = draft;
     config.replication = replication;
-    config.name = name.unwrap_or_else(|| format!("node-{}", config.peer_listen.port()));
+    config.name = name.unwrap_or_else(|| config.default_name());
     let memory = *config.memory.get_or_insert_with(|| memory_per_node(1));
     // Use the memory limit to derive each size that was not set explicitly.
     let derived = DERIVED_SETTINGS

@@ -121,26 +121,24 @@ macro_rules! settings {
 settings! {
     "" {
         "name" "NAME" name as NAME,
-            "Name the node. Defaults to node-PORT, where PORT is the peer port";
+            "Name the node. Defaults to node-IP-PORT for its peer address, or node-PORT on 127.0.0.1";
         "data-dir" "DIR" config.data_dir as PATH,
             "Store all persistent data in this directory";
         "listen" "HOST:PORT" config.listen as ADDRESS,
             "Serve clients on this address. gRPC, HTTP and the Redis protocol share the port";
         "advertise" "HOST:PORT" config.advertise as OPTIONAL_ADDRESS,
-            "Advertise this client address. Required if --listen is 0.0.0.0";
+            "Advertise this client address. If --listen is 0.0.0.0, the default has the peer IP";
         "peer-listen" "HOST:PORT" config.peer_listen as ADDRESS,
             "Listen for peers (TCP) and gossip (UDP) on this address";
         "peer-advertise" "HOST:PORT" config.peer_advertise as OPTIONAL_ADDRESS,
-            "Advertise this peer address. Required if --peer-listen is 0.0.0.0";
+            "Advertise this peer address. If --peer-listen is 0.0.0.0, the default is the address \
+             from which the seeds are reached";
         "seeds" "HOST:PORT,..." config.seeds as SEEDS,
-            "Join a cluster through these peer addresses. Without seeds, a new node bootstraps a \
-             cluster";
-        "bootstrap-node" "NAME" config.bootstrap_node as NAME,
-            "Let the node with this name bootstrap the cluster if all seeds report that they are \
-             new";
+            "Join the cluster of these peers, or form one with them if all are new. A name may \
+             resolve to several peers. Without seeds, a new node bootstraps a cluster alone";
         "expected-nodes" "COUNT" config.expected_nodes as number(),
-            "Serve no keys in a new cluster until this many nodes have joined. The bootstrap \
-             node's value applies";
+            "Wait for this many nodes before a new cluster serves keys. If all nodes have --seeds, \
+             the seeds must include this many";
         "rolled-back" "LABEL[@NAME,...]" config.rolled_back as NAME,
             "Declare that the data directory was restored from an earlier copy, such as a volume \
              snapshot, on every node or on the named ones. Each label takes effect once";
@@ -172,13 +170,11 @@ settings! {
         "insecure" "true|false" config.enrollment.insecure as BOOL,
             "Allow access from other machines without TLS or authentication";
         "join-token" "TOKEN" config.enrollment.join_token as SECRET,
-            "Join a secure cluster with this token, created by `coterie token create --join`";
+            "Form or join a secure cluster with this token, from `coterie token generate` or \
+             `coterie token create --join`";
         "join-token-file" "FILE" config.enrollment.join_token_file as FILE,
             "Read the join token from this file. A new node waits for the file unless --insecure \
              is set";
-        "join-token-out" "FILE" config.enrollment.join_token_out as FILE,
-            "Write a join token to this file at each startup. It admits 32 nodes and expires \
-             after 30 minutes";
     }
     "log" {
         "log-format" "text|json" log.format as LOG_FORMAT,

@@ -95,6 +95,10 @@ fn check_script_limits(config: &Config) -> Result<(), ConfigError> {
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     check_address("listen", config.listen, "advertise", config.advertise)?;
     check_address("peer-listen", config.peer_listen, "peer-advertise", config.peer_advertise)?;
+    // With seeds, the node advertises the address from which it reaches them.
+    let is_known = !config.seeds.is_empty() || !config.peer_address().ip().is_unspecified();
+    let message = "this address cannot be advertised; set seeds or peer-advertise";
+    require_valid_setting(is_known, "peer-listen", config.peer_listen, message)?;
     let same = config.listen == config.peer_listen;
     require_valid_setting(
         !same,
@@ -118,12 +122,7 @@ fn check_address(
         listen,
         "port 0 cannot be advertised; use a fixed port",
     )?;
-    let Some(advertise) = advertise else {
-        let message = format!(
-            "this address cannot be advertised; set {advertise_name} to a reachable address"
-        );
-        return require_valid_setting(!listen.ip().is_unspecified(), listen_name, listen, message);
-    };
+    let Some(advertise) = advertise else { return Ok(()) };
     let usable = !advertise.ip().is_unspecified() && advertise.port() > 0;
     require_valid_setting(
         usable,
@@ -141,18 +140,7 @@ fn check_seeds(config: &Config) -> Result<(), ConfigError> {
     };
     let only_local = !config.seeds.is_empty() && config.seeds.iter().all(is_local);
     let message = "this is the node's own address; omit seeds to bootstrap a cluster";
-    require_valid_setting(!only_local, "seeds", config.seeds.join(","), message)?;
-    let Some(bootstrap_node) = &config.bootstrap_node else { return Ok(()) };
-    let message = "requires at least two seeds, to check whether a cluster already exists";
-    require_valid_setting(config.seeds.len() >= 2, "bootstrap-node", bootstrap_node, message)?;
-    let EnrollmentOptions { join_token, join_token_file, .. } = &config.enrollment;
-    let message = "cannot be combined with a join token, which is for an existing cluster";
-    require_valid_setting(
-        join_token.is_none() && join_token_file.is_none(),
-        "bootstrap-node",
-        bootstrap_node,
-        message,
-    )
+    require_valid_setting(!only_local, "seeds", config.seeds.join(","), message)
 }
 
 fn check_tls(tls: &TlsOptions, secure: bool) -> Result<(), ConfigError> {
@@ -475,24 +463,6 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_setting_requires_seeds_and_forbids_join_token() {
-        assert_validation_errors(&[
-            (
-                |c| c.bootstrap_node = Some("a".into()),
-                "bootstrap-node is a: requires at least two seeds",
-            ),
-            (
-                |c| {
-                    c.bootstrap_node = Some("a".into());
-                    c.seeds = vec!["a:1".into(), "b:1".into()];
-                    c.enrollment.join_token_file = Some("token".into());
-                },
-                "bootstrap-node is a: cannot be combined with a join token",
-            ),
-        ]);
-    }
-
-    #[test]
     fn secure_cluster_rejects_optional_tls() {
         let file = || Some("file".into());
         let error = validation_error_after(|config| {
@@ -509,7 +479,6 @@ mod tests {
         assert_validation_errors(&[
             (|c| c.listen.set_port(0), "listen is 127.0.0.1:0"),
             (|c| c.peer_listen = c.listen, "peer-listen is 127.0.0.1:7400: must use a different"),
-            (|c| c.listen.set_ip([0, 0, 0, 0].into()), "listen is 0.0.0.0:7400: this address"),
             (|c| c.peer_listen.set_ip([0, 0, 0, 0].into()), "peer-listen is 0.0.0.0:7401"),
             (|c| c.advertise = Some(([0, 0, 0, 0], 1).into()), "advertise is 0.0.0.0:1"),
             (|c| c.seeds = vec!["127.0.0.1:7401".into()], "seeds is 127.0.0.1:7401: this is"),

@@ -245,7 +245,10 @@ fn system_state_for_bootstrap(
     let access = match node.tls.node_name() {
         Some(name) => {
             let ca = node.config.key_dir().trusted_cas();
-            let access = AccessControl::bootstrap(CaState::bootstrap(ca, name.node));
+            let mut access = AccessControl::bootstrap(CaState::bootstrap(ca, name.node));
+            if let Some(token) = node.config.enrollment.generated_token() {
+                access.register_generated_token(&token, node.local.env.wall_ms());
+            }
             access.with_node_key(name.node, node.tls.local_certificate().key_hash)
         }
         None if node.config.enrollment.secure => AccessControl::bootstrap(CaState::default()),

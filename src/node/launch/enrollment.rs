@@ -11,9 +11,10 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::cluster::access::join_token::JoinToken;
+use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::peer::enrollment::{EnrollError, request_certificate};
+use coterie_net::peer::introduce::BoxError;
 use coterie_net::tls::ca::CertificateAuthority;
 use coterie_net::tls::key_dir::{KeyDir, PendingKey};
 use coterie_net::tls::pinned::pinned_client_config;
@@ -25,8 +26,9 @@ use coterie_storage::identity::{self, NodeIdentity};
 use coterie_storage::wal;
 
 use crate::config::{Config, EnrollmentOptions};
-use crate::context::env::Env;
 use crate::context::start_error::StartError;
+use crate::launch::seeds::WaitLog;
+use crate::launch::token_discovery::UnopenedNode;
 use crate::raft::open::load_system_state;
 use crate::service::Node;
 
@@ -50,7 +52,8 @@ enum EnrollmentMode {
     Plaintext,
     /// The node creates a CA and signs its own certificate.
     Bootstrap,
-    /// The node requests a certificate from a member, using a join token.
+    /// The node has a join token. It requests a certificate from a member, unless it is elected as
+    /// the bootstrap node.
     Join,
 }
 
@@ -59,15 +62,16 @@ enum EnrollmentMode {
 enum EnrollmentError {
     /// The node must use TLS, but has seeds and no join token.
     #[error(
-        "joining with --seeds={} would send plaintext over the network; use --join-token \
-         instead (run `coterie token create --join` on a member to create one), pass \
-         --tls-cert if the cluster uses your own certificates, or add --insecure",
+        "joining with --seeds={} would send plaintext over the network; add --join-token \
+         (from `coterie token generate` for a new cluster, or from `coterie token create --join` \
+         on a member), pass --tls-cert if the cluster uses your own certificates, or add \
+         --insecure",
         .seeds.join(",")
     )]
     PlaintextJoin { seeds: Vec<String> },
-    /// The node could not create the cluster's CA or its own certificate.
+    /// The node could not store its identity, start the election or create the CA.
     #[error(transparent)]
-    Bootstrap(BoxError),
+    Setup(#[from] BoxError),
     /// The join token is unusable, or every member rejected it.
     #[error("{}", describe_errors(.0))]
     TokenRejected(Vec<EnrollError>),
@@ -78,7 +82,7 @@ enum EnrollmentError {
 pub(super) async fn ensure_certificate(
     config: &mut Config,
     identity: Option<&NodeIdentity>,
-    env: &dyn Env,
+    unopened: &UnopenedNode<'_>,
 ) -> Result<(), StartError> {
     let key_dir = config.key_dir();
     restrict_key_permissions(&key_dir)?;
@@ -94,7 +98,7 @@ pub(super) async fn ensure_certificate(
     if config.tls.cert.is_some() {
         return Ok(());
     }
-    let now = Duration::from_millis(env.wall_ms());
+    let now = Duration::from_millis(unopened.env.wall_ms());
     // The certificate that a node receives when it enrolls is valid for one day. If it expired
     // before the node became a member, the node must enroll again with a new join token.
     let needs_reenrollment = || {
@@ -102,7 +106,6 @@ pub(super) async fn ensure_certificate(
             && matches!(choose_enrollment_mode(config), Ok(EnrollmentMode::Join))
     };
     if !is_member && (key_dir.tls_options().is_none() || needs_reenrollment()) {
-        let node = identity.map_or_else(|| NodeId(env.random()), |identity| identity.node_id);
         let failed = |error: EnrollmentError| {
             StartError::with_message("cannot obtain a node certificate", error)
         };
@@ -113,13 +116,9 @@ pub(super) async fn ensure_certificate(
         match mode {
             EnrollmentMode::Plaintext => {}
             EnrollmentMode::Bootstrap => {
-                let cluster = ClusterId(env.random());
-                bootstrap_ca(&key_dir, cluster, node, config)
-                    .map_err(|error| failed(EnrollmentError::Bootstrap(error)))?;
+                bootstrap_ca(config, unopened).map_err(|error| failed(error.into()))?;
             }
-            EnrollmentMode::Join => {
-                enroll_with_retries(&key_dir, node, config).await.map_err(failed)?
-            }
+            EnrollmentMode::Join => enroll_with_retries(config, unopened).await.map_err(failed)?,
         }
     }
     if let Some(options) = key_dir.tls_options() {
@@ -280,16 +279,11 @@ fn choose_enrollment_mode(config: &Config) -> Result<EnrollmentMode, EnrollmentE
     }
 }
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
 /// Creates the cluster's CA and issues this node's certificate.
-fn bootstrap_ca(
-    key_dir: &KeyDir,
-    cluster: ClusterId,
-    node: NodeId,
-    config: &Config,
-) -> Result<(), BoxError> {
-    let ca = CertificateAuthority::generate(cluster)?;
+fn bootstrap_ca(config: &Config, unopened: &UnopenedNode<'_>) -> Result<(), BoxError> {
+    let key_dir = config.key_dir();
+    let node = unopened.open_identity()?.node_id();
+    let ca = CertificateAuthority::generate(ClusterId(unopened.env.random()))?;
     key_dir.store_ca(&ca)?;
     let (key, request) = PendingKey::generate(node, config.certificate_addresses(), Vec::new())?;
     let mut issued = ca.issue_certificate(&request)?;
@@ -306,27 +300,34 @@ fn enrollment_backoff(base: Duration, rejections: u32) -> Duration {
 }
 
 /// Requests a node certificate from the cluster's members with a join token, retrying until one of
-/// them issues the certificate.
+/// them issues the certificate. With a generated token, this node may create the CA instead.
 ///
 /// If the token was given with `--join-token`, fails once all members reject the token. If the
 /// token comes from a file, keeps retrying and reads the file again each time, because the file may
 /// be replaced.
 async fn enroll_with_retries(
-    key_dir: &KeyDir,
-    node: NodeId,
     config: &Config,
+    unopened: &UnopenedNode<'_>,
 ) -> Result<(), EnrollmentError> {
     let EnrollmentOptions { join_token, join_token_file, .. } = &config.enrollment;
-    let mut last_logged = String::new();
+    let identity = unopened.open_identity()?;
+    let mut log = WaitLog::default();
     let mut rejections = 0;
     loop {
         let token = match (join_token, join_token_file) {
             (Some(token), _) => Ok(token.clone()),
             (None, file) => read_join_token(file.as_deref().unwrap_or(Path::new(""))),
         };
+        let token = match token.as_deref().ok().and_then(GeneratedToken::parse) {
+            Some(token) => match unopened.discover_cluster(config, &identity, token).await? {
+                Some(completed) => Ok(completed),
+                None => return Ok(bootstrap_ca(config, unopened)?),
+            },
+            None => token.and_then(|text| text.parse().map_err(unusable_token)),
+        };
         let joined = match token {
-            Ok(token) => enroll_with_token(key_dir, node, config, &token).await,
-            Err(missing) => Err(vec![missing]),
+            Ok(token) => enroll_with_token(identity.node_id(), config, token).await,
+            Err(error) => Err(vec![error]),
         };
         let Err(errors) = joined else { return Ok(()) };
         let is_rejection = |error: &EnrollError| matches!(error, EnrollError::Rejected(_));
@@ -336,11 +337,7 @@ async fn enroll_with_retries(
             return Err(EnrollmentError::TokenRejected(errors));
         }
         rejections = if errors.iter().any(is_rejection) { rejections + 1 } else { 0 };
-        let reason = describe_errors(&errors);
-        if reason != last_logged {
-            tracing::info!("cannot join the cluster yet: {reason}");
-            last_logged = reason;
-        }
+        log.report(&describe_errors(&errors));
         tokio::time::sleep(enrollment_backoff(RETRY_INTERVAL, rejections)).await;
     }
 }
@@ -349,6 +346,10 @@ async fn enroll_with_retries(
 fn describe_errors(errors: &[EnrollError]) -> String {
     let texts: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
     texts.into_iter().collect::<Vec<_>>().join("; ")
+}
+
+fn unusable_token(error: impl std::fmt::Display) -> EnrollError {
+    EnrollError::Rejected(format!("cannot use the join token: {error}"))
 }
 
 fn read_join_token(file: &Path) -> Result<String, EnrollError> {
@@ -363,24 +364,22 @@ fn read_join_token(file: &Path) -> Result<String, EnrollError> {
 /// # Errors
 /// Returns the errors from all members.
 async fn enroll_with_token(
-    key_dir: &KeyDir,
     node: NodeId,
     config: &Config,
-    token: &str,
+    token: JoinToken,
 ) -> Result<(), Vec<EnrollError>> {
     let rejected = |reason: String| vec![EnrollError::Rejected(reason)];
-    let unusable = |error: BoxError| rejected(format!("cannot use the join token: {error}"));
-    let token: JoinToken = token.parse().map_err(|error: &str| unusable(error.into()))?;
     let generated =
         PendingKey::generate(node, config.certificate_addresses(), token.secret.to_vec());
-    let (key, request) = generated.map_err(|error| unusable(error.into()))?;
-    let tls = pinned_client_config(token.ca_fingerprint).map_err(|error| unusable(error.into()))?;
+    let (key, request) = generated.map_err(|error| vec![unusable_token(error)])?;
+    let tls =
+        pinned_client_config(token.ca_fingerprint).map_err(|error| vec![unusable_token(error)])?;
     let mut errors = Vec::new();
     for member in token.members {
         let connector = Connector::new(Some(Arc::clone(&tls)), Arc::default());
         match request_certificate(member, connector, &request).await {
             Ok(issued) => {
-                let stored = key_dir.store_certificate(&issued, &key);
+                let stored = config.key_dir().store_certificate(&issued, &key);
                 return stored
                     .map_err(|error| rejected(format!("cannot store the certificate: {error}")));
             }
@@ -418,6 +417,10 @@ pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
+    use coterie_storage::disk::DiskFiles;
+
     use super::*;
     use crate::context::env::SystemEnv;
 
@@ -529,13 +532,17 @@ mod tests {
         let mut config = Config { data_dir: data_dir.path().to_owned(), ..Config::default() };
         config.enrollment.join_token = Some("none".to_owned());
         let missing = ["identity.json", "keys/node.pem", "empty data directory"];
+        let files = Arc::new(DiskFiles::open(data_dir.path()).expect("lock the directory")) as _;
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let env = SystemEnv::new();
+        let unopened = UnopenedNode { env: &env, files: &files, peer_listener: &listener };
         for (dir, expected) in
             [(None, &["join token"][..]), (Some(engine_dir::DIR_NAME), &missing[..])]
         {
             if let Some(dir) = dir {
                 std::fs::create_dir(data_dir.path().join(dir)).expect("create dir");
             }
-            let rejected = ensure_certificate(&mut config, None, &SystemEnv::new()).await;
+            let rejected = ensure_certificate(&mut config, None, &unopened).await;
             let rejected = rejected.expect_err("startup should fail").to_string();
             assert!(expected.iter().all(|text| rejected.contains(text)), "{rejected}");
         }

@@ -166,7 +166,7 @@ const MAX_GENERATION_STEP: u64 = 1_000;
 
 /// Loads or creates the node's identity, and increases its generation number, which distinguishes
 /// this start of the node from earlier ones in gossip.
-fn load_or_create_identity(
+pub(crate) fn load_or_create_identity(
     env: &dyn Env,
     files: &dyn Files,
     certificate_id: Option<NodeId>,
@@ -178,6 +178,7 @@ fn load_or_create_identity(
         incarnation: Incarnation(env.random()),
         generation: 0,
         cluster: None,
+        bootstrap_vote: None,
         is_bootstrap_node: false,
         members: MemberSet::default(),
         clock_floor: Timestamp::default(),

@@ -107,10 +107,16 @@ impl EnrollmentService {
         let ca_fingerprint =
             self.key_directory().ca_fingerprint().map_err(RequestError::not_serving)?;
         let secret: [u8; 32] = random_bytes(|| self.local.env.random());
-        let expires_ms = self.local.clock.ttl_start_ms() + DEFAULT_JOIN_AND_LOGIN_TTL_MS;
+        let created_ms = self.local.clock.ttl_start_ms();
+        let expires_ms = Some(created_ms + DEFAULT_JOIN_AND_LOGIN_TTL_MS);
         let max_nodes = if nodes == 0 { DEFAULT_TOKEN_USES } else { nodes };
-        let record =
-            JoinTokenRecord { expires_ms, max_nodes, used_by: Default::default(), creator };
+        let record = JoinTokenRecord {
+            created_ms,
+            expires_ms,
+            max_nodes,
+            used_by: Default::default(),
+            creator,
+        };
         let hash = Sha256::digest(&secret);
         self.access.apply_access_command(AccessCommand::AddJoinToken { hash, record }).await?;
         let local_address = self.cluster.initial_gossip_metadata().client_address;
@@ -538,7 +544,9 @@ fn check_join_token(
         denied.iter().any(|entry| entry.denies_join_token(&hash, &token_record.creator))
     };
     if state.access().join_token(&hash).is_none_or(is_denied) {
-        let problem = "invalid or expired; create a new one with `coterie token create --join`";
+        let problem = "invalid or expired; create a new one with `coterie token create --join`. If \
+                       this node has lost its data, first remove its old member with \
+                       `coterie cluster remove`, which revokes all join tokens";
         return Err(RequestError::invalid_field("join token", problem));
     }
     // Reject the node ID of a current or former member. Otherwise, the holder of a join token could

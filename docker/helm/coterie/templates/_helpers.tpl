@@ -96,8 +96,6 @@ advertise: $(POD_IP):7400
 peer-advertise: $(POD_IP):7401
 seeds: {{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401{{ end }}
 expected-nodes: 3
-# Bootstraps only if all three seeds report that they are new.
-bootstrap-node: {{ $name }}-0
 drain-delay: 15s
 {{- with .Values.region }}
 region: {{ . | quote }}

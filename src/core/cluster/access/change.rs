@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::access::join_token::GeneratedToken;
 use crate::cluster::access::{
     ADMIN_ROLE, AccessControl, CaState, GossipKey, Grant, INITIAL_USER, JoinTokenRecord,
     NODE_PREFIX, Permission, Token, User, built_in_role_permissions,
@@ -20,10 +21,12 @@ const MAX_TOKENS: usize = 4096;
 const MAX_GRANTS: usize = 256;
 const MAX_JOIN_TOKENS: usize = 64;
 
+/// The number of nodes that can join with a generated token.
+const MAX_GENERATED_TOKEN_USES: u32 = 1000;
+
 /// How long the record of a join token is kept after it expires: one day.
 ///
-/// Old records are pruned when a new join token is added. That command does not carry the current
-/// time, so the new token's expiry time is used as an approximation of it.
+/// Old records are pruned when a new join token is added.
 const JOIN_TOKEN_RETENTION_MS: u64 = 24 * 3600 * 1000;
 
 /// The number of recent request IDs that are kept to deduplicate retries.
@@ -100,6 +103,19 @@ impl AccessControl {
         self
     }
 
+    /// Registers the token with which the cluster was started, as if the initial user had created
+    /// it at the Unix time `created_ms`.
+    pub fn register_generated_token(&mut self, token: &GeneratedToken, created_ms: u64) {
+        let record = JoinTokenRecord {
+            created_ms,
+            expires_ms: None,
+            max_nodes: MAX_GENERATED_TOKEN_USES,
+            used_by: BTreeSet::new(),
+            creator: INITIAL_USER.to_owned(),
+        };
+        self.join_tokens.insert(Sha256::digest(&token.secret), record);
+    }
+
     /// Applies a command and returns the resulting revision. A duplicate of a recently applied
     /// request has no effect.
     ///
@@ -165,10 +181,8 @@ impl AccessControl {
                 }
             }
             AccessCommand::AddJoinToken { hash, record } => {
-                let new_expires_ms = record.expires_ms;
-                self.join_tokens.retain(|_, existing| {
-                    new_expires_ms < existing.expires_ms + JOIN_TOKEN_RETENTION_MS
-                });
+                let cutoff_ms = record.created_ms.saturating_sub(JOIN_TOKEN_RETENTION_MS);
+                self.join_tokens.retain(|_, existing| existing.is_valid_at(cutoff_ms));
                 check_count_limit(self.join_tokens.len(), MAX_JOIN_TOKENS, "join tokens")?;
                 self.join_tokens.insert(*hash, record.clone());
             }
@@ -281,7 +295,7 @@ impl AccessControl {
         node: NodeId,
         now_ms: u64,
     ) -> Result<(), SystemRejection> {
-        let record = self.join_tokens.get_mut(hash).filter(|record| now_ms < record.expires_ms);
+        let record = self.join_tokens.get_mut(hash).filter(|record| record.is_valid_at(now_ms));
         let reason = "the token is unknown, expired or revoked; create a new one with \
                      `coterie token create --join`";
         let unknown = ensure(false, "join token", hash.short_id(), reason);

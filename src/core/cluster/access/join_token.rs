@@ -2,7 +2,8 @@
 //! to it.
 //!
 //! A token is a fixed prefix followed by the URL-safe base64 encoding of the CA fingerprint, the
-//! secret, the member addresses and a CRC-32C checksum.
+//! secret, the member addresses and a CRC-32C checksum. A token that is generated before its cluster
+//! exists has only the secret and the checksum.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,6 +16,8 @@ use crate::types::Sha256;
 
 /// The prefix of every join token, which makes it recognizable to people and to secret scanners.
 const PREFIX: &str = "coterie_join_";
+
+const CORRUPT: &str = "the token is truncated or corrupt; copy it again";
 
 /// A decoded join token.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,8 +35,7 @@ impl fmt::Display for JoinToken {
         let members: Vec<String> = self.members.iter().map(SocketAddr::to_string).collect();
         let body =
             [&self.ca_fingerprint.0[..], &self.secret, members.join(",").as_bytes()].concat();
-        let with_crc = [&body[..], &crc32c::crc32c(&body).to_be_bytes()].concat();
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(with_crc))
+        f.write_str(&encode(&body))
     }
 }
 
@@ -49,15 +51,7 @@ impl FromStr for JoinToken {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const CORRUPT: &str = "the token is truncated or corrupt; copy it again";
-        let encoded = text.trim().strip_prefix(PREFIX);
-        let encoded = encoded
-            .ok_or("not a join token; create one with `coterie token create --join` on a member")?;
-        let with_crc = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| CORRUPT)?;
-        let (body, crc) = with_crc.split_last_chunk::<4>().ok_or(CORRUPT)?;
-        if crc32c::crc32c(body).to_be_bytes() != *crc {
-            return Err(CORRUPT);
-        }
+        let body = decode(text)?;
         let (ca_fingerprint, rest) = body.split_first_chunk::<32>().ok_or(CORRUPT)?;
         let (secret, members) = rest.split_first_chunk::<32>().ok_or(CORRUPT)?;
         let members = std::str::from_utf8(members).map_err(|_| CORRUPT)?.split(',');
@@ -65,6 +59,43 @@ impl FromStr for JoinToken {
         let members = members.map_err(|_| CORRUPT)?;
         Ok(JoinToken { ca_fingerprint: Sha256(*ca_fingerprint), secret: *secret, members })
     }
+}
+
+/// A join token from `coterie token generate`, with which new nodes start a secure cluster.
+///
+/// The seeds supply the other parts of a [`JoinToken`]. The cluster's CA is independent of it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct GeneratedToken {
+    /// The secret that authenticates the seeds, and authorizes a node to join.
+    pub secret: [u8; 32],
+}
+
+impl GeneratedToken {
+    /// Parses a generated token. Returns `None` for any other text, including a [`JoinToken`].
+    pub fn parse(text: &str) -> Option<Self> {
+        Some(GeneratedToken { secret: decode(text).ok()?.try_into().ok()? })
+    }
+}
+
+impl fmt::Display for GeneratedToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&encode(&self.secret))
+    }
+}
+
+fn encode(body: &[u8]) -> String {
+    let with_crc = [body, &crc32c::crc32c(body).to_be_bytes()].concat();
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(with_crc))
+}
+
+fn decode(text: &str) -> Result<Vec<u8>, &'static str> {
+    let encoded = text.trim().strip_prefix(PREFIX).ok_or(
+        "not a join token; run `coterie token generate` for a new cluster, or \
+         `coterie token create --join` on a member",
+    )?;
+    let with_crc = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| CORRUPT)?;
+    let (body, crc) = with_crc.split_last_chunk::<4>().ok_or(CORRUPT)?;
+    if crc32c::crc32c(body).to_be_bytes() == *crc { Ok(body.to_vec()) } else { Err(CORRUPT) }
 }
 
 #[cfg(test)]

@@ -135,14 +135,22 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinTokenRecord {
-    /// When the token expires, in Unix milliseconds.
-    pub expires_ms: u64,
+    /// When the token was registered, in Unix milliseconds.
+    pub created_ms: u64,
+    /// When the token expires, in Unix milliseconds. `None` if it is valid until it is revoked.
+    pub expires_ms: Option<u64>,
     /// The maximum number of nodes that may use the token.
     pub max_nodes: u32,
     /// The nodes that have used the token.
     pub used_by: BTreeSet<NodeId>,
     /// The user that created the token, or `node <id>` if a node did.
     pub creator: String,
+}
+
+impl JoinTokenRecord {
+    fn is_valid_at(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
+    }
 }
 
 /// The replicated access control state: users, roles, tokens, gossip keys and CA certificates.

@@ -359,7 +359,8 @@ fn dropping_keyspace_or_role_removes_its_grants() {
 fn add_join_token_command(secret: &str, creator: &str) -> AccessCommand {
     let creator = creator.to_owned();
     let used_by = BTreeSet::new();
-    let record = JoinTokenRecord { expires_ms: 500, max_nodes: 2, used_by, creator };
+    let record =
+        JoinTokenRecord { created_ms: 0, expires_ms: Some(500), max_nodes: 2, used_by, creator };
     AccessCommand::AddJoinToken { hash: Sha256::digest(secret.as_bytes()), record }
 }
 

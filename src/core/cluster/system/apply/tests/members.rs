@@ -18,8 +18,13 @@ fn removing_a_node_revokes_all_join_tokens_but_retiring_revokes_only_its_own() {
     let add_token = |creator: u64| {
         let hash = hash(creator);
         let creator = format!("node {}", NodeId(creator));
-        let record =
-            JoinTokenRecord { expires_ms: 9, max_nodes: 1, used_by: Default::default(), creator };
+        let record = JoinTokenRecord {
+            created_ms: 0,
+            expires_ms: Some(9),
+            max_nodes: 1,
+            used_by: Default::default(),
+            creator,
+        };
         SystemCommand::Access(AccessCommand::AddJoinToken { hash, record })
     };
     let redeem = |creator: u64| {

@@ -1,0 +1,137 @@
+//! Election of the bootstrap node, which creates a new cluster.
+//!
+//! Each new node polls its seeds. Once all of them report that they are new too, it durably votes
+//! for the lowest node ID that it has seen. A node bootstraps the cluster when it has its own vote
+//! and that of every seed. The other nodes then find a member among their seeds, and join.
+//!
+//! A node only ever moves its vote to a lower ID, so a candidate that has voted for another node can
+//! no longer win. A vote for another node moves only after that candidate has withdrawn in this way.
+//! Two nodes that share a seed therefore cannot both win, unless that seed loses its disk.
+//!
+//! A majority would not be enough: an unreachable seed may hold the data of an existing cluster.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::plant;
+use crate::types::NodeId;
+
+/// The election state of a node that belongs to no cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ballot {
+    /// The voter.
+    pub node: NodeId,
+    /// The candidate for which the voter has durably voted.
+    pub vote: Option<NodeId>,
+}
+
+/// A seed's response to one poll.
+#[derive(Clone, Debug)]
+pub struct SeedBallot {
+    /// The seed's address, for messages.
+    pub seed: String,
+    /// The seed's ballot, or a description of why there is none.
+    pub ballot: Result<Ballot, String>,
+}
+
+/// The next step of a new node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ElectionStep {
+    /// Persist a vote for this candidate, and only then report it to other nodes.
+    Vote(NodeId),
+    /// Create the cluster.
+    Bootstrap,
+}
+
+/// The reason why a new node has to poll its seeds again.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ElectionWait {
+    /// Some seeds are not known to be new. Holds one description for each.
+    #[error("waiting for a seed: {}", .0.join("; "))]
+    MissingSeeds(Vec<String>),
+    /// All seeds are new, but there are too few of them.
+    #[error(
+        "found {found} of the {required} nodes that a new cluster needs; --seeds must resolve to \
+         all --expected-nodes, and each seed to a different node"
+    )]
+    TooFewNodes {
+        /// The number of distinct nodes, including the local one.
+        found: usize,
+        /// The minimum number of nodes.
+        required: usize,
+    },
+    /// The local node is the candidate, and lacks the votes of these seeds.
+    #[error("waiting for {} to vote for this node as the bootstrap node", .0.join(", "))]
+    MissingVotes(Vec<String>),
+    /// This seed is the candidate.
+    #[error("waiting for {0} to bootstrap the cluster")]
+    OtherCandidate(String),
+    /// The candidate may have created a cluster, so the vote for it cannot be withdrawn.
+    #[error(
+        "waiting for node {0} to bootstrap the cluster, but it is not among the seeds; correct \
+         --seeds, or, if that node has lost its data directory, stop all nodes of the new cluster \
+         and empty their data directories"
+    )]
+    CandidateMissing(NodeId),
+}
+
+/// Returns the next step of the node with the ballot `local`, given one response from each of its
+/// seeds. The seeds may include the node itself. At least `required` distinct nodes must take part.
+///
+/// # Errors
+/// Returns the reason to wait if there is nothing to do.
+///
+/// # Examples
+/// ```
+/// use coterie_core::cluster::bootstrap::{Ballot, ElectionStep, SeedBallot, next_step};
+/// use coterie_core::types::NodeId;
+///
+/// let ballot = |node, vote| Ballot { node: NodeId(node), vote };
+/// let vote = Some(NodeId(1));
+/// let seeds = [SeedBallot { seed: "b:7401".into(), ballot: Ok(ballot(2, vote)) }];
+/// assert_eq!(next_step(ballot(1, None), &seeds, 2), Ok(ElectionStep::Vote(NodeId(1))));
+/// assert_eq!(next_step(ballot(1, vote), &seeds, 2), Ok(ElectionStep::Bootstrap));
+/// assert!(next_step(ballot(1, vote), &seeds, 3).is_err());
+/// ```
+pub fn next_step(
+    local: Ballot,
+    seeds: &[SeedBallot],
+    required: usize,
+) -> Result<ElectionStep, ElectionWait> {
+    let missing: Vec<String> = seeds.iter().filter_map(|seed| seed.ballot.clone().err()).collect();
+    plant!(BootstrapIgnoresMissingSeeds, let missing = Vec::new());
+    if !missing.is_empty() {
+        return Err(ElectionWait::MissingSeeds(missing));
+    }
+    let responses = || seeds.iter().filter_map(|it| Some((&it.seed, *it.ballot.as_ref().ok()?)));
+    let ballots = || responses().map(|(_, ballot)| ballot).chain([local]);
+    let found = ballots().map(|ballot| ballot.node).collect::<BTreeSet<_>>().len();
+    if found < required {
+        return Err(ElectionWait::TooFewNodes { found, required });
+    }
+
+    let binding_vote = local.vote.filter(|candidate| *candidate != local.node);
+    plant!(BootstrapVoteNotBinding, let binding_vote = None);
+    if let Some(candidate) = binding_vote {
+        let response = responses().find(|(_, ballot)| ballot.node == candidate);
+        let (seed, ballot) = response.ok_or(ElectionWait::CandidateMissing(candidate))?;
+        if ballot.vote.is_none_or(|vote| vote == candidate) {
+            return Err(ElectionWait::OtherCandidate(seed.clone()));
+        }
+    }
+
+    // Following the seeds' votes lets nodes agree although their seed lists differ.
+    let candidates = ballots().map(|ballot| ballot.vote.unwrap_or(ballot.node));
+    let lowest = candidates.fold(local.node, NodeId::min);
+    if local.vote != Some(lowest) {
+        return Ok(ElectionStep::Vote(lowest));
+    }
+    let undecided = responses().filter(|(_, ballot)| ballot.vote != Some(local.node));
+    let undecided: Vec<String> = undecided.map(|(seed, _)| seed.clone()).collect();
+    if lowest == local.node && undecided.is_empty() {
+        Ok(ElectionStep::Bootstrap)
+    } else {
+        Err(ElectionWait::MissingVotes(undecided))
+    }
+}

@@ -1,0 +1,114 @@
+//! The `Probe` RPC, with which a new node finds out whether a seed is new too.
+//!
+//! The nodes of a secure cluster elect their bootstrap node before the CA exists, so this RPC is also
+//! served in plaintext. It changes no state and returns no secrets. The generated join token
+//! authenticates the response, with an HMAC-SHA256 over the caller's nonce and the status.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use coterie_core::cluster::access::join_token::GeneratedToken;
+use coterie_core::cluster::bootstrap::Ballot;
+use coterie_core::types::Sha256;
+use ring::hmac::{self, HMAC_SHA256, Key};
+use ring::rand::{SystemRandom, generate};
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::peer::dialer::connect;
+use crate::peer::introduce::{BoxError, SeedError, with_seed_timeout};
+use crate::proto::peer_client::PeerClient;
+use crate::proto::{ProbeReply, ProbeRequest};
+use crate::tls::Connector;
+
+/// The HTTP path of the RPC.
+pub(crate) const PATH: &str = "/coterie.cluster.v1.Peer/Probe";
+
+/// The length is fixed, so that the boundary between the nonce and the status is unambiguous.
+const NONCE_BYTES: usize = 32;
+
+/// Whether a seed belongs to a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SeedStatus {
+    /// The seed belongs to no cluster.
+    New(Ballot),
+    /// The seed belongs to a cluster, or has a certificate with which to join one.
+    InCluster {
+        /// The fingerprint of the cluster's built-in CA, if it has one.
+        ca_fingerprint: Option<Sha256>,
+        /// The address at which the seed accepts enrollment requests.
+        client_address: SocketAddr,
+    },
+}
+
+/// Requests the status of the node with the peer address `seed`.
+///
+/// # Errors
+/// Fails if the seed does not respond within `timeout`, or does not prove that it has `token`.
+pub async fn probe_seed(
+    seed: SocketAddr,
+    connector: Connector,
+    token: Option<&GeneratedToken>,
+    timeout: Duration,
+) -> Result<SeedStatus, SeedError> {
+    let call = async {
+        let nonce = generate(&SystemRandom::new()).map_err(|_| "cannot generate a nonce")?;
+        let nonce: [u8; NONCE_BYTES] = nonce.expose();
+        let mut client = PeerClient::new(connect(seed, connector).await?);
+        let reply = client.probe(ProbeRequest { nonce: nonce.to_vec().into() }).await?.into_inner();
+        if token.is_some_and(|token| !is_authentic(&reply, &nonce, token)) {
+            return Ok(None);
+        }
+        Ok::<_, BoxError>(Some(serde_json::from_slice(&reply.status)?))
+    };
+    let seed = seed.to_string();
+    with_seed_timeout(&seed, timeout, call).await?.ok_or(SeedError::WrongToken { seed })
+}
+
+/// Encodes the response to a probe, and authenticates it if this node has a token.
+pub(crate) fn encode_reply(
+    status: SeedStatus,
+    nonce: &[u8],
+    token: Option<&GeneratedToken>,
+) -> Result<ProbeReply, Status> {
+    if nonce.len() != NONCE_BYTES {
+        let message = format!("nonce has {} bytes, but must have {NONCE_BYTES}", nonce.len());
+        return Err(Status::invalid_argument(message));
+    }
+    let status = serde_json::to_vec(&status).expect("invariant: a seed status is serializable");
+    let tag = token.map(|token| hmac::sign(&hmac_key(token), &[nonce, &status].concat()));
+    let tag = tag.map(|tag| tag.as_ref().to_vec()).unwrap_or_default();
+    Ok(ProbeReply { status: status.into(), tag: tag.into() })
+}
+
+fn is_authentic(reply: &ProbeReply, nonce: &[u8], token: &GeneratedToken) -> bool {
+    hmac::verify(&hmac_key(token), &[nonce, &reply.status].concat(), &reply.tag).is_ok()
+}
+
+fn hmac_key(token: &GeneratedToken) -> Key {
+    Key::new(HMAC_SHA256, &token.secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn forged_modified_and_replayed_replies_are_rejected() {
+        let token = GeneratedToken { secret: [1; 32] };
+        let other_token = GeneratedToken { secret: [2; 32] };
+        let nonce = [3; NONCE_BYTES];
+        let status = |vote| SeedStatus::New(Ballot { node: NodeId(2), vote });
+        let reply = |vote, token| encode_reply(status(vote), &nonce, token).unwrap();
+        let genuine = reply(None, Some(&token));
+        assert!(is_authentic(&genuine, &nonce, &token));
+        assert!(!is_authentic(&genuine, &[4; NONCE_BYTES], &token));
+        assert!(!is_authentic(&reply(None, None), &nonce, &token));
+        assert!(!is_authentic(&reply(None, Some(&other_token)), &nonce, &token));
+        let modified = ProbeReply { tag: genuine.tag, ..reply(Some(NodeId(1)), None) };
+        assert!(!is_authentic(&modified, &nonce, &token));
+        assert!(encode_reply(status(None), &[3; NONCE_BYTES + 1], Some(&token)).is_err());
+    }
+}

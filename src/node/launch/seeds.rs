@@ -1,0 +1,205 @@
+//! Discovery of the cluster through the seeds. Drives the
+//! [election of the bootstrap node](coterie_core::cluster::bootstrap).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::cluster::access::join_token::GeneratedToken;
+use coterie_core::cluster::bootstrap::{ElectionStep, SeedBallot, next_step};
+use coterie_core::types::Sha256;
+use coterie_net::peer::introduce::{SeedError, with_seed_timeout};
+use coterie_net::peer::probe::{SeedStatus, probe_seed};
+use coterie_net::tls::NodeTls;
+use futures_util::future::join_all;
+use tokio::net::{UdpSocket, lookup_host};
+
+use crate::config::Config;
+use crate::context::env::{Env, run_blocking};
+use crate::context::identity::IdentityStore;
+
+/// Timeout of a request to one seed.
+pub(super) const SEED_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout of a DNS lookup. It is long enough for the resolver to try a second name server.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Delay between polls of the seeds.
+pub(super) const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A node with seeds never bootstraps alone, even if their names resolve only to the node itself.
+const MIN_VOTERS: usize = 2;
+
+/// Maximum number of reasons that a [`WaitLog`] remembers.
+const MAX_LOGGED_REASONS: usize = 64;
+
+/// Logs each distinct reason why the node cannot join its cluster once.
+#[derive(Default)]
+pub(super) struct WaitLog(BTreeSet<String>);
+
+impl WaitLog {
+    pub(super) fn report(&mut self, reason: &str) {
+        if self.0.len() >= MAX_LOGGED_REASONS {
+            self.0.clear();
+        }
+        if self.0.insert(reason.to_owned()) {
+            tracing::info!("cannot join the cluster yet: {reason}");
+        }
+    }
+}
+
+/// A seed that belongs to a cluster.
+pub(super) struct ClusterSeed {
+    pub(super) peer_address: SocketAddr,
+    pub(super) client_address: SocketAddr,
+    pub(super) ca_fingerprint: Option<Sha256>,
+}
+
+/// The result of one poll of the seeds.
+pub(super) enum PollOutcome {
+    /// This node was elected, and must create the cluster.
+    Elected,
+    /// These seeds belong to a cluster. Never empty.
+    Found(Vec<ClusterSeed>),
+    /// The node must poll again, for this reason.
+    Wait(String),
+}
+
+/// Polls the seeds of a node that has not joined a cluster.
+pub(super) struct SeedPoller<'a> {
+    pub(super) config: &'a Config,
+    pub(super) env: &'a dyn Env,
+    pub(super) identity: &'a Arc<IdentityStore>,
+    pub(super) tls: &'a NodeTls,
+    /// Authenticates the seeds while this node has no certificate.
+    pub(super) token: Option<&'a GeneratedToken>,
+}
+
+impl SeedPoller<'_> {
+    /// Probes every address of every seed, and takes the next step in the election if none of them
+    /// belongs to a cluster.
+    pub(super) async fn poll(&self) -> PollOutcome {
+        let seeds = &self.config.seeds;
+        let mut addresses = BTreeSet::new();
+        let mut ballots = Vec::new();
+        let lookups = join_all(seeds.iter().map(|seed| resolve_seed(seed, self.config))).await;
+        for (seed, lookup) in seeds.iter().cloned().zip(lookups) {
+            match lookup {
+                Ok(resolved) => addresses.extend(resolved),
+                Err(error) => ballots.push(SeedBallot { seed, ballot: Err(error.to_string()) }),
+            }
+        }
+        addresses.retain(|address| !self.is_local(*address));
+        let probe = |&seed| probe_seed(seed, self.tls.peer_connector(), self.token, SEED_TIMEOUT);
+        let probes: Vec<_> = addresses.iter().map(probe).collect();
+        let mut found = Vec::new();
+        for (&peer_address, status) in addresses.iter().zip(join_all(probes).await) {
+            let seed = peer_address.to_string();
+            match status {
+                Ok(SeedStatus::InCluster { ca_fingerprint, client_address }) => {
+                    found.push(ClusterSeed { peer_address, client_address, ca_fingerprint });
+                }
+                Ok(SeedStatus::New(ballot)) => {
+                    ballots.push(SeedBallot { seed, ballot: Ok(ballot) })
+                }
+                Err(error) => ballots.push(SeedBallot { seed, ballot: Err(error.to_string()) }),
+            }
+        }
+        if found.is_empty() {
+            self.advance_election(ballots).await
+        } else {
+            PollOutcome::Found(found)
+        }
+    }
+
+    async fn advance_election(&self, seeds: Vec<SeedBallot>) -> PollOutcome {
+        let Some(local) = self.identity.get().ballot() else {
+            let errors = seeds.into_iter().filter_map(|seed| seed.ballot.err());
+            let errors: String = errors.map(|error| format!("; {error}")).collect();
+            return PollOutcome::Wait(format!("waiting for a seed that is a member{errors}"));
+        };
+        // Stale DNS records can lead two seeds to one node, and hide a node that has data.
+        let expected = self.config.expected_nodes as usize;
+        let required = expected.max(self.config.seeds.len()).max(MIN_VOTERS);
+        match next_step(local, &seeds, required) {
+            Ok(ElectionStep::Bootstrap) => PollOutcome::Elected,
+            Ok(ElectionStep::Vote(candidate)) => {
+                let store = Arc::clone(self.identity);
+                let vote = move || store.update(|it| it.bootstrap_vote = Some(candidate));
+                PollOutcome::Wait(match run_blocking(self.env, vote).await {
+                    Ok(()) => format!("voted for {candidate} as the bootstrap node"),
+                    Err(error) => format!("cannot vote for a bootstrap node: {error}"),
+                })
+            }
+            Err(wait) => PollOutcome::Wait(wait.to_string()),
+        }
+    }
+
+    /// Returns whether `address` is known to refer to this node. Many systems resolve their own
+    /// host name to a loopback address, on which the node may not listen.
+    fn is_local(&self, address: SocketAddr) -> bool {
+        let local = self.config.peer_address();
+        let is_own_host = address.ip().is_loopback() && !local.ip().is_loopback();
+        address == local || (is_own_host && address.port() == local.port())
+    }
+}
+
+/// Returns the addresses of a seed. If it has both IPv4 and IPv6 addresses, as `localhost` does,
+/// returns those of the family that this node uses.
+async fn resolve_seed(seed: &str, config: &Config) -> Result<Vec<SocketAddr>, SeedError> {
+    let lookup = async { Ok(lookup_host(seed).await?.collect()) };
+    let addresses: Vec<SocketAddr> = with_seed_timeout(seed, LOOKUP_TIMEOUT, lookup).await?;
+    let is_ipv4 = config.peer_address().is_ipv4();
+    let (same_family, others): (Vec<_>, Vec<_>) =
+        addresses.into_iter().partition(|address| address.is_ipv4() == is_ipv4);
+    Ok(if same_family.is_empty() { others } else { same_family })
+}
+
+/// Completes the configuration of a node that listens on all interfaces and has no advertised
+/// address, with the IP address from which it reaches its seeds. Waits until there is a route.
+pub async fn infer_advertised_addresses(config: &mut Config) {
+    let needs_client = config.advertise.is_none() && config.listen.ip().is_unspecified();
+    let needs_peer = config.peer_address().ip().is_unspecified();
+    if needs_peer {
+        let has_default_name = config.name == config.default_name();
+        let ip = wait_for_route_to_seeds(config).await;
+        config.peer_advertise = Some(SocketAddr::new(ip, config.peer_listen.port()));
+        if has_default_name {
+            config.name = config.default_name();
+        }
+    }
+    if needs_client {
+        config.advertise = Some(SocketAddr::new(config.peer_address().ip(), config.listen.port()));
+    }
+}
+
+/// Returns the source address of the route to a seed. It is a loopback address only if all seeds
+/// are on loopback.
+async fn wait_for_route_to_seeds(config: &Config) -> IpAddr {
+    let mut log = WaitLog::default();
+    loop {
+        let mut loopback = Vec::new();
+        for seed in &config.seeds {
+            match source_address(seed, config).await {
+                Ok(ip) if ip.is_loopback() => loopback.push(ip),
+                Ok(ip) => return ip,
+                Err(error) => log.report(&format!(
+                    "cannot derive --peer-advertise from the route to {seed}: {error}"
+                )),
+            }
+        }
+        if let Some(ip) = loopback.first().filter(|_| loopback.len() == config.seeds.len()) {
+            return *ip;
+        }
+        tokio::time::sleep(SEED_RETRY_INTERVAL).await;
+    }
+}
+
+async fn source_address(seed: &str, config: &Config) -> io::Result<IpAddr> {
+    // Connecting a UDP socket selects a route without sending a packet.
+    let socket = UdpSocket::bind((config.peer_listen.ip(), 0)).await?;
+    socket.connect(seed).await?;
+    Ok(socket.local_addr()?.ip().to_canonical())
+}
