@@ -89,12 +89,13 @@ securityContext:
 {{/* None of these depends on the number of replicas, so scaling restarts no pod. */}}
 {{- define "coterie.defaultSettings" -}}
 {{- $name := include "coterie.name" . -}}
+{{- $seeds := get .Values.settings "expected-nodes" | default 3 | max 3 | int -}}
 secure: true
 listen: 0.0.0.0:7400
 peer-listen: 0.0.0.0:7401
 advertise: $(POD_IP):7400
 peer-advertise: $(POD_IP):7401
-seeds: {{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401{{ end }}
+seeds: {{ range until $seeds }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401{{ end }}
 expected-nodes: 3
 drain-delay: 15s
 {{- with .Values.region }}
