@@ -44,6 +44,21 @@ def test_handle_options_reach_the_node(client: Client, strong: Keyspace) -> None
     assert entry.receipt.consistency == "stale"
 
 
+def test_numeric_quorums_apply_to_keyspaces_and_handles(client: Client) -> None:
+    assert client.create_keyspace("tuned", write_quorum=3).put("k", "1").required == 3
+    tuned = client.keyspace("tuned", level="quorum", read_quorum=3, write_quorum=1)
+    assert tuned.put("k", "2").required == 1
+    assert tuned.put_many({"other": "1"})[0].required == 1
+    for entry in [tuned.get("k"), *tuned.get_many(["k"])]:
+        assert entry is not None
+        assert entry.receipt is not None
+        assert entry.receipt.required == 3
+    with pytest.raises(ValueError, match="write_quorum"):
+        tuned.delete_range("k")
+    client.alter_keyspace("tuned", write_quorum=2)
+    eventually(lambda: client.keyspace("tuned").put("k", "3").required == 2)
+
+
 def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:
     drafts = client.create_keyspace("drafts", merge="siblings", exist_ok=True)
     drafts.put("draft", "a")

@@ -87,6 +87,8 @@ class Client:
         *,
         timeout: float | None = None,
         level: Level | None = None,
+        read_quorum: int | None = None,
+        write_quorum: int | None = None,
         idempotent: bool = False,
         consistency: Consistency | None = None,
         max_staleness: float | None = None,
@@ -97,13 +99,17 @@ class Client:
             name: The name of the keyspace.
             timeout: Overrides the client's timeout.
             level: Which replicas must respond. Quorum keyspaces only.
+            read_quorum: How many replicas must respond to a read (R). Overrides `level`.
+            write_quorum: How many replicas must acknowledge a write (W). Overrides `level`.
             idempotent: Retries `put`, `delete`, `update_set` and `expire` in a quorum keyspace even
                 after an unknown outcome. Such a retry can overwrite another client's write.
             consistency: The freshness of reads. Strong keyspaces only.
             max_staleness: The maximum age of the data in seconds, for `stale` reads.
         """
         timeout = self._options.timeout if timeout is None else timeout
-        options = KeyspaceOptions(timeout, level, idempotent, consistency, max_staleness)
+        options = KeyspaceOptions(
+            timeout, level, idempotent, consistency, max_staleness, read_quorum, write_quorum
+        )
         return Keyspace(self._core, name, options)
 
     async def create_keyspace(
@@ -113,6 +119,8 @@ class Client:
         mode: Literal["quorum", "strong"] = "quorum",
         merge: Literal["lww", "siblings", "record"] | None = None,
         replication_factor: int | None = None,
+        read_quorum: int | None = None,
+        write_quorum: int | None = None,
         replicas: Mapping[str, int] | None = None,
         leader_region: str | None = None,
         read_level: Level | None = None,
@@ -127,6 +135,7 @@ class Client:
     ) -> Keyspace:
         """Creates a keyspace, and returns a handle with the default options.
 
+        `replication_factor`, `read_quorum` and `write_quorum` are N and the default R and W.
         `replicas` sets the number of replicas in each region, such as `{"eu": 3, "us": 3}`.
         `read_level` and `write_level` are the defaults of a quorum keyspace, and `leader_region` is
         the preferred region of a strong keyspace's leaders.
@@ -145,6 +154,8 @@ class Client:
             mode=mode,
             merge=merge,
             replication_factor=replication_factor,
+            read_quorum=read_quorum,
+            write_quorum=write_quorum,
             replicas=replicas,
             leader_region=leader_region,
             read_level=read_level,
@@ -170,6 +181,9 @@ class Client:
         self,
         name: str,
         *,
+        replication_factor: int | None = None,
+        read_quorum: int | None = None,
+        write_quorum: int | None = None,
         default_ttl: Ttl | None = None,
         feed_retention: float | None = None,
         quota_bytes: int | None = None,
@@ -180,6 +194,9 @@ class Client:
         """
         request = keyspace_pb2.AlterKeyspaceRequest(
             name=name,
+            replication_factor=replication_factor,
+            read_quorum=read_quorum,
+            write_quorum=write_quorum,
             default_ttl_ms=default_ttl_ms(default_ttl),
             feed_retention_ms=to_milliseconds(feed_retention),
             quota_bytes=quota_bytes,

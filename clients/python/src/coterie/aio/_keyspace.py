@@ -59,6 +59,8 @@ class KeyspaceOptions:
     idempotent: bool = False
     consistency: Consistency | None = None
     max_staleness: float | None = None
+    read_quorum: int | None = None
+    write_quorum: int | None = None
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout < math.inf:
@@ -69,6 +71,9 @@ class KeyspaceOptions:
         if self.consistency not in (None, *get_args(Consistency)):
             problem = f"invalid consistency {self.consistency!r}"
             raise ValueError(f"{problem}; use linearizable, lease or stale")
+        for name, count in ("read_quorum", self.read_quorum), ("write_quorum", self.write_quorum):
+            if count is not None and count < 1:
+                raise ValueError(f"{name} must be at least 1, not {count}")
 
     def may_be_local(self) -> bool:
         """Returns whether the level is local, or is the keyspace's default, which may be local."""
@@ -81,9 +86,14 @@ class KeyspaceOptions:
         """Returns the fields that all read requests share."""
         return {
             "level": self.level_name(),
+            "r": self.read_quorum,
             "consistency": self.consistency and f"CONSISTENCY_{self.consistency.upper()}",
             "max_staleness_ms": to_milliseconds(self.max_staleness),
         }
+
+    def write_fields(self) -> dict[str, Any]:
+        """Returns the fields that select the quorum of a write."""
+        return {"level": self.level_name(), "w": self.write_quorum}
 
 
 class Keyspace:
@@ -126,7 +136,10 @@ class Keyspace:
         if isinstance(keys, str | bytes):
             raise TypeError(f"keys must be a collection, such as [{keys!r}]")
         request = batch_pb2.BatchGetRequest(
-            keyspace=self.name, keys_bytes=map(to_bytes, keys), level=self._options.level_name()
+            keyspace=self.name,
+            keys_bytes=map(to_bytes, keys),
+            level=self._options.level_name(),
+            r=self._options.read_quorum,
         )
         if not request.keys_bytes:
             return []
@@ -194,7 +207,7 @@ class Keyspace:
             value_bytes=to_bytes(value),
             condition=condition.message if condition else None,
             context=context,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
             **ttl_fields(ttl),
         )
         return (await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)).receipt
@@ -212,7 +225,7 @@ class Keyspace:
         """
         if not values:
             return []
-        request = batch_pb2.BatchPutRequest(keyspace=self.name, level=self._options.level_name())
+        request = batch_pb2.BatchPutRequest(keyspace=self.name, **self._options.write_fields())
         for key, value in values.items():
             request.items.add(
                 key_bytes=to_bytes(key), value_bytes=to_bytes(value), **ttl_fields(ttl)
@@ -259,7 +272,7 @@ class Keyspace:
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
             context=context,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
         )
         response = await self._write("Delete", request, kv_pb2.DeleteResponse, request.key_bytes)
         return response.receipt
@@ -286,7 +299,7 @@ class Keyspace:
             min=min,
             max=max,
             condition=condition.message if condition else None,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
             **ttl_fields(ttl),
         )
         # Without a session, a retry could count twice even on an `idempotent` handle.
@@ -317,7 +330,7 @@ class Keyspace:
             remove=set_elements(remove),
             condition=condition.message if condition else None,
             context=context,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
             **ttl_fields(ttl),
         )
         key = request.key_bytes
@@ -349,7 +362,7 @@ class Keyspace:
             key_bytes=to_bytes(key),
             operations=operations,
             context=context,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
             **ttl_fields(ttl),
         )
         # An update has no session, so it is not passed a key that could select a strong shard.
@@ -364,7 +377,7 @@ class Keyspace:
             keyspace=self.name,
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
             **ttl_fields(ttl),
         )
         response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
@@ -405,15 +418,17 @@ class Keyspace:
         """Applies up to 1,000 writes from `coterie.op` atomically, in any keyspace.
 
         All keys must have the same hash tag, and a key may appear only once. `level` overrides the
-        level of this handle. In a quorum keyspace, a reader can see a part of the batch until all
+        quorum of this handle. In a quorum keyspace, a reader can see a part of the batch until all
         replicas have it, and the batch is never retried after an unknown outcome.
         """
         writes = [each.to_batch_message() for each in operations]
         if not writes:
             raise ValueError("an atomic batch must have at least one write")
-        options = dataclasses.replace(self._options, level=level or self._options.level)
+        options = self._options
+        if level:
+            options = dataclasses.replace(options, level=level, write_quorum=None)
         request = write_batch_pb2.WriteBatchRequest(
-            keyspace=self.name, writes=writes, level=options.level_name()
+            keyspace=self.name, writes=writes, **options.write_fields()
         )
         response = await Keyspace(self._core, self.name, options)._call(
             "WriteBatch",
@@ -586,6 +601,8 @@ class Keyspace:
         `atomic`, the call deletes the whole range or nothing, and fails unless the range is in one
         shard of a strong keyspace and fits in one batch. An unbounded range requires `all`.
         """
+        if self._options.write_quorum:
+            raise ValueError("delete_range does not support write_quorum; use a level instead")
         request = kv_pb2.DeleteRangeRequest(
             keyspace=self.name,
             prefix_bytes=to_bytes(prefix),
