@@ -36,7 +36,7 @@ use tonic::codegen::BoxStream;
 
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
-use crate::error::{GrpcResult, error_to_status};
+use crate::error::error_to_status;
 use crate::inspect::inspect;
 use crate::relay::Relays;
 
@@ -383,11 +383,8 @@ grpc_service! { Admin for AdminService as (node, origin),
 
     with
 
-    async fn relay(
-        &self,
-        request: tonic::Request<tonic::Streaming<v1::RelayRequest>>,
-    ) -> GrpcResult<BoxStream<v1::RelayResponse>> {
-        self.relays.serve(&self.node, request).await
+    async fn relay(service: &AdminService, request: tonic::Streaming<v1::RelayRequest>) -> BoxStream<v1::RelayResponse> {
+        service.relays.serve(&service.node, request).await
     }
 }
 

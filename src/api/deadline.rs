@@ -42,37 +42,61 @@ pub(crate) fn split_into_message_and_origin<T>(
     Ok((message, RequestOrigin { caller, timeout, idempotency_key }))
 }
 
+/// Implements one method of a tonic service trait. The signature names the message types, but the
+/// body receives a `Request` and evaluates to a `GrpcResult`.
+///
+/// `#[async_trait]` would compile the body under the method's lifetime bounds. There, rustc proves
+/// again that all of the node's types are `Send`, which takes seconds for each method.
+macro_rules! grpc_method {
+    (async fn $name:ident($service:ident: &$server:ty, $request:ident: $message:ty)
+        -> $response:ty { $($body:tt)* }) => {
+        fn $name<'service, 'future>(
+            &'service self,
+            request: tonic::Request<$message>,
+        ) -> futures_util::future::BoxFuture<'future, $crate::error::GrpcResult<$response>>
+        where
+            'service: 'future,
+        {
+            fn call(
+                $service: &$server,
+                $request: tonic::Request<$message>,
+            ) -> futures_util::future::BoxFuture<'_, $crate::error::GrpcResult<$response>> {
+                Box::pin(async move { $($body)* })
+            }
+            call(self, request)
+        }
+    };
+}
+pub(crate) use grpc_method;
+
 /// Generates the implementation of a tonic service trait from a list of simplified handlers.
 ///
 /// Each handler body can use the node, the decoded request message, and the `RequestOrigin` (caller
 /// and timeout). The body evaluates to a response message, or to a `Response` if it needs to set
-/// metadata. Methods that need the raw request are written after the keyword `with`, and are copied
-/// into the implementation unchanged. The expression after `inspect` runs before every handler.
+/// metadata. A method that needs the raw request is written after the keyword `with`, in the syntax
+/// of [`grpc_method`]. The expression after `inspect` runs before every handler.
 macro_rules! grpc_service {
     ($service:ident for $server:ident as ($node:ident, $origin:ident),
     inspect($inspected:ident) $inspect:expr;
     $(async fn $call:ident($message:tt: $request:ty) -> $response:ty { $($body:tt)* })*
     $(with $($method:tt)*)?) => {
-        #[tonic::async_trait]
-        impl $service for $server {$(
-            async fn $call(
-                &self,
-                request: tonic::Request<$request>,
-            ) -> $crate::error::GrpcResult<$response> {
-                let $node = &self.node;
-                let $inspected = request.get_ref();
-                $inspect;
-                let handle = async move {
-                    #[allow(unused_variables, reason = "only some handlers use the request origin")]
-                    let ($message, $origin) = $crate::deadline::split_into_message_and_origin(request, $node.limits())?;
-                    let response = { $($body)* };
-                    Ok::<tonic::Response<$response>, $crate::error::GrpcError>(response.into())
-                };
-                Ok(handle.await?)
-            }
-        )*
+        impl $service for $server {
+            $($crate::deadline::grpc_method! {
+                async fn $call(service: &$server, request: $request) -> $response {
+                    let $node = &service.node;
+                    let $inspected = request.get_ref();
+                    $inspect;
+                    let handle = async move {
+                        #[allow(unused_variables, reason = "only some handlers use the request origin")]
+                        let ($message, $origin) = $crate::deadline::split_into_message_and_origin(request, $node.limits())?;
+                        let response = { $($body)* };
+                        Ok::<tonic::Response<$response>, $crate::error::GrpcError>(response.into())
+                    };
+                    Ok(handle.await?)
+                }
+            })*
 
-            $($($method)*)?
+            $($crate::deadline::grpc_method! { $($method)* })?
         }
     };
 }

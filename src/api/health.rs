@@ -18,14 +18,14 @@ use coterie_proto::v1::kv_server::KvServer;
 use futures_util::stream;
 use tonic::codegen::BoxStream;
 use tonic::server::NamedService;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::admin::AdminService;
 use crate::auth;
-use crate::error::GrpcResult;
+use crate::deadline::grpc_method;
 use crate::kv::KvService;
 
 pub(crate) const WATCH_PATH: &str = "/grpc.health.v1.Health/Watch";
@@ -46,38 +46,43 @@ impl HealthService {
     }
 }
 
-#[tonic::async_trait]
-impl Health for HealthService {
-    type WatchStream = BoxStream<HealthCheckResponse>;
+type StatusStream = BoxStream<HealthCheckResponse>;
 
-    async fn check(&self, request: Request<HealthCheckRequest>) -> GrpcResult<HealthCheckResponse> {
-        let service = request.into_inner().service;
-        match service_status(&service, self.node.cluster().readiness().ready) {
-            ServingStatus::ServiceUnknown => Err(Status::not_found(format!(
-                "unknown health check service {service:?}; use \"coterie.v1.Kv\", \
-                     \"coterie.v1.Admin\" or the empty string"
-            ))),
-            status => Ok(Response::new(health_response(status))),
+impl Health for HealthService {
+    type WatchStream = StatusStream;
+
+    grpc_method! {
+        async fn check(health: &HealthService, request: HealthCheckRequest) -> HealthCheckResponse {
+            let service = request.into_inner().service;
+            match service_status(&service, health.node.cluster().readiness().ready) {
+                ServingStatus::ServiceUnknown => Err(Status::not_found(format!(
+                    "unknown health check service {service:?}; use \"coterie.v1.Kv\", \
+                         \"coterie.v1.Admin\" or the empty string"
+                ))),
+                status => Ok(Response::new(health_response(status))),
+            }
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> GrpcResult<Self::WatchStream> {
-        let caller = auth::caller_from_extensions(request.extensions());
-        let user = self.node.access().user_id(caller.as_deref());
-        let permit = self.watches.acquire(user, MAX_WATCHES).map_err(|_| {
-            Status::resource_exhausted(format!(
-                "this user's share of the node's {MAX_WATCHES} health watches is in use; use \
-                 Check, or retry later"
-            ))
-        })?;
-        let node = Arc::clone(&self.node);
-        let service = request.into_inner().service;
-        let poll = move || service_status(&service, node.cluster().readiness().ready);
-        let changes = stream::unfold((None, poll, permit), |(last, poll, permit)| async move {
-            let status = wait_for_status_change(last, &poll).await;
-            Some((Ok(health_response(status)), (Some(status), poll, permit)))
-        });
-        Ok(Response::new(Box::pin(changes)))
+    grpc_method! {
+        async fn watch(health: &HealthService, request: HealthCheckRequest) -> StatusStream {
+            let caller = auth::caller_from_extensions(request.extensions());
+            let user = health.node.access().user_id(caller.as_deref());
+            let permit = health.watches.acquire(user, MAX_WATCHES).map_err(|_| {
+                Status::resource_exhausted(format!(
+                    "this user's share of the node's {MAX_WATCHES} health watches is in use; use \
+                     Check, or retry later"
+                ))
+            })?;
+            let node = Arc::clone(&health.node);
+            let service = request.into_inner().service;
+            let poll = move || service_status(&service, node.cluster().readiness().ready);
+            let changes = stream::unfold((None, poll, permit), |(last, poll, permit)| async move {
+                let status = wait_for_status_change(last, &poll).await;
+                Some((Ok(health_response(status)), (Some(status), poll, permit)))
+            });
+            Ok(Response::new(Box::pin(changes) as StatusStream))
+        }
     }
 }
 

@@ -65,7 +65,8 @@ use crate::admin::AdminService;
 use crate::auth::AccessRequirement;
 use crate::cluster_id::{check_requested_cluster, with_cluster_id};
 use crate::codec::invalid;
-use crate::error::{GrpcResult, error_to_status};
+use crate::deadline::grpc_method;
+use crate::error::error_to_status;
 use crate::health::{self, HealthService};
 use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
@@ -571,20 +572,21 @@ struct EnrollmentService {
 
 const ENROLLMENT_PATH: &str = "/coterie.cluster.v1.Peer/Enroll";
 
-#[tonic::async_trait]
 impl Peer for EnrollmentService {
-    async fn enroll(&self, request: tonic::Request<EnrollRequest>) -> GrpcResult<EnrollReply> {
-        let address =
-            auth::caller_from_extensions(request.extensions()).and_then(|caller| caller.address);
-        // The caller is a new node that has no certificate yet, so use an empty `PeerCertificate`.
-        // Nodes that are already members connect to the peer port instead.
-        let peer = (address, PeerCertificate::default());
-        enrollment_result_to_response(
-            self.node
-                .enrollment()
-                .enroll_node_and_audit(decode_certificate_request(request.into_inner()), &peer)
-                .await,
-        )
+    grpc_method! {
+        async fn enroll(service: &EnrollmentService, request: EnrollRequest) -> EnrollReply {
+            let address =
+                auth::caller_from_extensions(request.extensions()).and_then(|caller| caller.address);
+            // The caller is a new node that has no certificate yet, so use an empty one.
+            // Nodes that are already members connect to the peer port instead.
+            let peer = (address, PeerCertificate::default());
+            enrollment_result_to_response(
+                service.node
+                    .enrollment()
+                    .enroll_node_and_audit(decode_certificate_request(request.into_inner()), &peer)
+                    .await,
+            )
+        }
     }
 }
 

@@ -128,7 +128,7 @@ pub(crate) struct ExpireArgs {
     #[arg(long, conflicts_with = "w")]
     level: Option<Level>,
     /// Wait until the change is durable on this number of replicas (W).
-    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short, long = "write-quorum", value_parser = clap::value_parser!(u32).range(1..))]
     w: Option<u32>,
 }
 
@@ -169,7 +169,7 @@ pub(crate) struct WriteArgs {
     #[arg(long, conflicts_with = "w")]
     pub(crate) level: Option<Level>,
     /// Wait until the write is durable on this number of replicas (W).
-    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short, long = "write-quorum", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) w: Option<u32>,
     /// Use a sloppy quorum: count nodes that store the write on behalf of an unreachable replica
     /// toward the write quorum [default: the node's setting].
@@ -212,7 +212,7 @@ pub(crate) struct ReadArgs {
     #[arg(long, conflicts_with = "r")]
     level: Option<Level>,
     /// Wait for responses from this number of replicas (R).
-    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short, long = "read-quorum", value_parser = clap::value_parser!(u32).range(1..))]
     r: Option<u32>,
     /// Return a value at least as new as this version or causal context, which an earlier read or
     /// write returned. Fail if that is not possible.

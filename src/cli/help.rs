@@ -8,6 +8,24 @@ use std::fmt::Write;
 use clap::builder::StyledStr;
 use clap::{Arg, Command};
 
+/// The main uses, with which `coterie --help` starts.
+const INTRODUCTION: &str = r#"Start peer nodes that discover each other, locally or with the same command on each machine:
+  coterie dev
+  coterie serve --seeds a:7401,b:7401,c:7401 --expected-nodes 3 ...
+
+Put, get and delete keys with grpcurl:
+  grpcurl -plaintext -d '{"key":"k","value":"v"}' 127.0.0.1:7400 coterie.v1.Kv/Put
+  grpcurl -plaintext -d '{"key":"k"}' 127.0.0.1:7400 coterie.v1.Kv/Get
+  grpcurl -plaintext -d '{"key":"k"}' 127.0.0.1:7400 coterie.v1.Kv/Delete
+
+Tune the quorums of a cluster or of one request:
+  coterie dev --replication-factor 3 --read-quorum 1 --write-quorum 3
+  coterie put k v --write-quorum 2
+
+Run a chaos test that kills containers, from a source checkout:
+  cargo xtask chaos
+"#;
+
 /// The headings of `coterie --help`, with their commands in display order.
 const HEADINGS: &[(&str, &[&str])] = &[
     ("Run nodes", &["serve", "dev"]),
@@ -32,10 +50,13 @@ const EXAMPLES: &[&str] = &[
     "serve --data-dir a",
     "serve --data-dir b --listen 127.0.0.1:7410 --peer-listen 127.0.0.1:7411 --seeds 127.0.0.1:7401",
     "dev --nodes 3",
+    "dev --read-quorum 1 --write-quorum 3",
     "dev --nodes 5 --ephemeral -- --engine lsm",
     "put color green",
+    "put color green --write-quorum 3",
     "put session:42 ada --ttl 30m --level all",
     "get color",
+    "get color --read-quorum 1",
     "get order:42 -k orders --consistency stale --max-staleness 500ms",
     "get ada -k carts --level local_quorum --client-region eu",
     "get --hex-key ff00",
@@ -148,6 +169,7 @@ const EXAMPLES: &[&str] = &[
     "token drop 12ab34cd",
     "token rotate 12ab34cd",
     "bench --op mixed --read-ratio 0.9 --duration 30s",
+    "bench --replication-factor 3 --read-quorum 1 --write-quorum 1",
     "completions bash > coterie.bash",
     "man /usr/local/share/man/man1",
 ];
@@ -163,6 +185,9 @@ const COMMON_SERVE_FLAGS: &[&str] = &[
     "peer-advertise",
     "seeds",
     "expected-nodes",
+    "replication-factor",
+    "read-quorum",
+    "write-quorum",
     "memory",
     "insecure",
     "join-token",
@@ -204,7 +229,8 @@ fn top_level_template(cli: &Command) -> StyledStr {
     let heading_style = cli.get_styles().get_header();
     let name_style = cli.get_styles().get_literal();
     let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    let mut template =
+        ["{about-with-newline}", INTRODUCTION, "{usage-heading} {usage}\n"].join("\n");
     for (heading, names) in HEADINGS {
         let _ = writeln!(template, "\n{heading_style}{heading}:{heading_style:#}");
         for command in names.iter().filter_map(|name| cli.find_subcommand(name)) {

@@ -17,6 +17,11 @@ use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
 use crate::cli::membership::print_transfer_notes;
 use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::replication_args::ReplicationArgs;
+
+/// Printed after a change of R, because new quorums do not copy earlier writes.
+pub(crate) const REPAIR_NOTE: &str =
+    "note: if R was lowered, reads may miss earlier writes until `coterie repair` has run";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
@@ -100,10 +105,8 @@ enum QuotaPolicyArg {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KeyspaceSettingArgs {
-    /// Number of replicas of each key (N).
-    #[arg(short, long = "replication-factor", value_name = "COUNT")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    n: Option<u32>,
+    #[command(flatten)]
+    replication: ReplicationArgs,
     /// Store this many replicas in each region, such as eu=3,us=3, and none in other regions
     /// [default: N replicas, spread over all regions].
     #[arg(long, value_name = "REGION=COUNT,...", conflicts_with = "n")]
@@ -117,14 +120,6 @@ pub(crate) struct KeyspaceSettingArgs {
     /// removes the preference.
     #[arg(long, value_name = "REGION")]
     leader_region: Option<String>,
-    /// Default number of replicas that must respond to a read (R).
-    #[arg(short, long = "read-quorum", value_name = "COUNT")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    r: Option<u32>,
-    /// Default number of replicas that must acknowledge a write (W).
-    #[arg(short, long = "write-quorum", value_name = "COUNT")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    w: Option<u32>,
     /// Default level of reads, instead of R: one, quorum, all, local_one, local_quorum or
     /// each_quorum.
     #[arg(long, value_name = "LEVEL", conflicts_with = "r")]
@@ -177,7 +172,7 @@ fn parse_default_ttl_ms(text: &str) -> anyhow::Result<u64> {
 
 impl KeyspaceSettingArgs {
     fn sets_replicas(&self) -> bool {
-        self.n.is_some() || self.replicas.is_some()
+        self.replication.n.is_some() || self.replicas.is_some()
     }
 
     /// Prints a warning if the keyspace has fewer copies than these arguments requested.
@@ -211,9 +206,9 @@ pub(crate) async fn run(
             let request = v1::CreateKeyspaceRequest {
                 name,
                 mode: value_name(&mode),
-                replication_factor: settings.n.unwrap_or(0),
-                read_quorum: settings.r.unwrap_or(0),
-                write_quorum: settings.w.unwrap_or(0),
+                replication_factor: settings.replication.n.unwrap_or(0),
+                read_quorum: settings.replication.r.unwrap_or(0),
+                write_quorum: settings.replication.w.unwrap_or(0),
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
@@ -248,9 +243,9 @@ pub(crate) async fn run(
         KeyspaceCommand::Alter { name, settings } => {
             let request = v1::AlterKeyspaceRequest {
                 name,
-                replication_factor: settings.n.unwrap_or(0),
-                read_quorum: settings.r.unwrap_or(0),
-                write_quorum: settings.w.unwrap_or(0),
+                replication_factor: settings.replication.n.unwrap_or(0),
+                read_quorum: settings.replication.r.unwrap_or(0),
+                write_quorum: settings.replication.w.unwrap_or(0),
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
@@ -272,6 +267,9 @@ pub(crate) async fn run(
                      transfers --watch` to wait for them",
                 );
             }
+            if settings.replication.r.is_some() && out == OutputFormat::Table {
+                output::print_diagnostic(REPAIR_NOTE);
+            }
             if settings.force {
                 print_transfer_notes(cluster).await;
             }
@@ -290,6 +288,9 @@ pub(crate) async fn run(
         KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes, out).await,
     };
     let keyspace = response.keyspace.unwrap_or_default();
+    if keyspace.weak {
+        output::print_diagnostic(format_args!("note: {}", describe_guarantee(&keyspace)));
+    }
     out.print_result(
         || json!(keyspace),
         || format!("{verb} {}", format_keyspace_summary(&keyspace)),
@@ -362,10 +363,14 @@ pub(crate) fn find_unique<T>(
 }
 
 fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
+    let quorum = |keyspace: &v1::Keyspace, level, count| match keyspace.mode.as_str() {
+        "strong" => "-".to_owned(),
+        _ => format_quorum(level, count),
+    };
     columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode,
         ">SHARDS" (format_shards(keyspace.shards)), ">N" replication_factor,
-        ">R" (format_quorum(&keyspace.read_level, keyspace.read_quorum)),
-        ">W" (format_quorum(&keyspace.write_level, keyspace.write_quorum)),
+        ">R" (quorum(keyspace, &keyspace.read_level, keyspace.read_quorum)),
+        ">W" (quorum(keyspace, &keyspace.write_level, keyspace.write_quorum)),
         "?REPLICAS" (format_region_replicas(&keyspace.replicas).as_deref().unwrap_or("-")),
         "NOTES" (notes(keyspace)))
 }
@@ -430,21 +435,28 @@ fn quota_note(keyspace: &v1::Keyspace) -> Option<String> {
     Some(format!("{kind} {quota}{}", used.unwrap_or_default()))
 }
 
-fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
+pub(crate) fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
     let v1::Keyspace { name, mode, replication_factor, .. } = keyspace;
     let regions = format_region_replicas(&keyspace.replicas);
     let regions = regions.map(|replicas| format!(" ({replicas})")).unwrap_or_default();
     let read = format_quorum(&keyspace.read_level, keyspace.read_quorum);
     let write = format_quorum(&keyspace.write_level, keyspace.write_quorum);
-    let text = format!("{name}: {mode}, N={replication_factor}{regions} R={read} W={write}");
+    let quorums = if mode == "strong" { String::new() } else { format!(" R={read} W={write}") };
+    let text = format!("{name}: {mode}, N={replication_factor}{regions}{quorums}");
     let shards = keyspace.shards.map(|shards| output::format_count(shards as usize, "shard"));
     let parts = [text].into_iter().chain(shards).chain(setting_notes(keyspace));
     parts.collect::<Vec<_>>().join(", ")
 }
 
 fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
+    let summary = format_keyspace_summary(keyspace);
+    format!("{summary} (id {})\n{}", keyspace.id, describe_guarantee(keyspace))
+}
+
+/// States what requests at the keyspace's defaults can rely on, or what they give up.
+pub(crate) fn describe_guarantee(keyspace: &v1::Keyspace) -> &'static str {
     let levels = [keyspace.read_level.as_deref(), keyspace.write_level.as_deref()];
-    let guarantee = match (keyspace.mode.as_str(), keyspace.weak) {
+    match (keyspace.mode.as_str(), keyspace.weak) {
         ("strong", _) => "linearizable reads and writes; each requires a majority of the replicas",
         (_, true) if levels == [Some(Level::LocalQuorum.name()); 2] => {
             "reads see all writes previously acknowledged in the same region, unless a sloppy \
@@ -456,9 +468,12 @@ fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
         (_, true) if levels != [None; 2] => {
             "reads may miss the latest acknowledged write, because their quorums may not overlap"
         }
+        (_, true) if keyspace.write_quorum == 1 => {
+            "reads may miss the latest acknowledged write, because R + W <= N; with W = 1, losing \
+             one disk can also lose acknowledged writes"
+        }
         (_, true) => "reads may miss the latest acknowledged write, because R + W <= N",
-    };
-    format!("{} (id {})\n{guarantee}", format_keyspace_summary(keyspace), keyspace.id)
+    }
 }
 
 /// Returns the name of an enum value as it appears on the command line and in the API.
@@ -490,7 +505,7 @@ mod tests {
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
             "NAME  ID  MODE    SHARDS  N  R  W  NOTES",
-            "a      4  strong      16  3  1  2",
+            "a      4  strong      16  3  -  -",
             "b      4  quorum       -  3  1  2  weak",
         ];
         assert_eq!(lines, expected);
@@ -524,11 +539,12 @@ mod tests {
 
     #[test]
     fn description_states_consistency_guarantee() {
-        let guarantees = [("strong", false, "linearizable"), ("quorum", true, "may miss")];
-        for (mode, weak, guarantee) in guarantees {
+        for (mode, weak, start) in [
+            ("strong", false, "k: strong, N=3 (id 4)\nlinearizable"),
+            ("quorum", true, "k: quorum, N=3 R=1 W=2 (id 4)\nreads may miss"),
+        ] {
             let text = describe_keyspace_with_guarantee(&sample_keyspace("k", mode, weak));
-            assert!(text.starts_with(&format!("k: {mode}, N=3 R=1 W=2 (id 4)\n")), "{text}");
-            assert!(text.contains(guarantee), "{text}");
+            assert!(text.starts_with(start), "{text}");
         }
     }
 

@@ -38,6 +38,7 @@ mod range_args;
 #[cfg(test)]
 mod reference;
 mod repair;
+mod replication_args;
 mod row_format;
 mod scan;
 mod serve;
@@ -603,7 +604,7 @@ mod tests {
     const VALID_COMMAND_LINES: &[&str] = &[
         "put k v",
         "put k -",
-        "put k --w 2 --sloppy",
+        "put k --write-quorum 2 --sloppy",
         "put k -5 --sloppy=false",
         "get k --level one -o json --out file",
         "get k -r 2 --raw --node a:1,b:2 --node c:3",
@@ -642,7 +643,7 @@ mod tests {
         "get k -k orders --consistency stale --max-staleness 500ms",
         "delete k -k orders",
         "increment k -k hits",
-        "increment k -5 -k hits --w 2",
+        "increment k -5 -k hits --write-quorum 2",
         "update k --add a --add b -k tags",
         "update k --add a --remove-element b --context 01 -k tags",
         "update k --set a=1 --incr n=-1 --remove b --ttl none -k users",

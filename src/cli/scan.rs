@@ -32,7 +32,7 @@ pub(crate) struct ScanArgs {
     #[arg(long)]
     keys_only: bool,
     /// List the keys in descending order. --start is still the lower bound.
-    #[arg(short, long)]
+    #[arg(long)]
     reverse: bool,
     /// Print only the number of keys.
     #[arg(long, conflicts_with = "keys_only")]
@@ -50,8 +50,11 @@ pub(crate) struct ExportArgs {
     range: RangeArgs,
     /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
     /// each_quorum.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "r")]
     level: Option<Level>,
+    /// Wait for responses from this number of replicas (R).
+    #[arg(short, long = "read-quorum", value_parser = clap::value_parser!(u32).range(1..))]
+    r: Option<u32>,
     /// Resume from the cursor printed by an interrupted scan or export.
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
@@ -106,8 +109,8 @@ async fn print_rows(
     let mut conflicts = 0;
     let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
     let RangeBounds { prefix, start, end } = args.filter.range.decode()?;
-    let list =
-        keyspace.list().reverse(args.reverse).keys_only(args.keys_only).level(args.filter.level);
+    let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only);
+    let list = list.level(args.filter.level).r(args.filter.r);
     let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
     if let (true, RowOutput::Scan(out)) = (args.count, out) {
         let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;

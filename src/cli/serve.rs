@@ -17,7 +17,6 @@ use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
 use coterie_node::config::running::{LogLevelSetter, RunningSettings};
 use coterie_node::config::settings::{self, Setting};
 use coterie_node::launch::launch_node;
-use coterie_node::launch::seeds::infer_advertised_addresses;
 use coterie_node::service::Node;
 use coterie_node::telemetry::process::resident_bytes;
 use coterie_redis_engine::RedisProcedure;
@@ -80,20 +79,14 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
 }
 
 /// Starts the node and serves clients until a stop signal arrives or the server fails.
-async fn serve(mut loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
-    let mut signals = StopSignals::new()?;
-    tokio::select! { biased;
-        _ = signals.recv() => return Ok(()),
-        () = infer_advertised_addresses(&mut loaded.config) => {}
-    }
+async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
     let config = loaded.config.clone();
+    let mut signals = StopSignals::new()?;
     let _trim_task = config.memory.map(|max| tokio::spawn(trim_heap_periodically(max)));
     // Bind the client port before the node recovers its data, which can be slow, so that a port
     // conflict is reported immediately.
     let socket = bind_client_socket(config.listen)?;
     let address = config.listen;
-    let addresses = describe_listen_addresses(&config);
-    let name = config.name.clone();
     let procedures = config.procedures.clone().with(ProcedureId::REDIS, RedisProcedure);
     let config = Config { procedures, ..config };
     let node = tokio::select! { biased;
@@ -107,11 +100,13 @@ async fn serve(mut loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Resul
     let (stop, stopped) = oneshot::channel::<()>();
     let shutdown = async { stopped.await.unwrap_or(()) };
     let mut server = tokio::spawn(server::serve(listener, Arc::clone(&node), shutdown));
+    let addresses = describe_listen_addresses(&node.config);
+    let name = &node.config.name;
     print_line_best_effort(format!("{name} is listening for {addresses}"));
     tokio::select! { biased;
         signal = signals.recv() => tracing::info!(signal, "received a stop signal; draining and stopping the node"),
         result = &mut server => return Err(server_exit_error(result)),
-        never = print_message_when_ready(&name, &node) => match never {},
+        never = print_message_when_ready(name, &node) => match never {},
     }
     // Drain the node before stopping it, so that Raft leadership and clients move to other nodes. A
     // second stop signal skips the rest of the drain.
@@ -334,7 +329,14 @@ fn clap_arg_for_setting(setting: &'static Setting) -> Arg {
     // clap needs the name of the environment variable as a `&'static str`, so leak it. The leak is
     // bounded, because this runs only when the clap command is built.
     let variable: &'static str = setting.env_var().leak();
+    let short = match setting.name {
+        "replication-factor" => Some('n'),
+        "read-quorum" => Some('r'),
+        "write-quorum" => Some('w'),
+        _ => None,
+    };
     let arg = Arg::new(setting.name)
+        .short(short)
         .long(setting.name)
         .env(variable)
         .value_name(setting.placeholder)
@@ -402,7 +404,7 @@ mod tests {
         assert!(config.sloppy);
         assert_eq!(config.limits.max_value_bytes, 2 << 20);
         assert_eq!(config.hints.window.as_secs(), 3600);
-        assert_eq!(config.replication.map(|r| r.read_quorum), Some(1));
+        assert_eq!(config.replication.read_quorum, Some(1));
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum ConfigCommand {
-    /// Show each setting, the source of its value, and whether it can be changed at runtime.
+    /// Show each setting's value in effect, its source, and whether it can be changed at runtime.
     Show {
         /// Show only this setting.
         name: Option<String>,
@@ -173,7 +173,7 @@ fn format_settings(nodes: &[v1::ListSettingsResponse]) -> String {
 fn setting_to_table_cells(setting: &v1::Setting) -> [String; 4] {
     let value = match setting.value.as_str() {
         "" => "-".to_owned(),
-        value if was_changed_at_runtime(setting) => {
+        value if value != setting.start_value => {
             format!("{value} (started with {})", setting.start_value)
         }
         value => value.to_owned(),

@@ -214,6 +214,8 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
         ">SHARDS" (format_shards(keyspace.shards)),
         ">REPLICAS" (format_region_replicas(&keyspace.region_replicas).unwrap_or_else(|| keyspace.replicas.to_string())),
+        ">R" (keyspace.read_quorum.as_deref().unwrap_or("-")),
+        ">W" (keyspace.write_quorum.as_deref().unwrap_or("-")),
         ">KEYS" (human_count(keyspace.keys as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));

@@ -34,7 +34,7 @@ pub(crate) struct WriteBatchArgs {
     #[arg(long, conflicts_with = "w")]
     level: Option<Level>,
     /// Wait until the batch is durable on this number of replicas (W).
-    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short, long = "write-quorum", value_parser = clap::value_parser!(u32).range(1..))]
     w: Option<u32>,
     /// Use a sloppy quorum: count nodes that store the batch on behalf of an unreachable replica
     /// toward the write quorum [default: the node's setting].

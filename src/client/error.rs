@@ -267,7 +267,7 @@ pub struct AttemptError {
     /// The gRPC status code.
     pub code: Code,
     /// Coterie's stable error code, such as `no_leader`, or empty if the response had none.
-    pub(crate) error_code: String,
+    pub error_code: String,
     /// The outcome of this attempt, if the node reported one.
     pub outcome: Option<Outcome>,
     /// The client address of the shard's leader, if the node reported it.

@@ -11,6 +11,7 @@ mod error;
 pub(crate) mod live;
 pub mod load;
 pub mod memory;
+pub mod replication;
 pub mod running;
 pub mod settings;
 pub mod units;
@@ -24,7 +25,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
-use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::replication::{Replication, ReplicationOptions};
 use coterie_core::names;
 use coterie_core::shard::procedure::ProcedureRegistry;
 use coterie_core::shard::session_expiry::SessionPolicy;
@@ -133,9 +134,9 @@ with_defaults! {
         /// The number of partitions (Q), a power of two up to 32768. Used only by the bootstrap
         /// node; joining nodes adopt the cluster's value.
         pub partitions: u32 = 256,
-        /// The replication factor (N) and the read and write quorums (R and W). With `None`, a
-        /// joining node adopts the cluster's values, and a bootstrap node uses the defaults.
-        pub replication: Option<Replication> = None,
+        /// The replication factor (N) and the read and write quorums (R and W), where the operator
+        /// has set them. They apply only to a new cluster.
+        pub replication: ReplicationOptions = ReplicationOptions::default(),
         /// Whether a new node, once it is a member of the cluster, is added to the ring
         /// automatically or by an operator.
         pub join: Trigger = Trigger::Auto,
@@ -297,6 +298,11 @@ with_defaults! {
 }
 
 impl Config {
+    /// Returns N, R and W for a new cluster. R and W default to a majority of N.
+    pub(crate) fn initial_replication(&self) -> Replication {
+        self.replication.for_new_keyspace(Replication::default())
+    }
+
     /// Returns the directory that holds this node's certificate and private keys.
     pub(crate) fn key_dir(&self) -> KeyDir {
         KeyDir::new(&self.data_dir).with_sealer(self.tls.key_sealer.clone())

@@ -11,7 +11,7 @@ mod gossip_keys;
 pub mod key_sealing;
 mod open_files;
 mod removal_check;
-pub mod seeds;
+mod seeds;
 mod startup_wait;
 mod token_discovery;
 
@@ -19,7 +19,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use coterie_backup::encryption::BackupKeys;
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
@@ -43,6 +42,7 @@ use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::prerelease;
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -89,6 +89,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         run_blocking_step(move || lock_data_dir(&lock_config, &random_env)).await?;
     config.tls.key_sealer = files.cipher().cloned().map(key_sealing::new_key_sealer);
     let files: Arc<dyn Files> = Arc::new(files);
+    seeds::infer_advertised_addresses(&mut config, identity.as_ref()).await;
     // Obtain the node certificate before writing any data, so that data without a certificate
     // identifies an incomplete restore.
     let unopened = UnopenedNode { env: &*env, files: &files, peer_listener: &peer_listener };
@@ -269,7 +270,7 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
     let cluster = ClusterSettings {
         cluster_id: certified_id.unwrap_or_else(|| ClusterId(node.local.env.random())),
         partitions: node.config.partitions,
-        replication: node.config.replication.unwrap_or_default(),
+        replication: node.config.initial_replication(),
     };
     tracing::info!(cluster_id = %cluster.cluster_id, "bootstrapping a new cluster");
     (cluster, MemberSet::default(), StartMode::Bootstrapping)
@@ -445,7 +446,6 @@ struct NodeIntroducer {
     ca_fingerprint: Option<Sha256>,
 }
 
-#[async_trait]
 impl ClusterInfoProvider for NodeIntroducer {
     fn cluster_info(&self, caller: Option<SocketAddr>) -> Option<ClusterInfo> {
         let node = self.node.upgrade()?;
@@ -500,16 +500,18 @@ impl ClusterInfoProvider for NodeIntroducer {
         }
     }
 
-    async fn enroll(
-        &self,
+    fn enroll<'a>(
+        &'a self,
         application: CertificateRequest,
-        from: &RemoteIdentity,
-    ) -> Result<IssuedCertificate, RequestError> {
-        let node = self
-            .node
-            .upgrade()
-            .ok_or_else(|| RequestError::not_serving("node is shutting down"))?;
-        node.enrollment().enroll_node_and_audit(application, from).await
+        from: &'a RemoteIdentity,
+    ) -> BoxFuture<'a, Result<IssuedCertificate, RequestError>> {
+        Box::pin(async move {
+            let node = self
+                .node
+                .upgrade()
+                .ok_or_else(|| RequestError::not_serving("node is shutting down"))?;
+            node.enrollment().enroll_node_and_audit(application, from).await
+        })
     }
 
     fn client_address(&self) -> Option<SocketAddr> {

@@ -50,9 +50,9 @@ pub(crate) struct Placement {
     /// finished moving.
     pub(crate) replication: Replication,
     /// The default level of reads, which takes precedence over R.
-    read_level: Option<Level>,
+    pub(crate) read_level: Option<Level>,
     /// The default level of writes, which takes precedence over W.
-    write_level: Option<Level>,
+    pub(crate) write_level: Option<Level>,
     /// The replication factor and the N, R and W from before a change of the factor. They apply to
     /// the partitions that have not moved yet. `None` if no such change is in progress.
     previous: Option<(ReplicationFactor, Replication)>,

@@ -62,7 +62,7 @@ fn flags_that_a_request_would_ignore_are_rejected() {
 #[test]
 fn serve_help_shows_common_settings_and_the_manual_shows_all() {
     let (_, help, _) = run_offline("serve --help");
-    assert_eq!(help.matches("[env: ").count(), 17, "{help}");
+    assert_eq!(help.matches("[env: ").count(), 20, "{help}");
     assert!(help.contains("--seeds") && help.contains("man coterie-serve"), "{help}");
     let directory = tempfile::tempdir().expect("a directory");
     run_to_completion(coterie_command().arg("man").arg(directory.path()), b"");

@@ -253,8 +253,7 @@ fn cluster_replication_settings_override_flags() {
         node.wait_ready();
         let status = node.status().expect("a status");
         assert_eq!(status["replication"]["read_quorum"], 1, "{status}");
-        let note = "the replication flags (N=3 R=2 W=2) are ignored: the default keyspace already has \
-             N=3 R=1 W=2";
+        let note = "has N=3 R=1 W=2; run `coterie keyspace alter default --read-quorum=2`";
         assert_eq!(status["warnings"].to_string().contains(note), is_warned, "{status}");
         wait_until("the log has the same warning", WAIT_TIMEOUT, || {
             let log = node.read_log();

@@ -270,11 +270,7 @@ fn cli_manages_keyspaces() {
     let node = &cluster.nodes[0];
     let (code, out, error) =
         run_coterie_cli(node, &["keyspace", "create", "orders", "--mode", "strong"]);
-    assert_eq!(
-        (code, out.as_str()),
-        (0, "created orders: strong, N=3 R=2 W=2, 16 shards\n"),
-        "{error}"
-    );
+    assert_eq!((code, out.as_str()), (0, "created orders: strong, N=3, 16 shards\n"), "{error}");
     let (_, out, _) = run_coterie_cli(node, &["keyspace", "list"]);
     let lines: Vec<&str> = out.lines().map(str::trim_end).collect();
     assert!(lines[2].starts_with("orders") && lines[2].contains("strong"), "{out}");

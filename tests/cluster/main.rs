@@ -60,6 +60,7 @@ mod page;
 mod pipeline;
 mod proxy;
 mod quorum_feed;
+mod quorum_flags;
 mod rebinding;
 mod recovery;
 mod redis;

@@ -159,7 +159,7 @@ fn open_console_tracks_node_failures() {
     run_cli(&cluster.nodes[0], &["put", "<img src=x>", "12345", "--level", "all"]);
     let browser = Browser::open(&cluster.nodes[0].url("/ui"));
     browser.wait_for_text("health", "Healthy: all 3 nodes are up");
-    browser.wait_for_text("keyspaces", "default\tlast write wins\t–\t3\t1\t16 B");
+    browser.wait_for_text("keyspaces", "default\tlast write wins\t–\t3\t2\t2\t1\t16 B");
     browser.wait_for_text("ring", "tolerates the loss of any one node");
     assert_eq!(browser.count_elements("#ring [data-node]"), 3);
     wait_for_fresh_samples(&cluster.nodes[..1]);

@@ -268,7 +268,7 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         // This gives each node 8 vnodes.
         capacity: 1.0 / 16.0,
         partitions: spec.partitions,
-        replication: Some(spec.replication),
+        replication: spec.replication.into(),
         groups: spec.groups,
         procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, RedisProcedure),
         ..Config::default()

@@ -5,19 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coterie_client::Mode;
 use coterie_node::config::ParseError;
 use coterie_node::config::units::{parse_duration, parse_size};
 use coterie_node::context::env::{Env, SystemEnv};
+use coterie_proto::v1;
 use indicatif::ProgressBar;
 
-use crate::cli;
 use crate::cli::bench::grpc::{ClusterTarget, RequestOptions};
 use crate::cli::bench::report::BenchReport;
 use crate::cli::bench::run as run_load;
 use crate::cli::bench::{BenchMonitor, BenchPlan, StopCondition};
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::output::{self, OutputFormat};
+use crate::cli::replication_args::ReplicationArgs;
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_multi_thread_runtime, positive_duration};
 
@@ -30,6 +31,7 @@ const DEFAULT_CLOSED_LOOP_CONCURRENCY: usize = 64;
 const DEFAULT_OPEN_LOOP_CONCURRENCY: usize = 512;
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("n", |arg| arg.conflicts_with("keyspace")))]
 pub(crate) struct BenchArgs {
     /// The kind of operation to send.
     #[arg(long, value_enum, default_value_t = OperationArg::Mixed)]
@@ -72,6 +74,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     preload: Option<bool>,
+    #[command(flatten)]
+    replication: ReplicationArgs,
     #[command(flatten)]
     request_options: RequestOptions,
     /// Number of load generator threads [default: one per core].
@@ -157,10 +161,18 @@ pub(crate) fn run(
     let runtime = build_multi_thread_runtime(args.threads.map(usize::from))?;
     let value_bytes = usize::try_from(args.value_size).unwrap_or(usize::MAX);
     let plan = args.to_plan();
-    let request_options = RequestOptions { value_bytes, timeout, ..args.request_options };
+    let request_options = RequestOptions {
+        value_bytes,
+        timeout,
+        r: args.replication.r.unwrap_or(0),
+        w: args.replication.w.unwrap_or(0),
+        ..args.request_options
+    };
     let report = runtime.block_on(async {
         match request_options.keyspace.is_empty() {
-            true => run_in_temporary_keyspace(&plan, nodes, request_options).await,
+            true => {
+                run_in_temporary_keyspace(&plan, nodes, args.replication.n, request_options).await
+            }
             false => run_in_keyspace(&plan, nodes, request_options).await,
         }
     })?;
@@ -177,20 +189,27 @@ pub(crate) fn run(
 async fn run_in_temporary_keyspace(
     plan: &BenchPlan,
     nodes: &[String],
+    replication_factor: Option<u32>,
     request_options: RequestOptions,
 ) -> Result<BenchReport> {
-    let admin = cli::connection::ClusterEndpoints::new(nodes, None)?.client()?.admin();
+    let cluster = ClusterEndpoints::new(nodes, None)?;
     let name = format!("bench-{:016x}", SystemEnv::new().random());
-    let created = admin.create_keyspace(&name, Mode::Quorum).await;
-    created.map_err(|error| {
-        let Failure { exit, .. } = &Failure::from_client_error(error.clone(), RequestKind::Admin);
+    let request = v1::CreateKeyspaceRequest {
+        name: name.clone(),
+        mode: "quorum".to_owned(),
+        replication_factor: replication_factor.unwrap_or(0),
+        read_quorum: request_options.r,
+        write_quorum: request_options.w,
+        ..v1::CreateKeyspaceRequest::default()
+    };
+    cluster.call(request).await.map_err(|Failure { exit, message, .. }| {
         let hint = "use --keyspace to select an existing keyspace";
-        Failure::new(*exit, format!("cannot create a temporary keyspace: {error}; {hint}"))
+        Failure::new(exit, format!("cannot create a temporary keyspace: {message}; {hint}"))
     })?;
     let report =
         run_in_keyspace(plan, nodes, RequestOptions { keyspace: name.clone(), ..request_options })
             .await;
-    if let Err(error) = admin.drop_keyspace(&name).await {
+    if let Err(error) = cluster.call(v1::DropKeyspaceRequest { name: name.clone() }).await {
         let prefix = format!("note: cannot drop temporary keyspace {name}");
         output::print_diagnostic(format_args!("{prefix}: {error}"));
     }

@@ -2,10 +2,11 @@
 //!
 //! Each benchmark worker has its own client, and the clients are initially assigned to the nodes in
 //! round-robin order. If a client's connection fails, the client switches to the next node and
-//! stays there, as an application with a list of endpoints would. The interrupted operation counts
-//! as failed, unless `--retry-elsewhere` is set and the retry succeeds.
+//! stays there, as an application with a list of endpoints would. An operation counts as failed only
+//! if no node can serve it, and its latency includes all attempts.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// value is a slice of that buffer. The slice starts at a random offset below this number, so that
 /// values differ.
 const MAX_VALUE_OFFSET: usize = 4096;
+/// The number of keys for which [`WrittenKeys`] has a bit. They take 2 MiB.
+const MAX_TRACKED_KEYS: u64 = 1 << 24;
 
 /// Options that apply to every request of a benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,11 +46,11 @@ pub struct RequestOptions {
     /// Consistency level: one, quorum, all, local_one, local_quorum or each_quorum.
     #[arg(long)]
     pub level: Option<Level>,
-    /// Read quorum (R).
-    #[arg(short, long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
+    /// Read quorum (R). 0 uses `level` or the keyspace's default.
+    #[arg(skip)]
     pub r: u32,
-    /// Write quorum (W).
-    #[arg(short, long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
+    /// Write quorum (W). 0 uses `level` or the keyspace's default.
+    #[arg(skip)]
     pub w: u32,
     /// The keyspace name. Empty selects the default keyspace.
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -58,9 +61,26 @@ pub struct RequestOptions {
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024).map(usize::from))]
     pub connections: usize,
-    /// Retry once on another node if a request was not attempted or its connection failed.
-    #[arg(long)]
-    pub retry_elsewhere: bool,
+}
+
+/// A bitmap of the keys whose writes were acknowledged. Only these keys can be missing.
+struct WrittenKeys(Vec<AtomicU64>);
+
+impl WrittenKeys {
+    fn new() -> Self {
+        WrittenKeys((0..MAX_TRACKED_KEYS / 64).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    fn insert(&self, key: u64) {
+        if let Some(word) = self.0.get((key / 64) as usize) {
+            word.fetch_or(1 << (key % 64), Ordering::Release);
+        }
+    }
+
+    fn contains(&self, key: u64) -> bool {
+        let word = self.0.get((key / 64) as usize);
+        word.is_some_and(|word| word.load(Ordering::Acquire) & (1 << (key % 64)) != 0)
+    }
 }
 
 /// Connections to the cluster under test.
@@ -71,13 +91,13 @@ pub struct ClusterTarget {
     options: Arc<RequestOptions>,
     /// A buffer of random bytes. Each written value is a slice of it.
     values: Bytes,
+    written: Arc<WrittenKeys>,
 }
 
 impl ClusterTarget {
     /// Connects to `nodes`, given as `host:port`.
     ///
-    /// A node that is unreachable now is connected on first use instead, so workers assigned to
-    /// that node may see an error on their first operation.
+    /// A node that is unreachable now is connected on first use instead.
     ///
     /// # Errors
     ///
@@ -94,7 +114,12 @@ impl ClusterTarget {
             anyhow::bail!("cannot reach {}", unreachable_nodes.join(", "));
         }
         let values = random_bytes(options.value_bytes + MAX_VALUE_OFFSET);
-        Ok(ClusterTarget { clients: clients.into(), options: Arc::new(options), values })
+        Ok(ClusterTarget {
+            clients: clients.into(),
+            options: Arc::new(options),
+            values,
+            written: Arc::new(WrittenKeys::new()),
+        })
     }
 }
 
@@ -158,31 +183,28 @@ pub struct ClusterBenchClient {
 
 impl BenchClient for ClusterBenchClient {
     async fn execute(&mut self, operation: BenchOp) -> Result<OpSuccess, OpError> {
-        let status = match self.try_operation(operation).await {
-            Ok(done) => return Ok(done),
-            Err(status) => status,
+        let nodes = self.cluster.clients.len();
+        let mut home_node = self.node;
+        let mut attempts = 1;
+        let result = loop {
+            let error = match self.try_operation(operation).await {
+                Ok(done) => break Ok(OpSuccess { retried: attempts > 1, ..done }),
+                Err(status) => AttemptError::from_status(&status),
+            };
+            if attempts == nodes || !should_fail_over(&error) {
+                break Err(classify_failure(&error));
+            }
+            attempts += 1;
+            self.switch_to_node((self.node + 1) % nodes);
+            if error.source != ErrorSource::Node {
+                home_node = self.node;
+            }
         };
-        let error = AttemptError::from_status(&status);
-        let original_node = self.node;
-        // If the error did not come from the node, the connection failed.
-        let connection_lost = error.source != ErrorSource::Node;
-        let retry = self.cluster.options.retry_elsewhere
-            && (connection_lost || error.is_retryable_elsewhere());
-        if connection_lost || retry {
-            self.switch_to_node((original_node + 1) % self.cluster.clients.len());
+        // Return to a node that is still reachable, so that the load stays evenly spread.
+        if self.node != home_node {
+            self.switch_to_node(home_node);
         }
-        if !retry {
-            return Err(classify_failure(&error));
-        }
-        let result = self.try_operation(operation).await;
-        if !connection_lost {
-            // The original node is still reachable, so switch back to it for the next operation.
-            self.switch_to_node(original_node);
-        }
-        match result {
-            Ok(done) => Ok(OpSuccess { retried: true, ..done }),
-            Err(status) => Err(classify_failure(&AttemptError::from_status(&status))),
-        }
+        result
     }
 
     fn hit_back_pressure(&self) -> bool {
@@ -223,6 +245,7 @@ impl ClusterBenchClient {
         };
         let value_bytes = options.value_bytes as u64;
         self.client.put(authenticated_request(message, options.timeout)).await?;
+        self.cluster.written.insert(key);
         Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
     }
 
@@ -235,6 +258,8 @@ impl ClusterBenchClient {
             keyspace: options.keyspace.clone(),
             ..v1::GetRequest::default()
         };
+        // Check before sending, because a read need not see a concurrent write.
+        let was_written = self.cluster.written.contains(key);
         match self.client.get(authenticated_request(message, options.timeout)).await {
             Ok(result) => {
                 let value = result.into_inner().data.map(Bytes::from);
@@ -242,7 +267,7 @@ impl ClusterBenchClient {
                 Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
             }
             Err(status) if status.code() == Code::NotFound => {
-                Ok(OpSuccess { missing: true, ..OpSuccess::default() })
+                Ok(OpSuccess { missing: was_written, ..OpSuccess::default() })
             }
             Err(status) => Err(status),
         }
@@ -252,6 +277,16 @@ impl ClusterBenchClient {
 /// Formats a key number as a 16-byte key.
 fn format_key(key: u64) -> String {
     format!("key-{key:012}")
+}
+
+/// Returns whether to retry an operation on the next node.
+///
+/// An unknown outcome is retried, because writing a random value twice is harmless. Overload is
+/// not retried, because a benchmark should report it.
+fn should_fail_over(error: &AttemptError) -> bool {
+    let may_succeed_elsewhere =
+        matches!(error.code, Code::Unavailable | Code::Unknown | Code::DeadlineExceeded);
+    error.source != ErrorSource::Node || (may_succeed_elsewhere && error.error_code != "overloaded")
 }
 
 /// Classifies a failure by its gRPC code and by the request outcome that the node reported, such as

@@ -79,7 +79,7 @@ pub struct BenchOp {
 pub struct OpSuccess {
     /// Size of the value that was written or read, in bytes.
     pub value_bytes: u64,
-    /// Whether the operation was a read of a missing key.
+    /// Whether the operation was a read that did not find a key that had been written.
     pub missing: bool,
     /// Whether the operation failed on the first node and then succeeded when retried on another
     /// node.

@@ -36,7 +36,7 @@ pub struct BenchReport {
     pub put: Option<OpReport>,
     /// Statistics of successful reads, if there were any.
     pub get: Option<OpReport>,
-    /// Reads of missing keys. They count as successful.
+    /// Reads that did not find a key that had been written. They count as successful.
     pub missing: u64,
     /// Number of operations that failed on the first node and then succeeded when retried on
     /// another node.
@@ -105,11 +105,13 @@ impl BenchReport {
         output.push_str(&format_table(&header, rows.collect()));
         let _ = writeln!(
             output,
-            "\n\nvalues: {} written, {} read, {} reads of missing keys",
+            "\n\nvalues: {} written, {} read",
             human_size(self.bytes_written),
             human_size(self.bytes_read),
-            self.missing
         );
+        if self.missing > 0 {
+            let _ = writeln!(output, "{} reads missed a key that had been written", self.missing);
+        }
         if self.retried + self.dropped > 0 {
             let _ = writeln!(
                 output,

@@ -5,10 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use coterie_net::tls::key_dir::write_secret;
-
 use crate::cli::failure::{Failure, Result};
-use crate::cli::login::generate_join_token;
 
 /// Port offset between consecutive nodes, chosen to keep addresses easy to remember.
 const PORT_STEP: u16 = 10;
@@ -85,14 +82,9 @@ impl DevLayout {
         (bootstrap_node != node).then_some(bootstrap_node.peer)
     }
 
-    /// Returns the path of the cluster's join token, and generates it if the cluster is new.
-    pub(super) fn ensure_join_token(&self) -> Result<PathBuf> {
-        let path = self.directory.join("join-token");
-        if !self.nodes[0].data_dir().exists() {
-            let written = write_secret(&path, &generate_join_token());
-            written.map_err(Failure::with_action_context(format!("write {}", path.display())))?;
-        }
-        Ok(path)
+    /// Returns the file in which the new nodes of a secure cluster wait for their join token.
+    pub(super) fn join_token_file(&self) -> PathBuf {
+        self.directory.join("join-token")
     }
 
     /// Checks that the client and peer ports of all nodes are free.

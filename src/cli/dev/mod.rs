@@ -6,6 +6,7 @@
 
 mod layout;
 mod process;
+mod quorums;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,21 +14,25 @@ use std::time::Duration;
 use coterie_core::cluster::system::member_validation::{
     is_valid_region_name, region_name_requirement,
 };
-use coterie_net::tls::key_dir::KeyDir;
+use coterie_core::cluster::system::replication::ReplicationOptions;
+use coterie_net::tls::key_dir::{KeyDir, write_secret};
 use coterie_node::config::load::LoadedConfig;
 use coterie_node::config::memory::memory_per_node;
 use coterie_node::config::units::{format_duration, format_size};
-use coterie_node::config::{Config, Trigger, threads_per_node};
-use futures_util::future::join_all;
+use coterie_node::config::{Config, Trigger, replication, threads_per_node};
+use coterie_proto::v1;
+use futures_util::future::{join_all, try_join};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::connection::{SecurityArgs, format_file_flags, init_security};
+use crate::cli::connection::{ClusterEndpoints, SecurityArgs, format_file_flags, init_security};
 use crate::cli::credentials::SavedLogin;
 use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
 use crate::cli::dev::process::{NodeProcess, PER_NODE_ENV_VARS, serve_command_arguments};
 use crate::cli::failure::{Failure, Result};
+use crate::cli::keyspace::{describe_guarantee, format_keyspace_summary};
 use crate::cli::output::{self, OutputFormat, columns, json_array};
+use crate::cli::replication_args::ReplicationArgs;
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_current_thread_runtime, positive_duration};
@@ -56,6 +61,8 @@ pub(crate) struct DevArgs {
     /// Number of nodes to start. Defaults to 3, or to 3 per region.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u16>,
+    #[command(flatten)]
+    replication: ReplicationArgs,
     /// Spread the nodes over these regions, such as `eu,us,ap`.
     #[arg(long, value_name = "REGION,...", value_delimiter = ',', value_parser = parse_region)]
     regions: Vec<String>,
@@ -97,7 +104,8 @@ impl DevArgs {
     fn shared_serve_args(&self) -> Vec<String> {
         let latency = self.latency.map(format_duration);
         let latency = latency.map(|latency| format!("--simulated-region-latency={latency}"));
-        latency.into_iter().chain(self.serve_args.iter().cloned()).collect()
+        let replication = replication::to_flags(self.replication.into());
+        latency.into_iter().chain(replication).chain(self.serve_args.iter().cloned()).collect()
     }
 }
 
@@ -142,7 +150,8 @@ async fn run_cluster(
     }
     layout.create_node_dirs()?;
     let credentials = admin_credentials(args, layout, &loaded.config)?;
-    let mut cluster = LocalCluster { nodes: Vec::new(), args, credentials, out };
+    let replication = loaded.config.replication;
+    let mut cluster = LocalCluster { nodes: Vec::new(), args, replication, credentials, out };
     let serve_args = prepend_default_flags(&args.shared_serve_args(), args.node_count(), loaded);
     let result = tokio::select! { biased;
         _ = signals.recv() => {
@@ -158,6 +167,23 @@ async fn run_cluster(
         _ = join_all(cluster.nodes.iter_mut().map(NodeProcess::stop)) => {}
     }
     result
+}
+
+/// Creates a join token for the nodes that have no certificate yet, if there are any.
+async fn write_join_token(cluster: &ClusterEndpoints, layout: &DevLayout) -> Result<()> {
+    let is_new = |node: &&NodeLayout| KeyDir::new(&node.data_dir()).tls_options().is_none();
+    let nodes = layout.nodes.iter().filter(is_new).count() as u32;
+    if nodes == 0 {
+        return Ok(());
+    }
+    // The request fails until the system group has a leader.
+    loop {
+        if let Ok(created) = cluster.call(v1::CreateJoinTokenRequest { nodes }).await {
+            let written = write_secret(&layout.join_token_file(), &created.token);
+            return written.map_err(Failure::with_action_context("write the join token"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the options that authenticate with a node's certificate, which grants full access.
@@ -220,6 +246,8 @@ fn print_progress(out: OutputFormat, text: &str) {
 struct LocalCluster<'a> {
     nodes: Vec<NodeProcess>,
     args: &'a DevArgs,
+    /// The requested N, R and W, including those after `--` and in the environment.
+    replication: ReplicationOptions,
     /// Credentials with full access to the cluster, or `None` if the cluster uses plaintext.
     credentials: Option<SecurityArgs>,
     out: OutputFormat,
@@ -256,13 +284,13 @@ impl LocalCluster<'_> {
         // only in that case.
         let uses_join_token =
             self.credentials.as_ref().is_some_and(|credentials| credentials.as_node.is_some());
-        let mut flags = Vec::from_iter(self.args.secure.then(|| "--secure".to_owned()));
-        if uses_join_token {
-            flags.push(format!("--join-token-file={}", layout.ensure_join_token()?.display()));
-        }
-        flags.extend_from_slice(serve_args);
         for node_layout in &layout.nodes {
             let seed = layout.seed_address_for(node_layout);
+            let mut flags = Vec::from_iter(self.args.secure.then(|| "--secure".to_owned()));
+            if uses_join_token && seed.is_some() {
+                flags.push(format!("--join-token-file={}", layout.join_token_file().display()));
+            }
+            flags.extend_from_slice(serve_args);
             self.nodes.push(NodeProcess::start(node_layout, seed, &flags)?);
         }
         print_progress(self.out, &format!("starting {} nodes ...", self.nodes.len()));
@@ -277,7 +305,11 @@ impl LocalCluster<'_> {
             init_security(&credentials, SavedLogin::default())?;
         }
         let max_wait = startup_timeout(self.args.latency);
-        let ready = timeout(max_wait, self.wait_until_ready()).await;
+        let cluster = ClusterEndpoints::new(&[layout.nodes[0].client.to_string()], None)?;
+        let admission = async {
+            if uses_join_token { write_join_token(&cluster, layout).await } else { Ok(()) }
+        };
+        let ready = timeout(max_wait, try_join(admission, self.wait_until_ready())).await;
         ready.unwrap_or_else(|_| {
             let logs = self.nodes.iter().map(|node| node.layout.log.display().to_string());
             let wait = max_wait.as_secs();
@@ -285,8 +317,9 @@ impl LocalCluster<'_> {
             let message = "the cluster did not form within";
             Err(Failure::from_message(format!("{message} {wait} s; see the node logs: {logs}")))
         })?;
+        let keyspace = quorums::apply_flags(&cluster, self.replication, max_wait).await?;
         let startup_banner = match self.out {
-            OutputFormat::Table => self.startup_banner(layout),
+            OutputFormat::Table => self.startup_banner(layout, &keyspace),
             OutputFormat::Json => format!("{:#}", describe_cluster_as_json(&self.nodes, layout)),
         };
         output::write_best_effort(std::io::stdout(), (startup_banner + "\n").as_bytes());
@@ -318,8 +351,8 @@ impl LocalCluster<'_> {
         }
     }
 
-    /// Formats the startup banner: a table of nodes and some example commands.
-    fn startup_banner(&self, layout: &DevLayout) -> String {
+    /// Formats the startup banner: a table of nodes, the default keyspace and some example commands.
+    fn startup_banner(&self, layout: &DevLayout, keyspace: &v1::Keyspace) -> String {
         let pid = |node: &NodeProcess| node.pid().map_or("-".to_owned(), |pid| pid.to_string());
         let nodes = columns!(&self.nodes, node => "NODE" (node.layout.name),
             "CLIENT ADDRESS" (node.layout.client), "PEER ADDRESS" (node.layout.peer), "PID" (pid(node)),
@@ -331,7 +364,9 @@ impl LocalCluster<'_> {
             }
             None => example_commands(layout, &binary),
         };
-        let mut sections = vec![nodes.to_string(), commands];
+        let summary = format_keyspace_summary(keyspace);
+        let quorums = format!("Keyspace {summary}\n  {}", describe_guarantee(keyspace));
+        let mut sections = vec![nodes.to_string(), quorums, commands];
         if !self.args.regions.is_empty() {
             let flags = self.credentials.iter().map(SecurityArgs::to_flags);
             let base_command = [binary].into_iter().chain(flags).collect::<Vec<_>>().join(" ");

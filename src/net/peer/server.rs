@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::RequestError;
 use coterie_core::types::NodeId;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, StatusCode, Version, header};
 use hyper_util::rt::TokioTimer;
@@ -58,7 +58,6 @@ const MAX_HELLO_BYTES: usize = 64 << 10;
 const MAX_HTTP1_HEAD_BYTES: usize = 16 << 10;
 
 /// Provides the cluster information and certificates that the peer server returns to other nodes.
-#[async_trait]
 pub trait ClusterInfoProvider: Send + Sync {
     /// Returns the settings and members of this node's cluster, or `None` if it has not joined one.
     /// `caller` is the requesting node's address if that node already belongs to a cluster, and
@@ -80,15 +79,17 @@ pub trait ClusterInfoProvider: Send + Sync {
 
     /// Issues a node certificate if the request is authorized. `_from` contains the requester's
     /// address and the certificate that it presented.
-    async fn enroll(
-        &self,
+    fn enroll<'a>(
+        &'a self,
         _csr: CertificateRequest,
-        _from: &connections::RemoteIdentity,
-    ) -> Result<IssuedCertificate, RequestError> {
-        Err(RequestError::not_serving(
-            "cannot issue a node certificate: this node has not joined its cluster yet; retry \
-             later or use another seed",
-        ))
+        _from: &'a connections::RemoteIdentity,
+    ) -> BoxFuture<'a, Result<IssuedCertificate, RequestError>> {
+        Box::pin(async move {
+            Err(RequestError::not_serving(
+                "cannot issue a node certificate: this node has not joined its cluster yet; retry \
+                 later or use another seed",
+            ))
+        })
     }
 
     /// Returns the address on which this node serves clients. It is included in the error for

@@ -4,9 +4,6 @@
 //! error for an invalid value states where the value came from, the value itself, and what was
 //! expected.
 
-use coterie_core::cluster::system::replication::Replication;
-use coterie_core::types::level::majority_size;
-
 use crate::config::memory::{
     DERIVED_SETTINGS, derive_internal_sizes, memory_per_node, warning_if_exceeds_machine_memory,
 };
@@ -26,6 +23,8 @@ pub enum SettingSource {
     Flag,
     /// Set by an operator at runtime.
     ChangedAtRuntime,
+    /// Stored by the cluster, and different from the value that this node was started with.
+    Cluster,
 }
 
 impl SettingSource {
@@ -37,6 +36,7 @@ impl SettingSource {
             SettingSource::Environment => "environment",
             SettingSource::Flag => "flag",
             SettingSource::ChangedAtRuntime => "changed",
+            SettingSource::Cluster => "cluster",
         }
     }
 }
@@ -86,9 +86,7 @@ pub fn load(values: Vec<SettingValue>) -> Result<LoadedConfig, ConfigError> {
             reason,
         })?;
     }
-    let replication = user_specified_replication(&draft);
-    let ConfigDraft { mut config, name, log, worker_threads, .. } = draft;
-    config.replication = replication;
+    let ConfigDraft { mut config, name, log, worker_threads } = draft;
     config.name = name.unwrap_or_else(|| config.default_name());
     let memory = *config.memory.get_or_insert_with(|| memory_per_node(1));
     // Use the memory limit to derive each size that was not set explicitly.
@@ -100,20 +98,6 @@ pub fn load(values: Vec<SettingValue>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = validate::check_config(&config)?;
     warnings.extend(warning_if_exceeds_machine_memory(memory));
     Ok(LoadedConfig { config, log, worker_threads, values, warnings })
-}
-
-/// Returns the replication factor (N) and the read and write quorums (R and W), or `None` if the
-/// user set none of them. If N is unset, it takes its default. If R or W is unset, it is a majority
-/// of N.
-fn user_specified_replication(draft: &ConfigDraft) -> Option<Replication> {
-    draft.replication_factor.or(draft.read_quorum).or(draft.write_quorum)?;
-    let factor = draft.replication_factor.unwrap_or(Replication::default().factor);
-    let quorum = |value: Option<u32>| value.unwrap_or(majority_size(factor));
-    Some(Replication {
-        factor,
-        read_quorum: quorum(draft.read_quorum),
-        write_quorum: quorum(draft.write_quorum),
-    })
 }
 
 #[cfg(test)]

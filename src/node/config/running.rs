@@ -33,10 +33,10 @@ pub struct SettingView {
     /// The current value as text, with secrets masked. Empty if the setting has no value.
     pub value: String,
     /// Where the current value came from: the default, the configuration file, an environment
-    /// variable, a flag or a change at runtime.
+    /// variable, a flag, a change at runtime or the cluster.
     pub source: SettingSource,
-    /// The flag, environment variable or file key that supplied the value. Empty if the value is
-    /// the default or was changed at runtime.
+    /// The flag, environment variable or file key that supplied the value. Empty for the other
+    /// sources.
     pub origin: String,
     /// The value at startup.
     pub start_value: String,
@@ -73,15 +73,12 @@ impl RunningSettings {
         let LoadedConfig { config: mut start, log, worker_threads, values, .. } = loaded;
         // The node lowers max-connections at startup if its open file limit is too low.
         start.limits.max_connections = config.limits.max_connections;
-        let startup_config = ConfigDraft {
-            name: Some(start.name.clone()),
-            replication_factor: start.replication.map(|replication| replication.factor),
-            read_quorum: start.replication.map(|replication| replication.read_quorum),
-            write_quorum: start.replication.map(|replication| replication.write_quorum),
-            config: start,
-            log,
-            worker_threads,
-        };
+        start.name.clone_from(&config.name);
+        start.advertise = config.advertise;
+        start.peer_advertise = config.peer_advertise;
+        start.replication = start.initial_replication().into();
+        let startup_config =
+            ConfigDraft { name: Some(start.name.clone()), config: start, log, worker_threads };
         RunningSettings { startup_config, values, changes: Mutex::default(), set_log_level }
     }
 
@@ -203,7 +200,7 @@ fn reason_not_changeable(setting: &Setting) -> &'static str {
     match setting.name {
         "partitions" => "it is fixed permanently when the cluster is bootstrapped",
         "replication-factor" | "read-quorum" | "write-quorum" => {
-            "it is a keyspace property; use `coterie keyspace alter`"
+            "it is a keyspace property; use `coterie keyspace alter default`"
         }
         name if CLUSTER_WIDE_SETTINGS.contains(&name) => {
             "it must match on all nodes; restart each node with the new value"
@@ -307,7 +304,7 @@ mod tests {
             (
                 "read-quorum",
                 "1",
-                "use `coterie keyspace alter`. Dynamic settings: log-level, transfer-",
+                "use `coterie keyspace alter default`. Dynamic settings: log-level, transfer-",
             ),
             ("audit-log", "stderr", "it is a security setting"),
             ("window", "1h", "unknown setting \"window\""),

@@ -33,9 +33,6 @@ pub(super) struct ConfigDraft {
     pub(super) log: LogOptions,
     pub(super) worker_threads: Option<usize>,
     pub(super) name: Option<String>,
-    pub(super) replication_factor: Option<u32>,
-    pub(super) read_quorum: Option<u32>,
-    pub(super) write_quorum: Option<u32>,
 }
 
 /// The definition of one setting.
@@ -127,7 +124,7 @@ settings! {
         "listen" "HOST:PORT" config.listen as ADDRESS,
             "Serve clients on this address. gRPC, HTTP and the Redis protocol share the port";
         "advertise" "HOST:PORT" config.advertise as OPTIONAL_ADDRESS,
-            "Advertise this client address. If --listen is 0.0.0.0, the default has the peer IP";
+            "Advertise this client address. If --listen is 0.0.0.0, defaults to the peer IP address";
         "peer-listen" "HOST:PORT" config.peer_listen as ADDRESS,
             "Listen for peers (TCP) and gossip (UDP) on this address";
         "peer-advertise" "HOST:PORT" config.peer_advertise as OPTIONAL_ADDRESS,
@@ -240,15 +237,13 @@ settings! {
             as DURATION,
             "Keep the tombstones of strong keyspaces for this long after a backup, so that the \
              next one can be incremental";
-        "replication-factor" "N" replication_factor as FACTOR,
-            "Store this many replicas of each key. The bootstrap node's value applies to the \
-             cluster";
-        "read-quorum" "R" read_quorum as READ_QUORUM,
-            "Require this many replicas to respond to a read by default. Defaults to a majority \
-             of N";
-        "write-quorum" "W" write_quorum as WRITE_QUORUM,
-            "Require this many replicas to acknowledge a write by default. Defaults to a \
-             majority of N";
+        "replication-factor" "N" config.replication.factor as FACTOR,
+            "Store this many replicas of each key. N, R and W apply to a new cluster; change them \
+             later with `coterie keyspace alter default`";
+        "read-quorum" "R" config.replication.read_quorum as READ_QUORUM,
+            "Require this many replicas to respond to a read. Defaults to a majority of N";
+        "write-quorum" "W" config.replication.write_quorum as WRITE_QUORUM,
+            "Require this many replicas to acknowledge a write. Defaults to a majority of N";
         "sloppy" "true|false" config.sloppy as BOOL,
             "Count fallback replicas toward write quorums";
         "lease-reads" "true|false" config.groups.lease_reads as BOOL,

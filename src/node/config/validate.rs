@@ -50,7 +50,7 @@ pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> 
         "cannot be combined with --secure",
     )?;
     check_ring_settings(config)?;
-    let replication = config.replication.unwrap_or_default();
+    let replication = config.initial_replication();
     check_replication(replication)?;
     check_storage_settings(config)?;
     check_limit_settings(config)?;
@@ -213,7 +213,9 @@ fn check_replication(replication: Replication) -> Result<(), ConfigError> {
         factor,
         message,
     )?;
-    let message = format!("must be from 1 to the replication factor ({factor})");
+    let message = format!(
+        "must be from 1 to the replication factor ({factor}); set --replication-factor too"
+    );
     require_valid_setting(
         (1..=factor).contains(&read_quorum),
         "read-quorum",
@@ -387,6 +389,8 @@ fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::cluster::system::replication::ReplicationOptions;
+
     use super::*;
 
     fn validation_error_after(change: impl FnOnce(&mut Config)) -> Option<String> {
@@ -434,12 +438,8 @@ mod tests {
         ]);
     }
 
-    fn replication_setting(
-        factor: u32,
-        read_quorum: u32,
-        write_quorum: u32,
-    ) -> Option<Replication> {
-        Some(Replication { factor, read_quorum, write_quorum })
+    fn replication_setting(factor: u32, read_quorum: u32, write_quorum: u32) -> ReplicationOptions {
+        Replication { factor, read_quorum, write_quorum }.into()
     }
 
     #[test]

@@ -303,8 +303,8 @@ fn enrollment_backoff(base: Duration, rejections: u32) -> Duration {
 /// them issues the certificate. With a generated token, this node may create the CA instead.
 ///
 /// If the token was given with `--join-token`, fails once all members reject the token. If the
-/// token comes from a file, keeps retrying and reads the file again each time, because the file may
-/// be replaced.
+/// token comes from a file, keeps retrying and reads the file again after each failed request,
+/// because the file may be replaced.
 async fn enroll_with_retries(
     config: &Config,
     unopened: &UnopenedNode<'_>,

@@ -13,6 +13,7 @@ use coterie_core::types::Sha256;
 use coterie_net::peer::introduce::{SeedError, with_seed_timeout};
 use coterie_net::peer::probe::{SeedStatus, probe_seed};
 use coterie_net::tls::NodeTls;
+use coterie_storage::identity::NodeIdentity;
 use futures_util::future::join_all;
 use tokio::net::{UdpSocket, lookup_host};
 
@@ -159,12 +160,19 @@ async fn resolve_seed(seed: &str, config: &Config) -> Result<Vec<SocketAddr>, Se
 
 /// Completes the configuration of a node that listens on all interfaces and has no advertised
 /// address, with the IP address from which it reaches its seeds. Waits until there is a route.
-pub async fn infer_advertised_addresses(config: &mut Config) {
+pub(super) async fn infer_advertised_addresses(
+    config: &mut Config,
+    identity: Option<&NodeIdentity>,
+) {
     let needs_client = config.advertise.is_none() && config.listen.ip().is_unspecified();
     let needs_peer = config.peer_address().ip().is_unspecified();
     if needs_peer {
         let has_default_name = config.name == config.default_name();
-        let ip = wait_for_route_to_seeds(config).await;
+        // A member uses the stored addresses, so that it can restart while DNS is unavailable.
+        let members = identity.iter().flat_map(|identity| identity.members.iter());
+        let members: Vec<String> = members.map(|(_, it)| it.peer_address.to_string()).collect();
+        let peers = if members.len() > 1 { &members } else { &config.seeds };
+        let ip = wait_for_route(peers, config).await;
         config.peer_advertise = Some(SocketAddr::new(ip, config.peer_listen.port()));
         if has_default_name {
             config.name = config.default_name();
@@ -177,11 +185,11 @@ pub async fn infer_advertised_addresses(config: &mut Config) {
 
 /// Returns the source address of the route to a seed. It is a loopback address only if all seeds
 /// are on loopback.
-async fn wait_for_route_to_seeds(config: &Config) -> IpAddr {
+async fn wait_for_route(seeds: &[String], config: &Config) -> IpAddr {
     let mut log = WaitLog::default();
     loop {
         let mut loopback = Vec::new();
-        for seed in &config.seeds {
+        for seed in seeds {
             match source_address(seed, config).await {
                 Ok(ip) if ip.is_loopback() => loopback.push(ip),
                 Ok(ip) => return ip,
@@ -190,7 +198,7 @@ async fn wait_for_route_to_seeds(config: &Config) -> IpAddr {
                 )),
             }
         }
-        if let Some(ip) = loopback.first().filter(|_| loopback.len() == config.seeds.len()) {
+        if let Some(ip) = loopback.first().filter(|_| loopback.len() == seeds.len()) {
             return *ip;
         }
         tokio::time::sleep(SEED_RETRY_INTERVAL).await;

@@ -187,6 +187,8 @@ fn sum_reports(overview: &mut Overview) {
                 name: keyspace.name.clone(),
                 kind: keyspace.kind.clone(),
                 replicas: keyspace.replicas,
+                read_quorum: keyspace.read_quorum.clone(),
+                write_quorum: keyspace.write_quorum.clone(),
                 region_replicas: keyspace.region_replicas.clone(),
                 shards: keyspace.shards,
                 ..KeyspaceReport::default()

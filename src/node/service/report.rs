@@ -39,6 +39,7 @@ use self::collect::ReportScope;
 use self::sampler::Samples;
 use self::stop_check::StopQuery;
 use crate::config::Config;
+use crate::config::replication::format_quorum;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
 use crate::overview::events::{EventLog, Severity, merge_events, new_event};
@@ -393,10 +394,17 @@ impl ReportService {
                 Mode::Quorum => keyspace.id.merge_strategy().name(),
                 Mode::Strong => keyspace.mode.name(),
             };
+            let quorum =
+                |level, count| (keyspace.mode == Mode::Quorum).then(|| format_quorum(level, count));
             KeyspaceReport {
                 name: keyspace.name.clone(),
                 kind: kind.to_owned(),
                 replicas: keyspace.replication.factor,
+                read_quorum: quorum(keyspace.regions.read_level, keyspace.replication.read_quorum),
+                write_quorum: quorum(
+                    keyspace.regions.write_level,
+                    keyspace.replication.write_quorum,
+                ),
                 region_replicas: keyspace.regions.replicas.clone().into(),
                 shards: keyspace.shards,
                 partitions,

@@ -4,6 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use coterie_core::kv::RequestError;
 
+use crate::config::load::SettingSource;
+use crate::config::replication::format_quorum;
 use crate::config::running::{RunningSettings, SettingError, SettingView};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -35,7 +37,32 @@ impl SettingsService {
 
     /// Returns the named setting, or all settings if `name` is `None`.
     pub fn list_settings(&self, name: Option<&str>) -> Result<Vec<SettingView>, RequestError> {
-        self.running_settings()?.setting_views(name).map_err(invalid_setting_error)
+        let mut views =
+            self.running_settings()?.setting_views(name).map_err(invalid_setting_error)?;
+        for view in &mut views {
+            if let Some(value) = self.cluster_value(view.name).filter(|value| *value != view.value)
+            {
+                view.value = value;
+                view.source = SettingSource::Cluster;
+                view.origin.clear();
+            }
+        }
+        Ok(views)
+    }
+
+    /// Returns the value of a setting that the cluster stores. Returns `None` for other settings,
+    /// and until this node has joined.
+    fn cluster_value(&self, name: &str) -> Option<String> {
+        let topology = self.cluster.attached()?.topology.load();
+        let placement = topology.default_placement();
+        let replication = placement.replication;
+        match name {
+            "partitions" => Some(self.local.identity.get().cluster?.partitions.to_string()),
+            "replication-factor" => Some(replication.factor.to_string()),
+            "read-quorum" => Some(format_quorum(placement.read_level, replication.read_quorum)),
+            "write-quorum" => Some(format_quorum(placement.write_level, replication.write_quorum)),
+            _ => None,
+        }
     }
 
     /// Overrides a setting until the process exits, or resets it to its startup value if `value` is

@@ -110,6 +110,8 @@ export function keyspaceTable(keyspaces) {
     Kind: ({ kind }) => formatKeyspaceKind(kind),
     ">Shards": ({ shards }) => shards,
     ">Replicas": ({ replicas, region_replicas }) => (region_replicas ? formatRegionReplicas(region_replicas) : replicas),
+    ">R": ({ read_quorum }) => read_quorum,
+    ">W": ({ write_quorum }) => write_quorum,
     ">Keys": ({ keys }) => formatCount(keys),
     ">Data": ({ data_bytes }) => formatSize(data_bytes),
     ">Reads/s": ({ load }) => formatCount(load.reads_per_second),

@@ -56,7 +56,7 @@ impl Kv for FakeNode {
     }
 }
 
-fn request_options(retry_elsewhere: bool) -> RequestOptions {
+fn request_options() -> RequestOptions {
     RequestOptions {
         connections: 1,
         value_bytes: 10,
@@ -64,7 +64,6 @@ fn request_options(retry_elsewhere: bool) -> RequestOptions {
         r: 0,
         w: 0,
         timeout: None,
-        retry_elsewhere,
         keyspace: String::new(),
     }
 }
@@ -86,9 +85,8 @@ fn unused_address() -> String {
 #[tokio::test]
 async fn operations_are_sent_and_bytes_counted() {
     let node = FakeNode::default();
-    let cluster = ClusterTarget::connect(&[node.serve().await], request_options(false))
-        .await
-        .expect("reached");
+    let cluster =
+        ClusterTarget::connect(&[node.serve().await], request_options()).await.expect("reached");
     let mut caller = cluster.new_client(0);
     assert_eq!(
         caller.execute(PUT).await,
@@ -99,79 +97,53 @@ async fn operations_are_sent_and_bytes_counted() {
 }
 
 #[tokio::test]
-async fn missing_key_counts_as_success() {
+async fn only_a_written_key_counts_as_missing() {
     let node = FakeNode::default();
-    node.failures.lock().push_back(Status::not_found("no value"));
-    let cluster = ClusterTarget::connect(&[node.serve().await], request_options(false))
-        .await
-        .expect("reached");
-    let result = cluster.new_client(0).execute(GET).await;
-    assert_eq!(result, Ok(OpSuccess { missing: true, ..OpSuccess::default() }));
-}
-
-#[tokio::test]
-async fn unattempted_request_is_retried_once_if_enabled() {
-    let rejecting = FakeNode::default();
-    let serving = FakeNode::default();
-    let nodes = [rejecting.serve().await, serving.serve().await];
-    rejecting
-        .failures
-        .lock()
-        .extend([status_with_not_attempted_outcome(), status_with_not_attempted_outcome()]);
-
-    let plain = ClusterTarget::connect(&nodes, request_options(false)).await.expect("reached");
-    let rejected = plain.new_client(0).execute(PUT).await.expect_err("rejected");
-    assert_eq!(
-        (rejected.kind.as_str(), serving.request_count()),
-        ("Unavailable, not-attempted", 0)
-    );
-
-    let retrying = ClusterTarget::connect(&nodes, request_options(true)).await.expect("reached");
-    let mut caller = retrying.new_client(0);
-    assert!(caller.execute(PUT).await.is_ok_and(|done| done.retried));
-    assert!(
-        caller.execute(PUT).await.is_ok_and(|done| !done.retried),
-        "the next operation must use the original node"
-    );
-    assert_eq!((rejecting.request_count(), serving.request_count()), (3, 1));
-}
-
-#[tokio::test]
-async fn request_with_unknown_outcome_is_not_retried() {
-    let failing = FakeNode::default();
-    let other = FakeNode::default();
-    let nodes = [failing.serve().await, other.serve().await];
-    let mut status = Status::unknown("quorum failed");
-    status.metadata_mut().insert("coterie-outcome", "unknown".parse().expect("ascii"));
-    failing.failures.lock().push_back(status);
-    let cluster = ClusterTarget::connect(&nodes, request_options(true)).await.expect("reached");
-    let failed = cluster.new_client(0).execute(PUT).await.expect_err("unknown");
-    assert_eq!((failed.kind.as_str(), other.request_count()), ("Unknown, unknown", 0));
-}
-
-#[tokio::test]
-async fn bench_client_fails_over_from_dead_node() {
-    let live = FakeNode::default();
-    let nodes = [unused_address(), live.serve().await];
     let cluster =
-        ClusterTarget::connect(&nodes, request_options(false)).await.expect("one is reached");
-    let mut caller = cluster.new_client(0);
-    let failed = caller.execute(PUT).await.expect_err("connection refused");
-    assert!(failed.kind.ends_with(", no response"), "{failed:?}");
-    assert!(caller.execute(PUT).await.is_ok() && caller.execute(GET).await.is_ok());
+        ClusterTarget::connect(&[node.serve().await], request_options()).await.expect("reached");
+    cluster.new_client(0).execute(PUT).await.expect("written");
+    for (key, missing) in [(PUT.key, true), (GET.key, false), (MAX_TRACKED_KEYS + PUT.key, false)] {
+        node.failures.lock().push_back(Status::not_found("no value"));
+        let result = cluster.new_client(1).execute(BenchOp { key, ..GET }).await;
+        assert_eq!(result, Ok(OpSuccess { missing, ..OpSuccess::default() }), "key {key}");
+    }
+}
 
-    let retrying =
-        ClusterTarget::connect(&nodes, request_options(true)).await.expect("one is reached");
-    assert!(retrying.new_client(0).execute(PUT).await.is_ok_and(|done| done.retried));
+#[tokio::test]
+async fn operation_fails_if_every_node_fails_or_one_is_overloaded() {
+    let first = FakeNode::default();
+    let second = FakeNode::default();
+    let nodes = [first.serve().await, second.serve().await];
+    let cluster = ClusterTarget::connect(&nodes, request_options()).await.expect("reached");
+    let mut caller = cluster.new_client(0);
+
+    first.failures.lock().push_back(Status::unknown("quorum failed"));
+    assert!(caller.execute(PUT).await.is_ok_and(|done| done.retried));
+
+    first.failures.lock().push_back(Status::resource_exhausted("overloaded"));
+    caller.execute(PUT).await.expect_err("overloaded");
+    assert_eq!((first.request_count(), second.request_count()), (2, 1));
+
+    first.failures.lock().push_back(status_with_not_attempted_outcome());
+    second.failures.lock().push_back(status_with_not_attempted_outcome());
+    assert_eq!(caller.execute(PUT).await.expect_err("rejected").kind, "Unavailable, not-attempted");
+    assert_eq!((first.request_count(), second.request_count()), (3, 2));
+}
+
+#[tokio::test]
+async fn bench_client_fails_over_from_dead_nodes() {
+    let nodes = [unused_address(), unused_address(), FakeNode::default().serve().await];
+    let cluster = ClusterTarget::connect(&nodes, request_options()).await.expect("one is reached");
+    let mut caller = cluster.new_client(0);
+    assert!(caller.execute(PUT).await.is_ok_and(|done| done.retried));
+    assert!(caller.execute(GET).await.is_ok_and(|done| !done.retried));
 }
 
 #[tokio::test]
 async fn connect_error_lists_unreachable_nodes() {
     let nodes = [unused_address(), unused_address()];
-    let error = ClusterTarget::connect(&nodes, request_options(false))
-        .await
-        .err()
-        .expect("none is reached");
+    let error =
+        ClusterTarget::connect(&nodes, request_options()).await.err().expect("none is reached");
     assert!(nodes.iter().all(|node| error.to_string().contains(node)), "{error}");
 }
 

@@ -56,11 +56,21 @@ pub struct ReplicationOptions {
     pub write_quorum: Option<u32>,
 }
 
+impl From<Replication> for ReplicationOptions {
+    fn from(replication: Replication) -> Self {
+        ReplicationOptions {
+            factor: Some(replication.factor),
+            read_quorum: Some(replication.read_quorum),
+            write_quorum: Some(replication.write_quorum),
+        }
+    }
+}
+
 impl ReplicationOptions {
     /// Returns the replication settings for a new keyspace. An unspecified N is taken from
     /// `default`. An unspecified R or W is also taken from `default` if the new keyspace has the
     /// same N as `default`. Otherwise it is a majority of N.
-    pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
+    pub fn for_new_keyspace(self, default: Replication) -> Replication {
         let factor = self.factor.unwrap_or(default.factor);
         let same_factor = factor == default.factor;
         self.apply_to(if same_factor {

@@ -51,7 +51,7 @@ impl BackupFixture {
             listen: free_address(),
             peer_listen: free_address(),
             partitions: PARTITIONS.into(),
-            replication: Some(Replication::with_majority_quorums(1)),
+            replication: Replication::with_majority_quorums(1).into(),
             backup_key_file: Some(key_file),
             ..Config::default()
         };

@@ -48,14 +48,14 @@ fn errors_mention_the_flag_or_environment_variable() {
 #[test]
 fn quorums_default_to_majority() {
     let cases: [(&[(&'static str, &str)], _); 4] = [
-        (&[], None),
-        (&[("replication-factor", "5")], Some((5, 3, 3))),
-        (&[("read-quorum", "1")], Some((3, 1, 2))),
-        (&[("replication-factor", "1")], Some((1, 1, 1))),
+        (&[], (3, 2, 2)),
+        (&[("replication-factor", "5")], (5, 3, 3)),
+        (&[("read-quorum", "1")], (3, 1, 2)),
+        (&[("replication-factor", "1")], (1, 1, 1)),
     ];
     for (pairs, expected) in cases {
-        let replication = load(flag_values(pairs)).expect("loads").config.replication;
-        let actual = replication.map(|r| (r.factor, r.read_quorum, r.write_quorum));
+        let replication = load(flag_values(pairs)).expect("loads").config.initial_replication();
+        let actual = (replication.factor, replication.read_quorum, replication.write_quorum);
         assert_eq!(actual, expected, "{pairs:?}");
     }
 }
@@ -68,8 +68,8 @@ fn every_setting_accepts_its_own_default() {
         let values = flag_values(&[(setting.name, &setting.default_text())]);
         let loaded = load(values).unwrap_or_else(|error| panic!("{error}"));
         let defaults = load(Vec::new()).expect("defaults").config;
-        let replication = loaded.config.replication.or(defaults.replication);
-        assert!(replication.is_none() || replication == Some(Replication::default()));
-        assert_eq!(Config { replication: None, ..loaded.config }, defaults, "{}", setting.name);
+        assert_eq!(loaded.config.initial_replication(), defaults.initial_replication());
+        let replication = defaults.replication;
+        assert_eq!(Config { replication, ..loaded.config }, defaults, "{}", setting.name);
     }
 }

@@ -117,7 +117,7 @@ impl Fixture {
             listen: free_address(),
             peer_listen: free_address(),
             partitions: 4,
-            replication: Some(Replication::with_majority_quorums(1)),
+            replication: Replication::with_majority_quorums(1).into(),
             procedures: ProcedureRegistry::default().with(PROCEDURE, procedure),
             ..Config::default()
         };

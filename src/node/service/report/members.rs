@@ -108,10 +108,8 @@ pub(super) fn replication_status(
     attached: Option<&ClusterComponents>,
 ) -> ReplicationStatus {
     let cluster = service.local.identity.get().cluster;
-    let initial = cluster
-        .map(|cluster| cluster.replication)
-        .or(service.config.replication)
-        .unwrap_or_default();
+    let initial =
+        cluster.map_or(service.config.initial_replication(), |cluster| cluster.replication);
     let placement = attached.map(|attached| attached.topology.load().default_placement().clone());
     let configured = placement.as_ref().map_or(initial, |placement| placement.replication);
     let in_effect = |count: fn(&Placement) -> u32| placement.as_ref().map_or(0, count);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::membership::Member;
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::replication::Replication;
+use coterie_core::cluster::system::replication::{Replication, ReplicationOptions};
 use coterie_core::cluster::system::shortage::ReplicaShortage;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::load::quota::QuotaPolicy;
@@ -13,6 +13,7 @@ use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_proto::v1::{Activity, Quorums, Warning};
 
+use crate::config::replication::{alter_command, change_to_match, format_quorum};
 use crate::config::units::human_size;
 use crate::dispatcher::ClusterComponents;
 use crate::overview::join_names;
@@ -25,17 +26,21 @@ use crate::telemetry::Condition;
 /// Returns a warning if the replication flags that this node was started with differ from the
 /// default keyspace's actual settings.
 pub(super) fn replication_mismatch_warning(service: &ReportService) -> Option<String> {
-    let actual = service.cluster.attached()?.topology.load().default_placement().replication;
-    let configured = service.config.replication.filter(|configured| *configured != actual)?;
-    let describe = |replication: Replication| {
-        let Replication { factor, read_quorum, write_quorum } = replication;
-        format!("N={factor} R={read_quorum} W={write_quorum}")
+    let topology = service.cluster.attached()?.topology.load();
+    let placement = topology.default_placement();
+    let Replication { factor, read_quorum, write_quorum } = placement.replication;
+    let current = ReplicationOptions {
+        factor: Some(factor),
+        read_quorum: placement.read_level.is_none().then_some(read_quorum),
+        write_quorum: placement.write_level.is_none().then_some(write_quorum),
     };
+    let change = change_to_match(service.config.replication, current)?;
     Some(format!(
-        "the replication flags ({}) are ignored: the default keyspace already has {}; change it \
-         with `coterie keyspace alter`",
-        describe(configured),
-        describe(actual)
+        "the replication flags apply only to a new cluster, and the default keyspace has \
+         N={factor} R={} W={}; run `{}` to apply them, or remove them",
+        format_quorum(placement.read_level, read_quorum),
+        format_quorum(placement.write_level, write_quorum),
+        alter_command(change)
     ))
 }
 
