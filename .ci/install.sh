@@ -79,6 +79,14 @@ systemd) install_debian systemd-analyze systemd ;;
 debootstrap) install_debian debootstrap debootstrap debian-archive-keyring ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;
 compose) docker compose version >/dev/null 2>&1 || install_debian docker-compose docker-compose ;;
+readme)
+    bash .ci/install.sh redis
+    bash .ci/install.sh venv
+    [ "${COTERIE_CI_WITHOUT_DOCKER-}" = 1 ] || bash .ci/install.sh compose
+    install_debian curl curl
+    install_debian jq jq
+    [ -f /usr/share/unicode/UnicodeData.txt ] || install_debian UnicodeData.txt unicode-data
+    ;;
 peers)
     # The systems that `cargo xtask compare` measures. Debian's unstable release has a newer etcd than
     # its stable release and conda-forge.

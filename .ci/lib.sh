@@ -1,4 +1,4 @@
-# Sourced by the scripts in this directory, which `cargo xtask ci` runs. It changes to the root of
+# Sourced by the scripts in this directory, which `cargo xtask` runs. It changes to the root of
 # the repository, and provides a temporary directory `$dir` that is removed on exit.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -35,7 +35,9 @@ use_conda_tools() {
 # use_cargo_tool TOOL VERSION: unless the tool is installed, builds it in target/tools.
 use_cargo_tool() {
     PATH="$PATH:$PWD/target/tools/bin"
-    hash "$1" 2>/dev/null || cargo install --locked --debug --root target/tools "$1@$2"
+    hash "$1" 2>/dev/null ||
+        CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+            cargo install --locked --debug --root target/tools "$1@$2"
 }
 
 # The binary from the test build. `cargo run` would rebuild it with different features.

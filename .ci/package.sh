@@ -33,7 +33,7 @@ has_data() {
 # Two revisions of the package, so that the second one is an upgrade.
 mkdir "$dir/packages"
 for revision in 1 2; do
-    bash .ci/dist.sh "$revision"
+    COTERIE_DIST_BINARY=${COTERIE_DIST_BINARY:-$coterie} bash .ci/dist.sh "$revision"
     (cd target/packages && sha256sum --check SHA256SUMS)
     cp target/packages/*.deb "$dir/packages/$revision.deb"
 done

@@ -18,6 +18,8 @@ COPY --from=build --chown=65532:65532 /data /data
 VOLUME /data
 EXPOSE 7400/tcp 7401/tcp 7401/udp
 ENV COTERIE_DATA_DIR=/data
+# Published ports do not reach loopback. On this address, a node is secure unless --insecure is set.
+ENV COTERIE_LISTEN=0.0.0.0:7400
 # The health check authenticates with the node's certificate, from COTERIE_TLS_CERT or
 # COTERIE_DATA_DIR. Set COTERIE_NODE if the node does not listen on 127.0.0.1:7400.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/local/bin/coterie", "status"]

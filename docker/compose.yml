@@ -28,6 +28,8 @@
 #                          if you start only some of the five.
 #   COTERIE_NETWORK        The first three octets of the subnet.
 #   COTERIE_PORT_1 to _5   The host ports. If you change n1's port, log in on that port.
+#   COTERIE_REPLICATION_FACTOR, COTERIE_READ_QUORUM, COTERIE_WRITE_QUORUM
+#                          N, R and W of a new cluster. N defaults to 3, R and W to a majority of N.
 #
 # The three replicas of each key are in three different zones, so the cluster survives the loss of a
 # zone. n3 is the only node in its zone and therefore stores every key.
@@ -41,16 +43,15 @@ x-node: &node
   stop_grace_period: 35s
 
 x-environment: &environment
-  COTERIE_DATA_DIR: /data
-  COTERIE_LISTEN: 0.0.0.0:7400
   COTERIE_PEER_LISTEN: 0.0.0.0:7401
   COTERIE_SEEDS: peers:7401
   COTERIE_JOIN_TOKEN:
   COTERIE_INSECURE: "${COTERIE_INSECURE:-false}"
   COTERIE_EXPECTED_NODES: "${COTERIE_EXPECTED_NODES:-5}"
-  COTERIE_REPLICATION_FACTOR: 3
-  COTERIE_READ_QUORUM: 2
-  COTERIE_WRITE_QUORUM: 2
+  # Variables without a value are passed through from the shell, if it sets them.
+  COTERIE_REPLICATION_FACTOR:
+  COTERIE_READ_QUORUM:
+  COTERIE_WRITE_QUORUM:
   COTERIE_REQUEST_TIMEOUT: "${COTERIE_REQUEST_TIMEOUT:-2s}"
 
 services:

@@ -1,4 +1,4 @@
-# The quick tier. To run it locally: cargo xtask ci --only lint,test
+# The checks that every change must pass. To run them locally: bash .ci/run
 name: Pull request
 
 on:
@@ -14,15 +14,11 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  quick:
-    name: ${{ matrix.group }}
+  ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        group: [lint, test]
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      - run: cargo xtask ci --only ${{ matrix.group }} --keep-going
+      # As root, so that no step is skipped: some install packages or mount file systems.
+      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run --keep-going

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from coterie import Client, Entry, FieldValue, WatchLostError, op
 
 
-def create_keyspaces(client: Client, replicas: Mapping[str, int]) -> None:
+def create_keyspaces(client: Client, replicas: Mapping[str, int] | None) -> None:
     create = client.create_keyspace
     create("profiles", replicas=replicas, merge="record", exist_ok=True)
     create("rooms", replicas=replicas, merge="record", feed_retention=24 * 3600, exist_ok=True)

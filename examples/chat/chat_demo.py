@@ -1,4 +1,4 @@
-"""Runs the chat against `coterie dev --regions eu,us,ap`."""
+"""Runs the chat on a local cluster. `--region` needs `coterie dev --regions eu,us,ap`."""
 
 import argparse
 from contextlib import suppress
@@ -26,7 +26,7 @@ def say(chat: Chat, user: str, text: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("region", choices=NODES)
+    parser.add_argument("--region", choices=NODES)
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     commands.add_parser("indexer")
@@ -35,16 +35,17 @@ def main() -> None:
     say_command.add_argument("user")
     say_command.add_argument("text")
     arguments = parser.parse_args()
-    with Client(NODES[arguments.region], timeout=60) as client, suppress(KeyboardInterrupt):
+    node = NODES.get(arguments.region, "127.0.0.1:7400")
+    with Client(node, timeout=60) as client, suppress(KeyboardInterrupt):
         chat = Chat(client)
         if arguments.command == "setup":
-            create_keyspaces(client, dict.fromkeys(NODES, 3))
+            create_keyspaces(client, dict.fromkeys(NODES, 3) if arguments.region else None)
         elif arguments.command == "say":
             say(chat, arguments.user, arguments.text)
         elif arguments.command == "search":
             print(*chat.search(arguments.word), sep="\n")
         else:
-            chat.run_indexer(arguments.region)
+            chat.run_indexer(arguments.region or "local")
 
 
 if __name__ == "__main__":

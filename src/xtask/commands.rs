@@ -5,13 +5,15 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Command, ExitStatus, Stdio};
 
 use crate::error::{Error, Result};
-use crate::seeds;
 
 /// The start of every test command.
 ///
-/// Cargo resolves the same features for this command as for a plain `cargo test`, so nothing is
+/// All steps and `.ci/run` use these options, so Cargo resolves the same features and nothing is
 /// recompiled. Select tests with `--test NAME` or `--lib FILTER`, never with `-p`.
-pub(crate) const CARGO_TEST: &str = "cargo test --locked --workspace";
+pub(crate) const CARGO_TEST: &str = "cargo test --locked --workspace --features full-simulation";
+
+/// Selects the build that all steps share. `.ci/run` sets the same level.
+pub(crate) const OPT_LEVEL_VARIABLE: &str = "CARGO_PROFILE_DEV_OPT_LEVEL";
 
 /// Prefixes of the variables in which `cargo run` describes this package. Some build scripts, such
 /// as that of `ring`, run again whenever these change, so a nested Cargo must not inherit them.
@@ -49,10 +51,9 @@ pub(crate) fn program(path: &str) -> ExternalCommand {
     ExternalCommand { line: path.to_owned(), command }
 }
 
-/// Creates a `cargo test` command that uses the seeds of the current commit.
+/// Creates a `cargo test` command that uses the shared build.
 pub(crate) fn cargo_test(arguments: &str) -> ExternalCommand {
-    let test = command(&format!("{CARGO_TEST} {arguments}"));
-    seeds::variables().iter().fold(test, |test, (name, seed)| test.env(name, seed))
+    command(&format!("{CARGO_TEST} {arguments}"))
 }
 
 /// Runs a script in `.ci`. `line` is the file name and the arguments.
@@ -89,8 +90,13 @@ impl ExternalCommand {
     }
 
     /// Runs the command, and fails if it does.
-    pub(crate) fn run(mut self) -> Result {
+    pub(crate) fn run(self) -> Result {
         println!("$ {}", self.line);
+        self.run_without_echo()
+    }
+
+    /// Like [`Self::run`], but does not print the command line.
+    pub(crate) fn run_without_echo(mut self) -> Result {
         check_status(&self.line, self.command.status())
     }
 

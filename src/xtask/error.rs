@@ -5,10 +5,14 @@ use std::{fmt, io};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
+const LIST_HINT: &str = "see `cargo xtask ci --list` and `cargo xtask extended --list`";
+
 #[derive(Debug)]
 pub(crate) enum Error {
     UnknownArgument(String),
     MissingValue { option: String },
+    InvalidSeed(String),
+    OutOfRange { option: &'static str, value: String, max: u64 },
     UnknownStep(String),
     NothingSelected,
     CannotStart { command: String, source: io::Error },
@@ -16,7 +20,7 @@ pub(crate) enum Error {
     NoTestRan { command: String },
     NoPlantedBugCaught,
     SoakNeedsRoot,
-    TestCommandNotInReadme,
+    ChaosNeedsDocker,
     ForbiddenDependency { package: &'static str, dependency: &'static str },
     TestFeatureInRelease { package: String, feature: String },
     Io(io::Error),
@@ -29,10 +33,14 @@ impl fmt::Display for Error {
                 write!(f, "unknown argument {argument:?}; see `cargo xtask --help`")
             }
             Error::MissingValue { option } => write!(f, "{option} requires a value"),
-            Error::UnknownStep(name) => {
-                write!(f, "no step or group is named {name:?}; see `cargo xtask ci --list`")
+            Error::InvalidSeed(seed) => write!(f, "--seed must be a whole number, not {seed:?}"),
+            Error::OutOfRange { option, value, max } => {
+                write!(f, "{option} must be a number from 1 to {max}, not {value:?}")
             }
-            Error::NothingSelected => write!(f, "no step is selected; see `cargo xtask ci --list`"),
+            Error::UnknownStep(name) => {
+                write!(f, "no step or group is named {name:?}; {LIST_HINT}")
+            }
+            Error::NothingSelected => write!(f, "no step is selected; {LIST_HINT}"),
             Error::CannotStart { command, source } => write!(f, "cannot run `{command}`: {source}"),
             Error::CommandFailed { command, status } => write!(f, "`{command}` failed ({status})"),
             Error::NoTestRan { command } => {
@@ -42,9 +50,9 @@ impl fmt::Display for Error {
             Error::SoakNeedsRoot => {
                 write!(f, "the soak test creates network namespaces; run it as root")
             }
-            Error::TestCommandNotInReadme => write!(
+            Error::ChaosNeedsDocker => write!(
                 f,
-                "README.md no longer lists `cargo test` as the test command; update .ci/run to match"
+                "the chaos test needs Docker and Compose; install both, and check that `docker ps` works"
             ),
             Error::ForbiddenDependency { package, dependency } => write!(
                 f,

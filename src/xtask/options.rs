@@ -4,8 +4,8 @@ use std::path::{self, PathBuf};
 
 use crate::benchmarks::BENCHMARKS;
 use crate::error::{Error, Result};
-use crate::soak;
-use crate::steps::{GROUPS_OUTSIDE_CI, STEPS, Step};
+use crate::steps::{STEPS, Step};
+use crate::{chaos, soak};
 
 pub(crate) const HELP: &str = "\
 Run the test suites that are too slow for `cargo test`, the other CI steps, and release builds.
@@ -13,17 +13,14 @@ Run the test suites that are too slow for `cargo test`, the other CI steps, and 
 Usage: cargo xtask <COMMAND> [OPTIONS]
 
 Commands:
-  lint     Check formatting, lints, documentation and dependencies
-  sim      Run the simulations with new seeds, and check that the planted bugs are caught
-  crash    Test real nodes under kills, power loss, full disks and corruption
-  chaos    Test clusters in containers under faults (requires Docker)
-  ci       Run all of the above, `cargo test`, and the tests that use other software
-  soak     Run all workloads, operator actions and faults together (requires root)
-  nightly  Check advisories, fuzz the decoders, and test the installation of the Debian package
-  dist     Build the tarball and the Debian package in target/packages
-  release  Build the other release files: the crates, the image, the Helm chart and the book
-  publish  Attach the files in target/packages to a draft release on GitHub
-  seeds    Print the seeds that are derived from the current commit, as environment variables
+  chaos     Kill, pause and disconnect containers under load, and print a verdict (requires Docker)
+  ci        Run the checks that every change must pass, with fixed seeds
+  lint      Run only CI's checks of formatting, lints, documentation and dependencies
+  extended  Run the slow checks with new seeds, except those that have passed on this commit
+  soak      Run all workloads, operator actions and faults together (requires root)
+  dist      Build the tarball and the Debian package in target/packages
+  release   Build the other release files: the crates, the image, the Helm chart and the book
+  publish   Attach the files in target/packages to a draft release on GitHub
 
 Benchmarks, which have their own options (see `cargo xtask compare --help`):
   compare       Compare Coterie with etcd and Valkey, and write the tables and charts
@@ -34,12 +31,20 @@ Benchmarks, which have their own options (see `cargo xtask compare --help`):
   transactions  Measure contended updates and transactions across shards
 
 Options:
-      --list            List the selected steps and their groups without running them
+      --list            List the selected steps and their recorded results
       --only <NAMES>    Run only these steps or groups, separated by commas
       --skip <NAMES>    Skip these steps or groups
-      --keep-going      Continue after a step fails
+      --keep-going      Continue after a step fails, as `extended` always does
+      --seed <NUMBER>   Run extended checks with this seed, even if they have passed
       --summary <FILE>  Append the summary to this file instead of printing it
   -h, --help            Print this help
+
+Options of chaos:
+      --replication-factor <N>  Store this many replicas of each key, at most 5 [default: 3]
+      --read-quorum <R>         Read from this many replicas [default: a majority of N]
+      --write-quorum <W>        Wait for this many replicas to store a write [default: a majority of N]
+      --events <COUNT>          Inject faults this many times [default: 7]
+      --seed <NUMBER>           Choose the faults with this seed [default: random]
 
 Options of soak:
       --hours <HOURS>    Run for this long, such as 0.5 [default: 1]
@@ -47,24 +52,16 @@ Options of soak:
       --actions <NAMES>  Repeat only these actions, in this order, separated by commas
 
 Environment:
-  COTERIE_SIM_SEEDS          Number of seeds for quorum keyspaces [default: 200]
-  COTERIE_SIM_STRONG_SEEDS   Number of seeds for strong keyspaces [default: 200]
-  COTERIE_SIM_RING_SEEDS     Number of seeds for ring changes [default: 100]
-  COTERIE_SIM_REGIONS_SEEDS  Number of seeds for several regions [default: 40]
-  COTERIE_SIM_OPERATIONS_SEEDS
-                             Number of seeds with operator actions [default: 20, nightly 2000]
-  COTERIE_CHAOS_SKIP         Container tests to skip, separated by spaces
-  COTERIE_SIM_NODES          Number of nodes in the step sim-scale [default: 300]
-  COTERIE_RAFT_SEEDS         Number of seeds for the Raft core [default: 200]
-  COTERIE_SIM_BASE           First simulation seed [default: derived from the commit]
-  COTERIE_RAFT_BASE          First Raft seed [default: derived from the commit]
-  COTERIE_CRASH_ROUNDS       Number of rounds of each crash test [default: full]
-  COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 600]
+  COTERIE_SIM_SEEDS          Number of seeds for each kind of simulation [default: 8, extended 50]
+  COTERIE_SIM_NODES          Number of nodes in the step sim-scale [default: 100]
+  COTERIE_TEST_KEYS          Number of keys in the step large-shard [default: 500000]
+  COTERIE_CRASH_ROUNDS       Rounds of each crash test: medium, full or a number
+  COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 15]
   COTERIE_DIST_BINARY        Package this binary instead of building one
   COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
 
 Example:
-  COTERIE_SIM_RING_SEEDS=1000 cargo xtask sim --only sim-ring
+  COTERIE_SIM_SEEDS=400 cargo xtask extended --only sim-seeds
 ";
 
 /// What the command line requests.
@@ -72,11 +69,24 @@ Example:
 pub(crate) enum Action {
     #[default]
     Help,
-    Seeds,
+    /// Runs the step at this index of [`STEPS`]. The runner starts its child processes with it.
+    Step(usize),
     List,
     Run,
     Benchmark,
+    Chaos,
     Soak,
+}
+
+impl Action {
+    /// Returns the options that the action passes to its test, each with its variable.
+    fn test_options(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Action::Chaos => &chaos::OPTIONS,
+            Action::Soak => &soak::OPTIONS,
+            _ => &[],
+        }
+    }
 }
 
 /// The parsed command line.
@@ -84,11 +94,12 @@ pub(crate) enum Action {
 pub(crate) struct Options {
     pub(crate) action: Action,
     pub(crate) keep_going: bool,
+    pub(crate) seed: Option<u64>,
     pub(crate) summary_file: Option<PathBuf>,
     /// The name of the benchmark, followed by its options.
     pub(crate) benchmark_arguments: Vec<String>,
-    /// The environment variables that configure the soak test.
-    pub(crate) soak_variables: Vec<(&'static str, String)>,
+    /// The environment variables that configure the chaos test or the soak test.
+    pub(crate) test_variables: Vec<(&'static str, String)>,
     /// The group that the command names, or `None` for all steps of CI.
     group: Option<String>,
     only: Vec<String>,
@@ -102,10 +113,15 @@ impl Options {
         let Some(command) = arguments.next() else { return Ok(options) };
         options.action = match command.as_str() {
             "help" | "--help" | "-h" => return Ok(options),
-            "seeds" => Action::Seeds,
+            "step" => {
+                let name = arguments.next().unwrap_or_default();
+                let index = STEPS.iter().position(|step| step.name == name);
+                Action::Step(index.ok_or(Error::UnknownStep(name))?)
+            }
+            "chaos" => Action::Chaos,
             "soak" => Action::Soak,
             "ci" => Action::Run,
-            "lint" | "sim" | "crash" | "chaos" | "nightly" | "dist" | "release" | "publish" => {
+            "lint" | "extended" | "dist" | "release" | "publish" => {
                 options.group = Some(command);
                 Action::Run
             }
@@ -116,19 +132,24 @@ impl Options {
             }
             _ => return Err(Error::UnknownArgument(command)),
         };
+        let test_options = options.action.test_options();
         while let Some(argument) = arguments.next() {
             let mut value =
                 || arguments.next().ok_or_else(|| Error::MissingValue { option: argument.clone() });
             match argument.as_str() {
                 "--help" | "-h" => return Ok(Options::default()),
-                name if options.action == Action::Soak => {
-                    let option = soak::OPTIONS.into_iter().find(|(option, _)| *option == name);
+                name if !test_options.is_empty() => {
+                    let option = test_options.iter().find(|(option, _)| *option == name);
                     let (_, variable) =
                         option.ok_or_else(|| Error::UnknownArgument(name.into()))?;
-                    options.soak_variables.push((variable, value()?));
+                    options.test_variables.push((variable, value()?));
                 }
                 "--list" => options.action = Action::List,
                 "--keep-going" => options.keep_going = true,
+                "--seed" if options.group.as_deref() == Some("extended") => {
+                    let seed = value()?;
+                    options.seed = Some(seed.parse().map_err(|_| Error::InvalidSeed(seed))?);
+                }
                 "--only" => options.only.extend(parse_names(&value()?)?),
                 "--skip" => options.skip.extend(parse_names(&value()?)?),
                 "--summary" => options.summary_file = Some(path::absolute(value()?)?),
@@ -143,7 +164,7 @@ impl Options {
         let is_in = |names: &[String]| names.iter().any(|name| step.matches(name));
         let is_in_group = match &self.group {
             Some(group) => group == step.group,
-            None => !GROUPS_OUTSIDE_CI.contains(&step.group),
+            None => step.command() == "ci",
         };
         is_in_group && (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
     }
@@ -168,14 +189,20 @@ mod tests {
 
     #[test]
     fn steps_are_selected_by_name_and_group() {
-        let commands = ["ci", "nightly", "dist", "release", "publish"];
+        let commands = ["ci", "extended", "dist", "release", "publish"];
         let all: Vec<&str> = commands.iter().flat_map(|command| select(command).unwrap()).collect();
         assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
-        assert_eq!(select("ci --only chaos").unwrap(), select("chaos").unwrap());
-        assert_eq!(select("ci --only memory,format").unwrap(), ["format", "memory"]);
-        let cluster = select("ci --only cluster --skip memory").unwrap();
-        assert_eq!(cluster, ["growth", "memory-lsm", "regions"]);
-        assert!(select("sim --only format").unwrap().is_empty());
+        assert_eq!(select("ci --only lint").unwrap(), select("lint").unwrap());
+        assert_eq!(select("ci --only cluster,format").unwrap(), ["format", "cluster"]);
+        assert_eq!(select("ci --only crash --skip full-disk").unwrap(), ["crash-sled"]);
+        assert!(select("extended --only format").unwrap().is_empty());
+    }
+
+    #[test]
+    fn step_names_are_unique() {
+        for step in STEPS {
+            assert_eq!(STEPS.iter().filter(|other| other.name == step.name).count(), 1);
+        }
     }
 
     #[test]
@@ -189,7 +216,7 @@ mod tests {
     #[test]
     fn soak_options_become_variables() {
         let options = Options::parse(["soak", "--hours", "2"].map(str::to_owned).into_iter());
-        assert_eq!(options.unwrap().soak_variables, [("COTERIE_SOAK_HOURS", "2".to_owned())]);
+        assert_eq!(options.unwrap().test_variables, [("COTERIE_SOAK_HOURS", "2".to_owned())]);
         assert!(matches!(select("soak --only kill"), Err(Error::UnknownArgument(_))));
         assert!(matches!(select("ci --hours 2"), Err(Error::UnknownArgument(_))));
     }

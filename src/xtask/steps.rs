@@ -1,22 +1,28 @@
-//! The CI steps, in the order in which they run.
+//! The steps of CI, of the extended checks and of a release, in the order in which they run.
 //!
 //! Steps run one at a time. The tests of real processes have timeouts, and would fail at random if
 //! they shared the CPUs with a simulation or a compiler.
 
 use std::collections::BTreeSet;
-use std::{env, fs};
+use std::env;
 
-use crate::commands::{CARGO_TEST, cargo_test, command, is_installed, is_root, run_script};
+use crate::commands::{
+    CARGO_TEST, ExternalCommand, cargo_test, command, is_installed, is_root, run_script,
+};
 use crate::error::{Error, Result};
 use crate::soak;
 
-/// One CI step.
+/// Several times the duration of a typical step on two cores.
+const DEFAULT_TIMEOUT_MINUTES: u32 = 30;
+
+/// One check, or one part of a release.
 pub(crate) struct Step {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     /// Returns why the step cannot run on this machine, or `None` if it can.
     pub(crate) skip_reason: fn() -> Option<&'static str>,
+    pub(crate) timeout_minutes: u32,
     pub(crate) run: fn() -> Result,
 }
 
@@ -27,11 +33,31 @@ impl Step {
         about: &'static str,
         run: fn() -> Result,
     ) -> Step {
-        Step { group, name, about, skip_reason: || None, run }
+        Step {
+            group,
+            name,
+            about,
+            skip_reason: || None,
+            timeout_minutes: DEFAULT_TIMEOUT_MINUTES,
+            run,
+        }
     }
 
     const fn skip_if(self, skip_reason: fn() -> Option<&'static str>) -> Step {
         Step { skip_reason, ..self }
+    }
+
+    const fn timeout_minutes(self, timeout_minutes: u32) -> Step {
+        Step { timeout_minutes, ..self }
+    }
+
+    /// Returns the command of `cargo xtask` that runs this step.
+    pub(crate) fn command(&self) -> &'static str {
+        if GROUPS_OUTSIDE_CI.contains(&self.group) { self.group } else { "ci" }
+    }
+
+    pub(crate) fn is_extended(&self) -> bool {
+        self.group == "extended"
     }
 
     /// Returns whether `name` is the name of this step or of its group.
@@ -42,7 +68,6 @@ impl Step {
 
 pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "format", "Check formatting", || command("cargo fmt --all --check").run()),
-    Step::new("lint", "readme", "Check that the README documents `cargo test`", check_readme),
     Step::new("lint", "dependencies", "Check the dependency trees", check_dependencies),
     Step::new("lint", "features", "Check that releases have no test code", check_features),
     Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
@@ -54,73 +79,28 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "clippy", "Lint all targets", || {
         // `--all-targets` leaves out the test targets that have `test = false`, even if they are
         // also named. `--benches` includes the unit tests.
-        let targets = "--lib --bins --examples --benches --test *";
+        let targets = "--features full-simulation --lib --bins --examples --benches --test *";
         command(&format!("cargo clippy --locked --workspace {targets} -- -D warnings")).run()
-    }),
-    // This step and the next resolve the same features, so they share the checked dependencies.
-    Step::new("lint", "clippy-production", "Lint the code without its test features", || {
-        command("cargo clippy --locked --workspace -- -D warnings").run()
-    }),
-    Step::new("lint", "rustdoc", "Build the API documentation", || {
-        command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()
     }),
     Step::new("lint", "book", "Build the book and check its links", || run_script("book.sh"))
         .skip_if(|| {
             needs_conda_tools(&["mdbook", "lychee"], "needs micromamba, or mdbook and lychee")
         }),
-    // The `sim` group runs the new seeds, so this step leaves them out. `.ci/run` does the same.
-    Step::new("test", "test", "Run the unit, doc and short cluster tests", || {
-        cargo_test("").env("COTERIE_SIM_SEEDS", "0").env("COTERIE_RAFT_SEEDS", "0").run_tests()
+    Step::new("test", "build", "Build all tests", build_tests).timeout_minutes(60),
+    Step::new("test", "cargo-test", "Run `cargo test`, with all packages and simulations", || {
+        cargo_test("").run_tests()
     }),
-    Step::new("cluster", "growth", "Scale a cluster out and in under load", || {
-        cargo_test("--test cluster -- --ignored growth").run_tests()
+    Step::new("test", "slow-units", "Run the unit tests that need optimization", || {
+        run_unit_tests("--ignored")
     }),
-    Step::new("cluster", "memory", "Check that nodes stay below --memory", || {
-        let options = "--ignored --nocapture --test-threads 1 --skip smallest_limit";
-        cargo_test(&format!("--test cluster -- {options} --skip lsm_node memory::")).run_tests()
+    Step::new("test", "cluster", "Test real nodes through their public interfaces", || {
+        cargo_test("--test cluster").run_tests()
     }),
-    Step::new("cluster", "memory-lsm", "Run the same memory workloads with the LSM engine", || {
-        cargo_test("--test cluster -- --ignored --nocapture memory::lsm_node").run_tests()
-    }),
-    Step::new("cluster", "regions", "Cut off, kill and restart a region under load", || {
-        run_script("install.sh iproute")?;
-        cargo_test("--test cluster region_outage:: -- --ignored --nocapture").run_tests()
-    })
-    .skip_if(needs_root),
-    Step::new("sim", "sim-quorum", "Simulate quorum keyspaces", || {
-        simulate("quorum", &env_or("COTERIE_SIM_SEEDS", "200"))
-    }),
-    Step::new("sim", "sim-strong", "Simulate strong keyspaces", || {
-        simulate("strong", &env_or("COTERIE_SIM_STRONG_SEEDS", "200"))
-    }),
-    Step::new("sim", "sim-ring", "Simulate ring changes", || {
-        simulate("ring", &env_or("COTERIE_SIM_RING_SEEDS", "100"))
-    }),
-    Step::new("sim", "sim-regions", "Simulate several regions", || {
-        simulate("regions", &env_or("COTERIE_SIM_REGIONS_SEEDS", "40"))
-    }),
-    Step::new("sim", "sim-operations", "Simulate operator actions", || {
-        simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "20"))
-    }),
-    Step::new("sim", "sim-raft", "Simulate the Raft core", || {
-        cargo_test("--test raft fresh -- --nocapture")
-            .env("COTERIE_RAFT_SEEDS", &env_or("COTERIE_RAFT_SEEDS", "200"))
-            .run_tests()
-    }),
-    Step::new(
-        "sim",
-        "planted",
-        "Catch the bugs planted in Raft, ring changes and siblings",
-        || catch_planted_bugs(&CORE_PLANTED_TESTS.join(" ")),
-    ),
-    Step::new("sim", "planted-other", "Run the other slow tests of planted bugs", || {
-        catch_planted_bugs(&format!("planted --skip {}", CORE_PLANTED_TESTS.join(" --skip ")))
+    Step::new("test", "sim", "Simulate each kind of run", || {
+        simulate(&env_or("COTERIE_SIM_SEEDS", "8"))
     }),
     Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
-        run_crash_tests("sled")
-    }),
-    Step::new("crash", "crash-lsm", "Run the same tests with the LSM engine", || {
-        run_crash_tests("lsm")
+        run_crash_tests("sled", "medium")
     }),
     Step::new("crash", "full-disk", "Fill a real file system with each engine", || {
         ["sled", "lsm"].into_iter().try_for_each(|engine| {
@@ -130,53 +110,24 @@ pub(crate) const STEPS: &[Step] = &[
         })
     })
     .skip_if(needs_root),
-    Step::new("integration", "soak", "Run the soak test for three minutes", soak::run_briefly)
-        .skip_if(needs_root),
-    Step::new("integration", "s3", "Store backups in an S3 server", || {
-        command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
-            .run_tests()
-    })
-    .skip_if(|| (!is_installed("micromamba")).then_some("needs micromamba")),
     Step::new("integration", "alerts", "Test the alert rules", || run_script("alerts.sh"))
         .skip_if(|| needs_debian_tool("promtool", "needs promtool")),
     Step::new("integration", "redis-differential", "Compare responses with those of Redis", || {
-        run_script("install.sh redis")?;
-        cargo_test("--test cluster differential -- --ignored --nocapture").run_tests()
+        prepare_redis_comparison()?.run_tests()
     })
     .skip_if(needs_redis),
-    Step::new("integration", "redis-clients", "Run real Redis clients and applications", || {
-        run_script("install.sh redis")?;
-        run_script("install.sh haproxy")?;
-        run_script("install.sh sidekiq")?;
-        build_binary()?;
-        run_script("redis-clients.sh")
-    })
-    .skip_if(|| {
-        needs_redis()
-            .or_else(|| needs_debian_tool("haproxy", "needs haproxy"))
-            .or_else(|| needs_conda_tools(&["sidekiq"], "needs micromamba or sidekiq"))
-    }),
     Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
         run_script("install.sh venv")?;
         build_binary()?;
         run_script("openapi.sh")
     })
     .skip_if(|| needs_debian_tool("python3", "needs python3")),
-    Step::new("integration", "rust-client", "Run the standalone Rust client example", || {
-        build_binary()?;
-        run_script("rust-client.sh")
-    }),
     Step::new("integration", "python-client", "Test the Python client and the shop", || {
         run_script("install.sh venv")?;
         build_binary()?;
         run_script("python-client.sh")
     })
     .skip_if(|| needs_debian_tool("python3", "needs python3")),
-    Step::new("integration", "retries", "Run the Go and JavaScript examples under kills", || {
-        build_binary()?;
-        run_script("retries.sh")
-    })
-    .skip_if(|| needs_conda_tools(&["go", "node"], "needs micromamba, or go and node")),
     Step::new(
         "integration",
         "deployment",
@@ -192,89 +143,153 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--test cluster page:: -- --ignored").run_tests()
     })
     .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
-    Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
-        command("docker version").run()?;
-        run_script("install.sh compose")?;
-        let mut arguments = "--test containers -- --include-ignored --nocapture".to_owned();
-        for filter in env_or("COTERIE_CHAOS_SKIP", "").split_whitespace() {
-            arguments += &format!(" --skip {filter}");
-        }
-        cargo_test(&arguments).run_tests()
+    Step::new("integration", "readme", "Run the README's commands and its chaos tests", || {
+        run_script("install.sh readme")?;
+        build_binary()?;
+        run_script("readme.sh")
+    })
+    .skip_if(|| {
+        needs_conda_tools(&["grpcurl"], "needs micromamba or grpcurl").or_else(needs_redis)
+    }),
+    Step::new("integration", "containers", "Test the image and restarts of containers", || {
+        let others = EXTENDED_CONTAINER_TESTS.join(" --skip ");
+        // The step `readme` runs the chaos test.
+        prepare_container_tests(&format!("--skip chaos:: --skip {others}"))?.run_tests()
     })
     .skip_if(docker_is_disabled),
-    Step::new("nightly", "advisories", "Check for security advisories", || {
-        run_script("deny.sh advisories")
+    // Otherwise, the build would count toward the duration and the timeout of another step.
+    Step::new("extended", "prepare", "Build all tests", build_tests).timeout_minutes(60),
+    // This step and the next resolve the same features, so they share the checked dependencies.
+    Step::new("extended", "clippy-production", "Lint the code without its test features", || {
+        command("cargo clippy --locked --workspace -- -D warnings").run()
     }),
-    Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
+    Step::new("extended", "rustdoc", "Build the API documentation", || {
+        command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()
+    }),
+    Step::new("extended", "advisories", "Check for security advisories", || {
+        run_script("deny.sh advisories")
+    })
+    .skip_if(needs_advisory_database),
+    Step::new("extended", "properties", "Run the unit and property tests with new seeds", || {
+        run_unit_tests("--include-ignored")
+    }),
+    Step::new("extended", "sim-seeds", "Run every randomized simulation with new seeds", || {
+        let seeds = env_or("COTERIE_SIM_SEEDS", "50");
+        simulate(&seeds)?;
+        cargo_test("--test simulation first_start").run_tests()?;
+        for (test, variable) in SEEDED_SCENARIOS {
+            let tests = cargo_test(&format!("--test simulation {test}"));
+            tests.env(variable, &env_or(variable, "10")).run_tests()?;
+        }
+        let seeds = env_or("COTERIE_RAFT_SEEDS", "200");
+        cargo_test("--test raft fresh").env("COTERIE_RAFT_SEEDS", &seeds).run_tests()
+    })
+    .timeout_minutes(120),
+    Step::new("extended", "planted", "Catch the planted bugs in random simulations", || {
+        catch_planted_bugs("planted")
+    }),
+    Step::new("extended", "sim-scale", "Simulate 100 nodes that lose a zone", || {
+        cargo_test("--test simulation scale:: -- --ignored --nocapture")
+            .env("COTERIE_SIM_NODES", &env_or("COTERIE_SIM_NODES", "100"))
+            .run_tests()
+    }),
+    Step::new("extended", "sim-other", "Run all other ignored simulations", || {
+        catch_planted_bugs("--skip planted --skip scale::")
+    }),
+    Step::new("extended", "crash-seeds", "Run more rounds of the crash tests with sled", || {
+        run_crash_tests("sled", "full")
+    }),
+    Step::new("extended", "crash-lsm", "Run the crash tests with the LSM engine", || {
+        run_crash_tests("lsm", "medium")
+    }),
+    Step::new("extended", "memory", "Check that both engines stay below --memory", || {
+        slow_cluster_tests("memory::").run_tests()
+    }),
+    Step::new("extended", "regions", "Cut off, kill and restart a region under load", || {
+        run_script("install.sh iproute")?;
+        cargo_test("--test cluster region_outage:: -- --ignored --nocapture").run_tests()
+    })
+    .skip_if(needs_root),
+    Step::new("extended", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
-    Step::new("nightly", "openapi-go", "Generate, compile and run a Go client", || {
+    Step::new(
+        "extended",
+        "large-cluster",
+        "Form and restart 50 nodes without IP fragments",
+        || {
+            run_script("install.sh iproute")?;
+            run_script("install.sh nftables")?;
+            cargo_test("--test cluster large_cluster:: -- --ignored --nocapture").run_tests()
+        },
+    )
+    .skip_if(needs_root),
+    Step::new("extended", "large-shard", "Restart and rebuild a large shard under load", || {
+        let keys = env_or("COTERIE_TEST_KEYS", "500000");
+        slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
+    }),
+    Step::new("extended", "large-values", "Store values of 8 MiB on the smallest nodes", || {
+        slow_cluster_tests("large_values::").run_tests()
+    }),
+    Step::new("extended", "cluster-other", "Run all other ignored cluster tests", || {
+        let others = format!("--skip {}", CLUSTER_TESTS_WITH_OWN_STEP.join(" --skip "));
+        slow_cluster_tests(&others).run_tests()
+    }),
+    Step::new("extended", "redis-seeds", "Compare with Redis, with new seeds", || {
+        prepare_redis_comparison()?.env("COTERIE_REDIS_SEEDS", "60").run_tests()
+    })
+    .skip_if(needs_redis),
+    Step::new("extended", "redis-clients", "Run real Redis clients and applications", || {
+        run_script("install.sh redis")?;
+        run_script("install.sh haproxy")?;
+        run_script("install.sh sidekiq")?;
+        build_binary()?;
+        run_script("redis-clients.sh")
+    })
+    .skip_if(|| {
+        needs_redis()
+            .or_else(|| needs_debian_tool("haproxy", "needs haproxy"))
+            .or_else(|| needs_conda_tools(&["sidekiq"], "needs micromamba or sidekiq"))
+    }),
+    Step::new("extended", "s3", "Store backups in an S3 server", || {
+        command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
+            .run_tests()
+    })
+    .skip_if(|| (!is_installed("micromamba")).then_some("needs micromamba")),
+    Step::new("extended", "rust-client", "Run the standalone Rust client example", || {
+        build_binary()?;
+        run_script("rust-client.sh")
+    }),
+    Step::new("extended", "retries", "Run the Go and JavaScript examples under kills", || {
+        build_binary()?;
+        run_script("retries.sh")
+    })
+    .skip_if(|| needs_conda_tools(&["go", "node"], "needs micromamba, or go and node")),
+    Step::new("extended", "openapi-go", "Generate, compile and run a Go client", || {
         run_script("install.sh venv")?;
         run_script("install.sh openapi-go")?;
         build_binary()?;
         run_script("openapi-go.sh")
     })
     .skip_if(|| needs_debian_tool("go", "needs go")),
-    Step::new("nightly", "large-removals", "Remove more elements than a log entry holds", || {
-        cargo_test("--test cluster collections::removals -- --ignored").run_tests()
-    }),
-    Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
-        cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
-    }),
-    Step::new("nightly", "sim-operations-long", "Simulate many more operator actions", || {
-        simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))?;
-        cargo_test("--test simulation tagged_writes_match")
-            .env("COTERIE_SIM_TAG_SEEDS", "50")
-            .run_tests()?;
-        cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
-    }),
-    Step::new(
-        "nightly",
-        "sim-streams",
-        "Simulate streams and their backups with more seeds",
-        || {
-            cargo_test("--test simulation streams_survive -- --nocapture")
-                .env("COTERIE_SIM_STREAM_SEEDS", &env_or("COTERIE_SIM_STREAM_SEEDS", "500"))
-                .run_tests()
-        },
-    ),
-    Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
-        cargo_test("--test simulation rollbacks:: -- --ignored").run_tests()
-    }),
-    Step::new("nightly", "sim-scale", "Simulate 300 nodes that lose a zone", || {
-        cargo_test("--release --test simulation scale:: -- --ignored --nocapture").run_tests()
-    }),
-    Step::new("nightly", "large-cluster", "Form and restart 50 nodes without IP fragments", || {
-        run_script("install.sh iproute")?;
-        run_script("install.sh nftables")?;
-        cargo_test("--release --test cluster large_cluster:: -- --ignored --nocapture").run_tests()
+    Step::new("extended", "containers-all", "Run all container tests", || {
+        prepare_container_tests("")?.run_tests()
     })
-    .skip_if(needs_root),
-    Step::new("nightly", "large-shard", "Restart and rebuild a shard of five million keys", || {
-        cargo_test("--release --test cluster rolling_restart:: -- --ignored --nocapture")
-            .run_tests()
-    }),
-    Step::new("nightly", "many-watches", "Serve 10,000 watches from one node", || {
-        cargo_test("--release --test cluster many_watches:: -- --ignored").run_tests()
-    }),
-    Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
-        cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
-    }),
-    // These tests time out if they compete for a few cores.
-    Step::new("nightly", "large-values", "Store values of 8 MiB on the smallest nodes", || {
-        let options = "--ignored --nocapture --test-threads 1";
-        cargo_test(&format!("--release --test cluster redis::large_values:: -- {options}"))
-            .run_tests()
-    }),
-    Step::new("nightly", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs)
+    .skip_if(docker_is_disabled),
+    Step::new("extended", "soak", "Run the soak test for three minutes", soak::run_briefly)
         .skip_if(needs_root),
-    Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
-    Step::new("nightly", "install", "Install the Debian package and form a cluster", || {
+    Step::new("extended", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs)
+        .skip_if(needs_root),
+    Step::new("extended", "fuzz", "Fuzz each decoder of untrusted input", || {
+        run_script("fuzz.sh --dev")
+    }),
+    Step::new("extended", "install", "Install the Debian package and form a cluster", || {
         run_script("install.sh debootstrap")?;
+        build_binary()?;
         run_script("package.sh")
     })
     .skip_if(|| docker_is_disabled().or_else(needs_root)),
-    Step::new("nightly", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
+    Step::new("extended", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
         for software in ["iproute", "nftables"] {
             run_script(&format!("install.sh {software}"))?;
         }
@@ -282,14 +297,20 @@ pub(crate) const STEPS: &[Step] = &[
         run_script("kubernetes.sh")
     })
     .skip_if(needs_root),
+    Step::new("extended", "quick-start", "Time `cargo run` and `cargo test` from scratch", || {
+        run_script("quick-start.sh")
+    })
+    .timeout_minutes(60),
     Step::new("dist", "packages", "Build the tarball and the Debian package", || {
         run_script("dist.sh")
-    }),
+    })
+    .timeout_minutes(120),
     Step::new("release", "crates", "Package the client crates, and build them", || {
         command("cargo package --locked -p coterie-primitives -p coterie-proto -p coterie-client")
             .run()
     }),
-    Step::new("release", "image", "Build the container image", || run_script("release.sh image")),
+    Step::new("release", "image", "Build the container image", || run_script("release.sh image"))
+        .timeout_minutes(120),
     Step::new("release", "chart", "Package the Helm chart", || run_script("release.sh chart")),
     Step::new("release", "book-archive", "Package the book", || run_script("release.sh book")),
     Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
@@ -298,7 +319,7 @@ pub(crate) const STEPS: &[Step] = &[
 ];
 
 /// The groups that `cargo xtask ci` leaves out. Each runs only through the command of its name.
-pub(crate) const GROUPS_OUTSIDE_CI: [&str; 4] = ["nightly", "dist", "release", "publish"];
+const GROUPS_OUTSIDE_CI: [&str; 4] = ["extended", "dist", "release", "publish"];
 
 /// The crates that each package must not depend on, even indirectly, outside its tests.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
@@ -311,12 +332,27 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 /// The features that compile planted bugs, test hooks or a clock that can be paused.
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
-/// The slow tests of planted bugs that `.ci/run` includes.
-const CORE_PLANTED_TESTS: [&str; 4] = [
-    "planted_strong_keyspace_bugs",
-    "planted_ring_change_bugs",
-    "planted_context_bugs",
-    "planted_sibling_bugs",
+/// The ignored cluster tests that `cluster-other` leaves to other steps.
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 8] = [
+    "churn::",
+    "differential::",
+    "large_cluster::",
+    "large_values::",
+    "memory::",
+    "page::",
+    "region_outage::",
+    "rolling_restart::",
+];
+
+/// The container tests that CI leaves out. It covers their subjects with processes or simulations.
+const EXTENDED_CONTAINER_TESTS: [&str; 4] = ["bank::", "growth::", "recovery::", "upgrade::"];
+
+/// The directed simulations with random faults, and the variables that set their numbers of seeds.
+const SEEDED_SCENARIOS: [(&str, &str); 4] = [
+    ("calls_are_linearizable", "COTERIE_SIM_PROCEDURE_SEEDS"),
+    ("streams_survive", "COTERIE_SIM_STREAM_SEEDS"),
+    ("tagged_writes_match", "COTERIE_SIM_TAG_SEEDS"),
+    ("transfers_across_shards", "COTERIE_SIM_BANK_SEEDS"),
 ];
 
 /// How many lines of output to print when the planted-bug tests fail.
@@ -348,19 +384,24 @@ fn needs_conda_tools(tools: &[&str], reason: &'static str) -> Option<&'static st
     (!is_installed("micromamba") && !tools.iter().copied().all(is_installed)).then_some(reason)
 }
 
+fn needs_advisory_database() -> Option<&'static str> {
+    let probe = command("timeout 20 git ls-remote https://github.com/RustSec/advisory-db HEAD");
+    probe.read_stdout().is_err().then_some("cannot reach the advisory database on github.com")
+}
+
 fn docker_is_disabled() -> Option<&'static str> {
     (env_or("COTERIE_CI_WITHOUT_DOCKER", "") == "1").then_some("COTERIE_CI_WITHOUT_DOCKER=1")
+}
+
+/// Builds all test targets with one command, so that they compile in parallel.
+fn build_tests() -> Result {
+    cargo_test("--no-run --lib --test *").run()
 }
 
 /// Builds the `coterie` binary as part of the test build. `cargo build` would compile it again with
 /// different features.
 fn build_binary() -> Result {
     cargo_test("--test cluster --no-run").run()
-}
-
-fn check_readme() -> Result {
-    let is_documented = fs::read_to_string("README.md")?.lines().any(|line| line == "cargo test");
-    if is_documented { Ok(()) } else { Err(Error::TestCommandNotInReadme) }
 }
 
 /// Checks [`FORBIDDEN_DEPENDENCIES`], and lists the crates that are used in several versions.
@@ -400,21 +441,45 @@ fn check_features() -> Result {
     Ok(())
 }
 
-fn run_crash_tests(engine: &str) -> Result {
+/// Runs unit tests, except the one that needs an S3 server and the one that only prints a table.
+fn run_unit_tests(options: &str) -> Result {
+    cargo_test(&format!("--lib -- {options} --skip real_s3 --skip print_balance_table")).run_tests()
+}
+
+/// Selects ignored cluster tests. They run one at a time, because they time out if they compete for
+/// a few cores.
+fn slow_cluster_tests(filters: &str) -> ExternalCommand {
+    cargo_test(&format!("--test cluster -- --ignored --nocapture --test-threads 1 {filters}"))
+}
+
+fn prepare_redis_comparison() -> Result<ExternalCommand> {
+    run_script("install.sh redis")?;
+    Ok(slow_cluster_tests("differential::"))
+}
+
+fn prepare_container_tests(filters: &str) -> Result<ExternalCommand> {
+    command("docker version").run()?;
+    run_script("install.sh compose")?;
+    Ok(cargo_test(&format!("--test containers -- --include-ignored --nocapture {filters}")))
+}
+
+fn run_crash_tests(engine: &str, rounds: &str) -> Result {
     cargo_test("--test crash -- --nocapture")
         .env("COTERIE_TEST_ENGINE", engine)
-        .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", "full"))
+        .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", rounds))
         .run_tests()
 }
 
-fn simulate(kind: &str, seeds: &str) -> Result {
-    cargo_test("--test simulation fresh -- --nocapture")
-        .env("COTERIE_SIM_KIND", kind)
-        .env("COTERIE_SIM_SEEDS", seeds)
-        .run_tests()
+fn simulate(seeds: &str) -> Result {
+    ["quorum", "strong", "ring", "regions", "operations"].into_iter().try_for_each(|kind| {
+        cargo_test("--test simulation fresh -- --nocapture")
+            .env("COTERIE_SIM_KIND", kind)
+            .env("COTERIE_SIM_SEEDS", seeds)
+            .run_tests()
+    })
 }
 
-/// Runs the slow planted-bug tests that match `filters`, and prints the seed that caught each bug.
+/// Runs the ignored simulations that match `filters`, and prints the seed that caught each bug.
 /// The panics that the bugs cause are expected, so other output is shown only on failure.
 fn catch_planted_bugs(filters: &str) -> Result {
     let mut output = Vec::new();

@@ -56,7 +56,7 @@ fn expired_keys_leave_nothing_behind_with_lsm() {
 }
 
 #[test]
-#[ignore = "takes ten minutes; run by `cargo xtask nightly`"]
+#[ignore = "takes ten minutes; run by `cargo xtask extended`"]
 fn disk_and_memory_level_off_with_sled() {
     assert_levels_off(&run_churn(
         "sled",
@@ -67,7 +67,7 @@ fn disk_and_memory_level_off_with_sled() {
 }
 
 #[test]
-#[ignore = "takes ten minutes; run by `cargo xtask nightly`"]
+#[ignore = "takes ten minutes; run by `cargo xtask extended`"]
 fn disk_and_memory_level_off_with_lsm() {
     assert_levels_off(&run_churn("lsm", long_run_keys(), &[LONG_RUN_MEMORY], LONG_RUN_COST_FACTOR));
 }

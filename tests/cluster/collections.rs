@@ -443,7 +443,7 @@ fn grpc_reads_and_watches_report_collections() {
 }
 
 #[test]
-#[ignore = "writes about 100 MB; run by `cargo xtask nightly`"]
+#[ignore = "writes about 100 MB; run by `cargo xtask extended`"]
 fn removals_that_exceed_a_log_entry_succeed_and_are_reclaimed() {
     let cluster = Cluster::start_with(1, &["--partitions=4", "--engine=lsm"]);
     let node = &cluster.nodes[0];

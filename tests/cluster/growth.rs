@@ -137,7 +137,7 @@ fn partition_count_of(node: &NodeProcess, name: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask ci"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn growing_and_shrinking_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3);
     let (code, _, stderr) =
@@ -182,7 +182,7 @@ fn growing_and_shrinking_under_load_loses_no_writes() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask ci"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn replacement_node_takes_over_dead_nodes_partitions() {
     let mut cluster = Cluster::start(4);
     let mut owned: Vec<Value> = Vec::new();

@@ -17,7 +17,7 @@ const MEASUREMENT_TIME: Duration = Duration::from_secs(20);
 /// Prints the CPU use and traffic of idle nodes, with and without strong keyspaces. The traffic is
 /// that of the whole loopback interface, so the machine should run nothing else.
 #[test]
-#[ignore = "a measurement that takes several minutes; run by `cargo xtask nightly`"]
+#[ignore = "a measurement that takes several minutes; run by `cargo xtask extended`"]
 fn hundreds_of_idle_keyspaces_become_quiet() {
     let cluster = Cluster::start_with(NODES, &["--partitions=256"]);
     print_idle_cost(&cluster, 0);

@@ -36,7 +36,7 @@ const MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 const PEER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 #[test]
-#[ignore = "needs root and takes several minutes; run by `cargo xtask nightly`"]
+#[ignore = "needs root and takes several minutes; run by `cargo xtask extended`"]
 fn cluster_forms_and_restarts_without_ip_fragments() {
     if env::var_os(IN_NAMESPACE).is_none() {
         return run_again_in_new_namespace();

@@ -187,12 +187,6 @@ fn cli_finds_leader_through_any_node() {
 }
 
 #[test]
-fn readme_keyspace_commands_succeed() {
-    let outputs = run_documented_commands(include_str!("../../README.md"), "## Keyspaces");
-    assert!(outputs.len() >= 10, "{outputs:?}");
-}
-
-#[test]
 fn documented_strong_keyspace_commands_succeed() {
     let outputs = run_documented_commands(
         include_str!("../../docs/how-to/use-strong-keyspaces.md"),

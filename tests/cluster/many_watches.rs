@@ -39,7 +39,7 @@ fn one_connection_holds_more_than_a_thousand_watches() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask nightly"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn ten_thousand_watches_survive_a_node_failure_and_stalled_consumers() {
     for mode in MODES {
         let mut cluster = start_cluster(3, "--partitions=256");

@@ -52,15 +52,9 @@ const WORKLOADS: [Workload; 4] = [
 
 const KEYSPACE: &str = "much";
 
-#[test]
-#[ignore = "slow; run by cargo xtask ci"]
-fn sled_node_stays_below_memory_limit() {
-    assert_peak_memory_stays_below_limit("sled", MEMORY_MIB, &WORKLOADS);
-}
-
 /// Regression test: with two million small rows, sled used 268 MiB of the smallest limit.
 #[test]
-#[ignore = "very slow; run by cargo xtask nightly"]
+#[ignore = "very slow; run by cargo xtask extended"]
 fn sled_node_stays_below_smallest_limit() {
     let many_rows = Workload { rows: 2_000_000, ..WORKLOADS[0] };
     let loads = [WORKLOADS[1], WORKLOADS[2], WORKLOADS[3], many_rows];
@@ -68,7 +62,7 @@ fn sled_node_stays_below_smallest_limit() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask ci"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn lsm_node_stays_below_memory_limit() {
     assert_peak_memory_stays_below_limit("lsm", MEMORY_MIB, &WORKLOADS);
 }
@@ -117,7 +111,7 @@ fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
 /// node exceed its memory limit. The node used to build the responses and rows of all requests at
 /// the same time, regardless of its memory use.
 #[test]
-#[ignore = "slow; run by cargo xtask ci"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn requests_with_large_responses_stay_below_memory_limit() {
     const TAGS: usize = 50;
     let cluster = start_node_with_keyspace("lsm", MEMORY_MIB, "strong");

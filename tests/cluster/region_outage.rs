@@ -2,7 +2,7 @@
 //! period. The region is then killed, and restarted with its disks.
 //!
 //! The nodes run in network namespaces, so the test needs root. Run it with
-//! `cargo xtask ci --only regions`.
+//! `cargo xtask extended --only regions`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "the clients are paced in real time")]
 
@@ -49,7 +49,7 @@ const VERIFY_THREADS: usize = 16;
 type ExpectedValues = BTreeMap<String, Option<String>>;
 
 #[test]
-#[ignore = "needs root; run by cargo xtask ci --only regions"]
+#[ignore = "needs root; run by cargo xtask extended --only regions"]
 fn cluster_survives_the_loss_of_a_region() {
     let network = RegionNetwork::create(REGION_NAMES.len() as u8);
     let mut cluster = start_cluster(&network);

@@ -165,7 +165,7 @@ fn snapshot_attempts(cluster: &Cluster) -> usize {
 }
 
 #[test]
-#[ignore = "takes a quarter of an hour; run by `cargo xtask nightly`"]
+#[ignore = "takes a quarter of an hour; run by `cargo xtask extended`"]
 fn large_shard_stays_writable_during_a_rolling_restart_and_a_rebuild() {
     let keys = key_count();
     let mut cluster = Cluster::start(3);

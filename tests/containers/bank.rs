@@ -48,7 +48,7 @@ impl Progress {
 }
 
 #[test]
-#[ignore = "needs Docker; run by cargo xtask chaos"]
+#[ignore = "needs Docker; run by cargo xtask extended"]
 fn transfers_and_their_backups_keep_the_total() {
     let seed = number_from_env("COTERIE_CHAOS_SEED").unwrap_or_else(random_seed);
     eprintln!("bank: COTERIE_CHAOS_SEED={seed}");

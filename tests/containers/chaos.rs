@@ -2,31 +2,36 @@
 //! enabled. Halfway through, all node certificates are replaced with nearly expired ones, which the
 //! nodes must renew.
 //!
-//! As long as two of the three replicas of every partition are up, no QUORUM request to a healthy
-//! node may fail. When quorums are lost, requests may fail, but each error must correctly report
-//! whether the request took effect. At the end, every acknowledged write must be present.
+//! As long as every partition has a read and a write quorum, no request to a healthy node may fail.
+//! When quorums are lost, requests may fail, but each error must correctly report whether the request
+//! took effect. Reads may be stale only if R + W ≤ N. At the end, every acknowledged write must be
+//! present. `cargo xtask chaos` runs this test, so its output is written for users.
 //!
 //! Meanwhile, Redis clients use a strong keyspace and must observe a linearizable history. They
 //! connect through local tunnels that add TLS, with a client certificate that makes `AUTH`
 //! unnecessary.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::str::FromStr;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::redis::RedisClients;
 use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
 use crate::docker::assert_success_and_get_stdout;
 use crate::faults::{Fault, FaultEvent, plan_fault_schedule};
+use crate::quorums::Quorums;
 use crate::renewal::{install_expiring_certificates, wait_until_certificates_are_renewed};
+use crate::verdict::{EventReport, Verdict};
 use crate::workers::{NodeExpectation, WriterPool};
 
-/// The default number of fault events in a run. This many events take two to three minutes.
-const DEFAULT_FAULT_EVENTS: usize = 10;
-/// The number of writes that must be acknowledged in each phase: before, during and after a fault.
-/// Applies to faults that leave quorums intact.
+/// The default number of fault events in a run. They cover every kind of fault.
+const DEFAULT_FAULT_EVENTS: usize = 7;
+/// The number of writes that must be acknowledged in each phase: at the start, after each fault,
+/// and during faults that leave quorums intact.
 const WRITES_PER_PHASE: u64 = 200;
 /// The number of requests that must complete during a fault, either successfully or with an error.
 /// Applies to faults that may leave partitions without a quorum.
@@ -39,25 +44,21 @@ const TAGS: usize = 8;
 /// The CLI exit codes for "unavailable" and "outcome unknown".
 const UNAVAILABLE_EXIT_CODES: [i32; 2] = [4, 5];
 
-const TEST: &str = "chaos::acknowledged_writes_survive_random_faults";
-
 #[test]
 #[ignore = "needs Docker; run by cargo xtask chaos"]
 fn acknowledged_writes_survive_random_faults() {
-    let seed = number_from_env("COTERIE_CHAOS_SEED");
-    let events = number_from_env("COTERIE_CHAOS_EVENTS");
-    let seed = seed.unwrap_or_else(random_seed);
-    let events = events
-        .map_or(DEFAULT_FAULT_EVENTS, |events| usize::try_from(events).expect("fits in usize"));
-    eprintln!(
-        "to replay: COTERIE_CHAOS_SEED={seed} COTERIE_CHAOS_EVENTS={events} cargo test \
-         --test containers {TEST} -- --exact --ignored --nocapture"
-    );
+    let seed = number_from_env("COTERIE_CHAOS_SEED").unwrap_or_else(random_seed);
+    let events = number_from_env("COTERIE_CHAOS_EVENTS").unwrap_or(DEFAULT_FAULT_EVENTS);
+    let quorums = quorums_from_env();
+    eprintln!("Building an image and starting {NODES} containers with {quorums}");
+    eprintln!("To repeat these faults, add: --seed {seed} --events {events}");
     let mut rng = SimRng::new(seed);
-    let mut compose = ComposeProject::start();
+    let mut compose = ComposeProject::start(quorums);
     let mut clients = start_redis_clients(&compose, &rng);
-    let mut workers = WriterPool::new(&compose.cluster.nodes, &rng);
+    let mut workers = WriterPool::new(&compose, &rng);
     workers.start();
+    workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, "at the start");
+    let mut reports = Vec::new();
     for (number, event) in (1..).zip(plan_fault_schedule(&mut rng, events)) {
         if number == 1 + events / 2 {
             // Replace the certificates between fault events, not during one. Because the test
@@ -66,25 +67,48 @@ fn acknowledged_writes_survive_random_faults() {
             // A node that was disconnected at that moment would therefore miss all the new keys and
             // reject every peer. Normal certificate lifetimes avoid this problem, because nodes
             // then wait for each other to renew.
+            eprintln!("Renewing all certificates");
             let short_lived = install_expiring_certificates(&compose);
             wait_until_certificates_are_renewed(&compose, &short_lived);
         }
-        let description = format!("event {number}: {}", describe_event(&event));
-        run_fault_event(&mut compose, &workers, &clients, &event, &description);
+        let description = format!("[{number}/{events}] {}", describe_event(&event));
+        reports.push(run_fault_event(&mut compose, &workers, &clients, &event, &description));
     }
     clients.stop();
     workers.stop();
     workers.assert_no_violations("at the end");
     compose.wait_until_hints_are_delivered();
-    workers.read_and_check_all_keys(rng.random_index(NODES), Level::Quorum, "at the end");
-    wait_until_no_warnings(&compose);
-    restart_cluster(&mut compose, &workers);
-    workers.read_and_check_all_keys(rng.random_index(NODES), Level::All, "after a full restart");
-    clients.check_histories();
+    let level = if quorums.overlap() { Level::Unspecified } else { Level::All };
+    let mut lost = workers.find_lost_writes(rng.random_index(NODES), level);
+    if lost.is_empty() {
+        eprintln!("Restarting all nodes and reading every key from all replicas");
+        wait_until_no_warnings(&compose);
+        restart_cluster(&mut compose, &workers);
+        lost = workers.find_lost_writes(rng.random_index(NODES), Level::All);
+        clients.check_histories();
+    }
+    let verdict = Verdict {
+        quorums,
+        acknowledged_writes: workers.acknowledged_count(),
+        lost_writes: lost.len(),
+        stale_reads: workers.stale_read_count(),
+        events: reports,
+    };
+    eprintln!("\n{verdict}");
+    assert_no_violations("at the end", &lost);
+}
+
+/// Reads N, R and W from the same variables as `coterie serve`, with the same defaults.
+fn quorums_from_env() -> Quorums {
+    let replicas =
+        number_from_env("COTERIE_REPLICATION_FACTOR").unwrap_or(Quorums::DEFAULT.replicas);
+    let quorum = |variable| number_from_env(variable).unwrap_or(replicas / 2 + 1);
+    Quorums { replicas, read: quorum("COTERIE_READ_QUORUM"), write: quorum("COTERIE_WRITE_QUORUM") }
 }
 
 fn start_redis_clients(compose: &ComposeProject, rng: &SimRng) -> RedisClients {
-    let created = compose.exec_coterie(0, &["keyspace", "create", "firm", "--mode", "strong"]);
+    let create = ["keyspace", "create", "firm", "--mode", "strong", "--replication-factor", "3"];
+    let created = compose.exec_coterie(0, &create);
     assert_success_and_get_stdout("keyspace create", created);
     let tags = (0..TAGS).map(|tag| tag.to_string()).collect();
     RedisClients::start(CLIENTS, &compose.cluster, "firm", tags, rng)
@@ -98,12 +122,13 @@ fn run_fault_event(
     clients: &RedisClients,
     event: &FaultEvent,
     description: &str,
-) {
-    let started = Instant::now();
-    let before = workers.acknowledged_count();
+) -> EventReport {
     let victims: Vec<usize> = event.iter().map(|(node, _)| *node).collect();
-    let keeps_quorums = ComposeProject::quorums_survive_loss_of(&victims);
-    workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("before {description}"));
+    let keeps_quorums = compose.quorums.survive_loss_of(&victims);
+    eprintln!("{description}{}", if keeps_quorums { "" } else { " (keys may lose their quorum)" });
+    // The counters of a killed node restart at zero.
+    let survivors = (0..NODES).filter(|&node| !event.contains(&(node, Fault::Kill)));
+    let hints_before: u64 = survivors.map(|node| compose.delivered_hints(node)).sum();
     // Before injecting the faults, mark the affected nodes as allowed to fail, so that the load
     // workers do not count the resulting errors as test failures.
     set_node_expectations(
@@ -115,17 +140,24 @@ fn run_fault_event(
     wait_until_victims_are_detected_down(compose, &victims, description);
     if keeps_quorums {
         workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("during {description}"));
-        clients.wait_for_progress(0..TAGS, &format!("during {description}"));
     } else {
         workers.wait_for_completed_attempts(
             RESPONSES_WITHOUT_QUORUM,
             &format!("during {description}"),
         );
     }
+    // The strong keyspace always has three replicas.
+    if Quorums::DEFAULT.survive_loss_of(&victims) {
+        clients.wait_for_progress(0..TAGS, &format!("during {description}"));
+    }
     assert_isolated_node_rejects_writes(compose, event);
     // Remove the faults. Wait until the affected nodes have reconnected before the workers again
     // treat a failed request as a test failure.
-    event.iter().for_each(|&(node, fault)| fault.heal(compose, node));
+    for &(node, fault) in event {
+        fault.heal(compose, node);
+        workers.reconnect_to(node);
+        workers.set_expectation(node, NodeExpectation::Recovering);
+    }
     compose.cluster.wait_until_formed();
     victims.iter().for_each(|&node| workers.reconnect_to(node));
     wait_for_connectivity(compose, &victims);
@@ -134,8 +166,10 @@ fn run_fault_event(
     clients.wait_for_progress(0..TAGS, &format!("after {description}"));
     compose.wait_until_hints_are_delivered();
     workers.assert_no_violations(description);
-    let writes = workers.acknowledged_count() - before;
-    eprintln!("{description}: {writes} writes acknowledged in {:.1?}", started.elapsed());
+    let hints_after: u64 = (0..NODES).map(|node| compose.delivered_hints(node)).sum();
+    let report = EventReport::new(&workers.take_failures(), hints_after - hints_before);
+    eprintln!("      recovered: {report}");
+    report
 }
 
 /// Waits until each node that was affected by a fault can write to all other nodes again.
@@ -200,7 +234,7 @@ fn wait_until_victims_are_detected_down(
 /// Asserts that a disconnected node does not acknowledge a QUORUM write.
 fn assert_isolated_node_rejects_writes(compose: &ComposeProject, event: &FaultEvent) {
     for &(node, fault) in event {
-        if fault == Fault::Disconnect {
+        if fault == Fault::Disconnect && compose.quorums.replicas > 1 {
             let output =
                 compose.exec_coterie(node, &["put", "lonely", "value", "--level", "quorum"]);
             let code = output.status.code().unwrap_or_default();
@@ -232,10 +266,10 @@ fn wait_until_no_warnings(compose: &ComposeProject) {
 
 fn describe_event(event: &FaultEvent) -> String {
     let describe_fault = |(node, fault): &(usize, Fault)| format!("{fault:?} n{}", node + 1);
-    event.iter().map(describe_fault).collect::<Vec<_>>().join(" and ")
+    event.iter().map(describe_fault).collect::<Vec<_>>().join(" and ").to_lowercase()
 }
 
-pub(crate) fn number_from_env(variable: &str) -> Option<u64> {
+pub(crate) fn number_from_env<T: FromStr>(variable: &str) -> Option<T> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }

@@ -1,7 +1,7 @@
 //! Checks reads of one writer's keys. The values read must be consistent with the outcomes of that
 //! writer's write attempts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_test_support::ledger::{Attempt, Ledger};
 use coterie_test_support::rng::SimRng;
@@ -9,6 +9,8 @@ use tonic::{Code, Status};
 
 /// Number of keys that a writer overwrites.
 const KEYS: usize = 40;
+/// One in this many writes is never overwritten, so that the final check would notice its loss.
+const KEPT_WRITE_INTERVAL: u64 = 8;
 /// Deletes per thousand writes.
 const DELETES_PER_MILLE: u64 = 100;
 /// The minimum and maximum value size.
@@ -59,12 +61,14 @@ fn outcome_trailer(status: &Status) -> Option<&str> {
 pub(crate) struct WriteChecker {
     writer: String,
     ledger: Ledger,
+    /// All acknowledged writes of each key, oldest first.
+    acknowledged: BTreeMap<String, Vec<Attempt>>,
     /// The sequence numbers of the write attempts that every node rejected. Their values must never
     /// be read.
     rejected: BTreeSet<u64>,
     /// A generation number for each of the writer's `KEYS` keys, which is part of the key's name.
-    /// After a write with an unknown outcome, the number is incremented, so that the writer
-    /// continues with a fresh key.
+    /// After a write that is kept or has an unknown outcome, the number is incremented, so that the
+    /// writer continues with a fresh key.
     generations: [u64; KEYS],
 }
 
@@ -74,6 +78,7 @@ impl WriteChecker {
         WriteChecker {
             writer: writer.to_owned(),
             ledger: Ledger::default(),
+            acknowledged: BTreeMap::new(),
             rejected: BTreeSet::new(),
             generations: [0; KEYS],
         }
@@ -103,18 +108,36 @@ impl WriteChecker {
         (key, attempt)
     }
 
-    /// Records the outcomes of the write attempt `number` on `key`. `outcomes` has one entry for
+    /// Records the outcomes of a write attempt on `key`. `outcomes` has one entry for
     /// each node that the write was sent to.
-    pub(crate) fn record_outcomes(&mut self, key: &str, number: u64, outcomes: &[AttemptOutcome]) {
+    pub(crate) fn record_outcomes(
+        &mut self,
+        key: &str,
+        attempt: Attempt,
+        outcomes: &[AttemptOutcome],
+    ) {
         if outcomes.contains(&AttemptOutcome::Acknowledged) {
-            self.ledger.acknowledge(key, number);
+            self.ledger.acknowledge(key, attempt.number);
+            self.acknowledged.entry(key.to_owned()).or_default().push(attempt);
         } else if outcomes.iter().all(|&outcome| outcome == AttemptOutcome::Rejected) {
-            self.rejected.insert(number);
+            self.rejected.insert(attempt.number);
         }
-        if outcomes.contains(&AttemptOutcome::Unknown) {
+        let is_kept = attempt.number % KEPT_WRITE_INTERVAL == KEPT_WRITE_INTERVAL - 1;
+        if outcomes.contains(&AttemptOutcome::Unknown) || is_kept {
             let slot = (0..KEYS).find(|&slot| self.key_name(slot) == key).expect("a current key");
             self.generations[slot] += 1;
         }
+    }
+
+    /// Returns whether `read` is a state that `key` had before its last acknowledged write.
+    ///
+    /// No write to the key may have an unknown outcome, which holds for [`Self::choose_key`].
+    pub(crate) fn is_stale(&self, key: &str, read: Option<&[u8]>) -> bool {
+        let matches = |attempt: &Attempt| attempt.value(key).as_deref() == read;
+        let writes = self.acknowledged.get(key).and_then(|writes| writes.split_last());
+        writes.is_some_and(|(last, earlier)| {
+            !matches(last) && (read.is_none() || earlier.iter().any(matches))
+        })
     }
 
     /// Checks the result of a read.
@@ -144,20 +167,27 @@ fn rejected_write_must_not_be_read_and_unknown_outcome_switches_to_fresh_key() {
     let (key, attempt) = std::iter::repeat_with(|| checker.generate_attempt(&mut rng))
         .find(|(_, attempt)| attempt.bytes.is_some())
         .expect("some attempts are puts");
-    checker.record_outcomes(
-        &key,
-        attempt.number,
-        &[AttemptOutcome::Rejected, AttemptOutcome::Rejected],
-    );
+    checker.record_outcomes(&key, attempt, &[AttemptOutcome::Rejected, AttemptOutcome::Rejected]);
     assert!(checker.check_read(&key, attempt.value(&key).as_deref()).is_err());
     let retry = checker.ledger.record_attempt(&key, Some(20));
-    checker.record_outcomes(
-        &key,
-        retry.number,
-        &[AttemptOutcome::Unknown, AttemptOutcome::Acknowledged],
-    );
+    checker.record_outcomes(&key, retry, &[AttemptOutcome::Unknown, AttemptOutcome::Acknowledged]);
     assert_eq!(checker.check_read(&key, retry.value(&key).as_deref()), Ok(()));
     assert!(!(0..KEYS).any(|slot| checker.key_name(slot) == key), "the key must be retired");
+}
+
+#[test]
+fn only_earlier_states_count_as_stale() {
+    let mut checker = WriteChecker::new("w");
+    assert!(!checker.is_stale("k", None));
+    let [old, new] = [10, 20].map(|bytes| {
+        let attempt = checker.ledger.record_attempt("k", Some(bytes));
+        checker.record_outcomes("k", attempt, &[AttemptOutcome::Acknowledged]);
+        attempt.value("k")
+    });
+    assert!(checker.is_stale("k", None));
+    assert!(checker.is_stale("k", old.as_deref()));
+    assert!(!checker.is_stale("k", new.as_deref()));
+    assert!(!checker.is_stale("k", Some(b"corrupt")));
 }
 
 #[test]

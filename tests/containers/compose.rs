@@ -5,24 +5,25 @@ use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::cleanup::PROJECT_LABEL;
 use crate::docker::{assert_success_and_get_stdout, run_docker, try_run_docker};
 use crate::image::{BINARY_PATH, ContainerImage, USER};
+use crate::quorums::{Quorums, ZONES};
 use crate::tunnels::TlsTunnels;
 
 /// Number of nodes in the Compose file.
-pub(crate) const NODES: usize = 5;
+pub(crate) const NODES: usize = ZONES.len();
 /// The number of nodes with which the cluster growth test starts: one per zone.
 pub(crate) const INITIAL_NODES: usize = 3;
 /// The number of nodes at the end of the cluster growth test.
 const MAX_NODES: usize = 6;
-/// The zone of each node.
-const ZONES: [&str; NODES] = ["a", "b", "c", "a", "b"];
 /// The path of the Docker Compose file that is shipped to users.
 const COMPOSE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/compose.yml");
 /// An override file that adds a sixth node.
@@ -37,6 +38,8 @@ pub(crate) const BACKUP_PATH: &str = "/backups";
 pub(crate) const CERTIFICATE_PATH: &str = "/data/keys/node.pem";
 /// The nodes' request timeout. Long enough to avoid timeouts on a busy machine.
 const REQUEST_TIMEOUT: &str = "5s";
+/// How long a new cluster may take to form. Five unoptimized nodes may share two busy cores.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of subnets from which a test picks a free one for its Docker network: 172.30.0.0/24
 /// to 172.30.255.0/24.
 const NETWORKS: u32 = 256;
@@ -58,6 +61,7 @@ pub(crate) struct ComposeProject {
     pub(crate) cluster: Cluster,
     /// Handles for the nodes that have not been started yet.
     pending_nodes: Vec<NodeProcess>,
+    pub(crate) quorums: Quorums,
     /// Whether the cluster is insecure and uses plaintext.
     is_insecure: bool,
     /// Whether the nodes share a volume at [`BACKUP_PATH`].
@@ -71,10 +75,11 @@ pub(crate) struct ComposeProject {
 }
 
 impl ComposeProject {
-    /// Builds the image, starts five nodes with the default configuration, and waits for the
-    /// cluster to form.
-    pub(crate) fn start() -> Self {
-        ComposeProject::prepare(NODES, false).start_nodes_and_wait_for_cluster(&[])
+    /// Builds the image, starts five nodes, and waits for the cluster to form.
+    pub(crate) fn start(quorums: Quorums) -> Self {
+        let mut compose = ComposeProject::prepare(NODES, false);
+        compose.quorums = quorums;
+        compose.start_nodes_and_wait_for_cluster(&[])
     }
 
     /// Starts five nodes that share a volume at [`BACKUP_PATH`].
@@ -121,7 +126,7 @@ impl ComposeProject {
         self.run_compose_command(&[&["up", "--detach"], names].concat());
         if !self.is_insecure {
             // Until n1 is a member, it has a provisional certificate that clients do not trust.
-            wait_until("n1 is a member", WAIT_TIMEOUT, || {
+            wait_until("n1 is a member", STARTUP_TIMEOUT, || {
                 let output = self.exec_coterie(0, &["whoami"]);
                 if output.status.success() { Ok(()) } else { Err(output) }
             });
@@ -130,6 +135,7 @@ impl ComposeProject {
             let routes = nodes.map(|node| (node.spec.client_address, self.published_address(node)));
             self._tunnels = Some(TlsTunnels::open(&certificate, routes));
         }
+        wait_until("the cluster has formed", STARTUP_TIMEOUT, || self.cluster.check_formed());
         self.cluster.wait_until_formed();
         self
     }
@@ -157,13 +163,14 @@ impl ComposeProject {
         let project = format!("coterie-test-{}-{number}", std::process::id());
         let cluster = Cluster::prepare(nodes, &[]);
         let pending_nodes = Vec::new();
-        let image = ContainerImage::build(&format!("{project}:latest"));
+        let image = ContainerImage::build(&project, cluster.root.path());
         let network = find_free_subnet();
         ComposeProject {
             project,
             network,
             cluster,
             pending_nodes,
+            quorums: Quorums::DEFAULT,
             is_insecure,
             has_backup_volume: false,
             _tunnels: None,
@@ -202,6 +209,9 @@ impl ComposeProject {
         }
         command.args(arguments);
         command.env("COTERIE_IMAGE", &self.image.tag).env("COTERIE_NETWORK", &self.network);
+        command.env("COTERIE_REPLICATION_FACTOR", self.quorums.replicas.to_string());
+        command.env("COTERIE_READ_QUORUM", self.quorums.read.to_string());
+        command.env("COTERIE_WRITE_QUORUM", self.quorums.write.to_string());
         command.env("COTERIE_REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.env("COTERIE_INSECURE", self.is_insecure.to_string());
         match self.is_insecure {
@@ -305,11 +315,12 @@ impl ComposeProject {
         run_docker(&["inspect", "--format", "{{.State.ExitCode}}", &self.container_id(node)])
     }
 
-    /// Returns whether two of the three replicas of every partition stay up when the nodes in
-    /// `victims` are down. Each partition has one replica per zone, so this holds only if all
-    /// victims are in the same zone.
-    pub(crate) fn quorums_survive_loss_of(victims: &[usize]) -> bool {
-        victims.iter().all(|&victim| ZONES[victim] == ZONES[victims[0]])
+    /// Returns the number of hints that a node has delivered since it started.
+    pub(crate) fn delivered_hints(&self, node: usize) -> u64 {
+        let metrics = self.cluster.nodes[node].get("/metrics").expect_status(200).text();
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix("coterie_hints_delivered_total "));
+        count.expect("the metric").parse().expect("a count")
     }
 
     /// Waits until all hints are delivered.
@@ -347,7 +358,7 @@ impl ComposeProject {
     }
 
     fn project_label_filter(&self) -> String {
-        format!("label=com.docker.compose.project={}", self.project)
+        format!("label={PROJECT_LABEL}={}", self.project)
     }
 
     fn network_name(&self) -> String {
@@ -368,14 +379,6 @@ impl Drop for ComposeProject {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.save_logs();
-        }
-        // Resume any paused containers first, because a paused container cannot be stopped or
-        // removed.
-        self.try_run_compose_command(&["unpause"]);
-        let removed = self.try_run_compose_command(&["down", "--volumes", "--timeout", "0"]);
-        if !removed.status.success() {
-            let errors = String::from_utf8_lossy(&removed.stderr);
-            eprintln!("{} was not removed: {errors}", self.project);
         }
     }
 }

@@ -3,6 +3,7 @@
 use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
+use crate::quorums::ZONES;
 
 /// A fault that affects one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,8 +79,7 @@ fn pick_two_nodes(rng: &mut SimRng, same_zone: bool) -> (usize, usize) {
     loop {
         let first = rng.random_index(NODES);
         let second = rng.random_index(NODES);
-        if first != second && ComposeProject::quorums_survive_loss_of(&[first, second]) == same_zone
-        {
+        if first != second && (ZONES[first] == ZONES[second]) == same_zone {
             return (first, second);
         }
     }

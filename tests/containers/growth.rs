@@ -24,11 +24,11 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
 const PARTITIONS_PER_NODE: u64 = 128;
 
 #[test]
-#[ignore = "needs Docker; run by cargo xtask chaos"]
+#[ignore = "needs Docker; run by cargo xtask extended"]
 fn scaling_out_and_in_loses_no_writes() {
     let mut compose = ComposeProject::start_first_three_nodes();
     log_in(&compose);
-    let mut workers = WriterPool::new(&compose.cluster.nodes, &SimRng::new(6));
+    let mut workers = WriterPool::new(&compose, &SimRng::new(6));
     workers.start();
     workers.wait_for_acknowledged_writes(WRITES, "by three nodes");
 

@@ -6,9 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use tempfile::TempDir;
-
-use crate::docker::{assert_success_and_get_stdout, try_run_docker};
+use crate::cleanup::Cleanup;
+use crate::docker::assert_success_and_get_stdout;
 
 /// The path of the binary in the image. Matches the release image.
 pub(crate) const BINARY_PATH: &str = "/usr/local/bin/coterie";
@@ -16,31 +15,29 @@ pub(crate) const BINARY_PATH: &str = "/usr/local/bin/coterie";
 pub(crate) const USER: &str = "65532";
 /// Libraries that older glibc versions load for name resolution. `ldd` does not list them.
 const NAME_SERVICES: [&str; 2] = ["libnss_files.so.2", "libnss_dns.so.2"];
+/// The release image's definition, from which this image takes its environment and its command.
+const DOCKERFILE: &str = include_str!("../../docker/Dockerfile");
 
-/// A container image that is removed on drop.
+/// A container image. It is removed on drop, together with the Compose project of the same name and
+/// the directory in which it was built.
 pub(crate) struct ContainerImage {
     pub(crate) tag: String,
+    _cleanup: Cleanup,
 }
 
 impl ContainerImage {
-    /// Builds an image with the binary under test.
-    pub(crate) fn build(tag: &str) -> Self {
-        ContainerImage::build_with_binary(Path::new(env!("CARGO_BIN_EXE_coterie")), tag)
+    /// Builds an image with the binary under test, in the temporary `directory`.
+    pub(crate) fn build(tag: &str, directory: &Path) -> Self {
+        ContainerImage::build_with_binary(Path::new(env!("CARGO_BIN_EXE_coterie")), tag, directory)
     }
 
     /// Builds an image with the given binary.
-    pub(crate) fn build_with_binary(binary: &Path, tag: &str) -> Self {
-        let root = tempfile::tempdir().expect("a temporary directory");
+    pub(crate) fn build_with_binary(binary: &Path, tag: &str, directory: &Path) -> Self {
+        let cleanup = Cleanup::schedule(tag, directory);
+        let root = tempfile::tempdir_in(directory).expect("a temporary directory");
         populate_image_root(root.path(), binary);
-        let image = ContainerImage { tag: tag.to_owned() };
-        import_image(&root, tag);
-        image
-    }
-}
-
-impl Drop for ContainerImage {
-    fn drop(&mut self) {
-        try_run_docker(&["rmi", "--force", &self.tag]);
+        import_image(root.path(), tag);
+        ContainerImage { tag: tag.to_owned(), _cleanup: cleanup }
     }
 }
 
@@ -77,15 +74,19 @@ fn copy_into_image(root: &Path, file: &Path, to: &Path) -> PathBuf {
     copy
 }
 
-fn import_image(root: &TempDir, tag: &str) {
+fn import_image(root: &Path, tag: &str) {
     let owner = [format!("--owner={USER}"), format!("--group={USER}")];
     let mut tar = Command::new("tar");
-    tar.arg("-C").arg(root.path()).args(owner).args(["-cf", "-", "."]);
+    tar.arg("-C").arg(root).args(owner).args(["-cf", "-", "."]);
     let mut tar = tar.stdout(Stdio::piped()).spawn().expect("tar");
     let stream = tar.stdout.take().expect("a pipe");
     let mut import = Command::new("docker");
-    import.args(["import", "--change", &format!("ENTRYPOINT [\"{BINARY_PATH}\"]")]);
-    import.args(["--change", "CMD [\"serve\"]", "--change", &format!("USER {USER}:{USER}")]);
+    import.args(["import", "--change", &format!("USER {USER}:{USER}")]);
+    for line in DOCKERFILE.lines() {
+        if matches!(line.split_once(' '), Some(("ENV" | "ENTRYPOINT" | "CMD", _))) {
+            import.args(["--change", line]);
+        }
+    }
     let output = import.args(["-", tag]).stdin(stream).output().expect("the docker command");
     assert!(tar.wait().expect("a child process").success(), "tar failed");
     assert_success_and_get_stdout("docker import", output);

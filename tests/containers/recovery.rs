@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::compose::{ComposeProject, NODES};
 use crate::docker::assert_success_and_get_stdout;
+use crate::quorums::Quorums;
 
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
@@ -14,9 +15,9 @@ const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 const SURVIVOR: usize = 2;
 
 #[test]
-#[ignore = "needs Docker; run by cargo xtask chaos"]
+#[ignore = "needs Docker; run by cargo xtask extended"]
 fn sole_survivor_recovers_all_its_data() {
-    let mut compose = ComposeProject::start();
+    let mut compose = ComposeProject::start(Quorums::DEFAULT);
     let run = |node: usize, args: &[&str]| {
         assert_success_and_get_stdout(&args.join(" "), compose.exec_coterie(node, args))
     };

@@ -10,10 +10,10 @@ use crate::workers::WriterPool;
 const WRITES: u64 = 500;
 
 #[test]
-#[ignore = "needs Docker; run by cargo xtask chaos"]
+#[ignore = "needs Docker; run by cargo xtask ci"]
 fn data_survives_full_cluster_restart() {
     let mut compose = ComposeProject::start_insecure();
-    let mut workers = WriterPool::new(&compose.cluster.nodes, &SimRng::new(5));
+    let mut workers = WriterPool::new(&compose, &SimRng::new(5));
     for command in ["stop", "kill"] {
         workers.start();
         workers.wait_for_acknowledged_writes(WRITES, "before the restart");

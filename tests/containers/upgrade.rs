@@ -19,21 +19,20 @@ const WRITES: u64 = 300;
 const PREVIOUS_BINARY_VAR: &str = "COTERIE_PREVIOUS_BINARY";
 
 #[test]
-#[ignore = "needs Docker; run by cargo xtask chaos"]
+#[ignore = "needs Docker; run by cargo xtask extended"]
 fn rolling_upgrade_and_downgrade_lose_no_writes() {
     let binary = std::env::var_os(PREVIOUS_BINARY_VAR).map(PathBuf::from);
     let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_coterie").into());
     eprintln!("previous binary: {}", binary.display());
-    let image = ContainerImage::build_with_binary(
-        &binary,
-        &format!("coterie-test-earlier-{}:latest", std::process::id()),
-    );
+    let tag = format!("coterie-test-{}-earlier", std::process::id());
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let image = ContainerImage::build_with_binary(&binary, &tag, directory.path());
     let protocol = ProtocolVersion::OLDEST.to_string();
     let previous = (image.tag.as_str(), protocol.as_str());
     let mut compose = ComposeProject::start_with_version(&image.tag, &protocol);
     let created = compose.exec_coterie(0, &["keyspace", "create", "firm", "--mode", "strong"]);
     assert!(created.status.success(), "{created:?}");
-    let mut workers = WriterPool::new(&compose.cluster.nodes, &SimRng::new(7));
+    let mut workers = WriterPool::new(&compose, &SimRng::new(7));
     workers.start();
     workers.wait_for_acknowledged_writes(WRITES, "by the previous version");
     // Upgrade, downgrade, and upgrade again. `None` selects the binary under test.

@@ -6,6 +6,7 @@
 //! write from its socket, and give it a timestamp that makes it overwrite later writes.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -24,6 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::checker::{AttemptOutcome, WriteChecker};
+use crate::compose::ComposeProject;
 
 /// Number of concurrent writers.
 const WRITERS: usize = 4;
@@ -36,6 +38,10 @@ const RING_CHANGE_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const BACKOFF: Duration = Duration::from_millis(10);
 /// Number of concurrent reads during verification.
 const READ_CONCURRENCY: usize = 16;
+/// Number of reads that a writer sends to each recovering node between its other requests.
+const RECOVERY_READS: usize = 8;
+/// The level of the writers' requests. It selects the R and W with which the cluster was started.
+const LEVEL: Level = Level::Unspecified;
 
 /// Which responses the test currently accepts from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +55,15 @@ pub(crate) enum NodeExpectation {
     RingChanging,
     /// The node is faulty. Any error is allowed, and no new requests are sent to it.
     Faulty,
+    /// The node is returning from a fault, and any error is allowed. It has missed writes, so it
+    /// receives many reads, to expose stale ones. It receives no writes.
+    Recovering,
+}
+
+impl NodeExpectation {
+    fn allows_any_error(self) -> bool {
+        matches!(self, NodeExpectation::Faulty | NodeExpectation::Recovering)
+    }
 }
 
 /// The writers' connection to one node.
@@ -64,6 +79,11 @@ struct SharedState {
     stop: AtomicBool,
     acknowledged: AtomicU64,
     completed: AtomicU64,
+    /// Whether a stale read is only counted. Otherwise it is a violation.
+    allows_stale_reads: bool,
+    stale_reads: AtomicU64,
+    /// The start and end of each request that failed on a node without a fault.
+    failures: Mutex<Vec<Range<Instant>>>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -76,8 +96,8 @@ pub(crate) struct WriterPool {
 }
 
 impl WriterPool {
-    /// Creates stopped writers for `nodes`.
-    pub(crate) fn new(nodes: &[NodeProcess], rng: &SimRng) -> Self {
+    /// Creates stopped writers for the running nodes of `compose`.
+    pub(crate) fn new(compose: &ComposeProject, rng: &SimRng) -> Self {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
         let guard = runtime.enter();
@@ -87,10 +107,13 @@ impl WriterPool {
             expectation: Mutex::new(NodeExpectation::Healthy),
         };
         let shared = Arc::new(SharedState {
-            connections: nodes.iter().map(connect).collect(),
+            connections: compose.cluster.nodes.iter().map(connect).collect(),
             stop: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
             completed: AtomicU64::new(0),
+            allows_stale_reads: !compose.quorums.overlap(),
+            stale_reads: AtomicU64::new(0),
+            failures: Mutex::new(Vec::new()),
             violations: Mutex::new(Vec::new()),
         });
         drop(guard);
@@ -137,6 +160,16 @@ impl WriterPool {
         self.shared.acknowledged.load(Ordering::SeqCst)
     }
 
+    /// Returns the number of reads that missed an acknowledged write.
+    pub(crate) fn stale_read_count(&self) -> u64 {
+        self.shared.stale_reads.load(Ordering::SeqCst)
+    }
+
+    /// Returns the start and end of each request that has failed since the last call.
+    pub(crate) fn take_failures(&self) -> Vec<Range<Instant>> {
+        std::mem::take(&mut self.shared.failures.lock())
+    }
+
     /// Waits until `writes` more writes have been acknowledged.
     pub(crate) fn wait_for_acknowledged_writes(&self, writes: u64, context: &str) {
         self.wait_for_increase(
@@ -171,6 +204,12 @@ impl WriterPool {
     /// Only the keys of stopped writers are read.
     #[track_caller]
     pub(crate) fn read_and_check_all_keys(&mut self, node: usize, level: Level, context: &str) {
+        let violations = self.find_lost_writes(node, level);
+        assert_no_violations(&format!("{context}, read at {level:?}"), &violations);
+    }
+
+    /// Like [`Self::read_and_check_all_keys`], but returns a description of each wrong value.
+    pub(crate) fn find_lost_writes(&mut self, node: usize, level: Level) -> Vec<String> {
         let mut violations = Vec::new();
         for writer in &mut self.stopped {
             let client = self.shared.connections[node].client.lock().clone();
@@ -180,14 +219,11 @@ impl WriterPool {
             });
             let reads = stream::iter(reads).buffer_unordered(READ_CONCURRENCY).collect::<Vec<_>>();
             for (result, key) in self.runtime.block_on(reads) {
-                let checked = match result {
-                    Ok(value) => writer.checker.check_read(&key, value.as_deref()),
-                    Err(status) => Err(format!("{key} cannot be read: {status:?}")),
-                };
-                violations.extend(checked.err());
+                let value = result.unwrap_or_else(|status| panic!("cannot read {key}: {status:?}"));
+                violations.extend(writer.checker.check_read(&key, value.as_deref()).err());
             }
         }
-        assert_no_violations(&format!("{context}, read at {level:?}"), &violations);
+        violations
     }
 }
 
@@ -210,6 +246,7 @@ impl Writer {
 
     async fn run(mut self) -> Self {
         while !self.shared.stop.load(Ordering::SeqCst) {
+            self.read_from_recovering_nodes().await;
             match self.choose_node(None) {
                 Some(node) if self.rng.chance(200) => self.read_and_check_random_key(node).await,
                 Some(node) => self.write_with_one_retry(node).await,
@@ -219,10 +256,10 @@ impl Writer {
         self
     }
 
-    /// Chooses a random node that is neither faulty nor `excluded`.
+    /// Chooses a random node that is not faulty, recovering or `excluded`.
     fn choose_node(&mut self, excluded: Option<usize>) -> Option<usize> {
         let nodes = 0..self.shared.connections.len();
-        let usable = nodes.filter(|&node| self.expectation(node) != NodeExpectation::Faulty);
+        let usable = nodes.filter(|&node| !self.expectation(node).allows_any_error());
         let usable: Vec<usize> = usable.filter(|&node| Some(node) != excluded).collect();
         (!usable.is_empty()).then(|| self.rng.pick(&usable))
     }
@@ -231,25 +268,47 @@ impl Writer {
         *self.shared.connections[node].expectation.lock()
     }
 
-    async fn read_and_check_random_key(&mut self, mut node: usize) {
+    async fn read_from_recovering_nodes(&mut self) {
+        let nodes = self.shared.connections.len();
+        for node in (0..nodes).cycle().take(nodes * RECOVERY_READS) {
+            if self.expectation(node) == NodeExpectation::Recovering {
+                self.read_and_check_random_key(node).await;
+            }
+        }
+    }
+
+    async fn read_and_check_random_key(&mut self, node: usize) {
         let key = self.checker.choose_key(&mut self.rng);
+        self.read_and_check(node, key).await;
+    }
+
+    async fn read_and_check(&mut self, mut node: usize, key: String) {
         let started = Instant::now();
         loop {
             let before = self.expectation(node);
-            match with_timeout(load::read_key(self.client(node), &key, Level::Quorum)).await {
-                Ok(value) => {
-                    if let Err(violation) = self.checker.check_read(&key, value.as_deref()) {
-                        self.record_violation(node, &violation);
-                    }
-                    return;
-                }
+            match with_timeout(load::read_key(self.client(node), &key, LEVEL)).await {
+                Ok(value) => return self.check_read(node, &key, value.as_deref()),
                 Err(status) if self.is_transient_error(node, &status, started) => {
                     node = self.back_off_and_choose_node(node).await;
                 }
                 Err(status) => {
-                    return self.record_error(node, before, &format!("reading {key}"), &status);
+                    return self.record_error(
+                        node,
+                        before,
+                        started,
+                        &format!("reading {key}"),
+                        &status,
+                    );
                 }
             }
+        }
+    }
+
+    fn check_read(&mut self, node: usize, key: &str, value: Option<&[u8]>) {
+        if self.shared.allows_stale_reads && self.checker.is_stale(key, value) {
+            self.shared.stale_reads.fetch_add(1, Ordering::SeqCst);
+        } else if let Err(violation) = self.checker.check_read(key, value) {
+            self.record_violation(node, &violation);
         }
     }
 
@@ -264,8 +323,15 @@ impl Writer {
                 outcomes.push(self.try_write_on_node(other, &key, attempt).await);
             }
         }
-        self.checker.record_outcomes(&key, attempt.number, &outcomes);
+        self.checker.record_outcomes(&key, attempt, &outcomes);
         self.shared.completed.fetch_add(1, Ordering::SeqCst);
+        // An immediate read through another node races with the replicas that have not responded yet.
+        if first == AttemptOutcome::Acknowledged
+            && self.rng.chance(200)
+            && let Some(other) = self.choose_node(Some(node))
+        {
+            self.read_and_check(other, key).await;
+        }
     }
 
     /// Returns whether the error is a retryable rejection during a ring change.
@@ -294,7 +360,7 @@ impl Writer {
         loop {
             let before = self.expectation(node);
             let context = self.context.clone();
-            let call = load::send_write(self.client(node), key, attempt, Level::Quorum, context);
+            let call = load::send_write(self.client(node), key, attempt, LEVEL, context);
             match with_timeout(call).await {
                 Ok(version) => {
                     self.context = version;
@@ -305,7 +371,7 @@ impl Writer {
                     node = self.back_off_and_choose_node(node).await;
                 }
                 Err(status) => {
-                    self.record_error(node, before, &format!("writing {key}"), &status);
+                    self.record_error(node, before, started, &format!("writing {key}"), &status);
                     return AttemptOutcome::from_status(&status);
                 }
             }
@@ -322,13 +388,17 @@ impl Writer {
         &self,
         node: usize,
         before: NodeExpectation,
+        started: Instant,
         description: &str,
         status: &Status,
     ) {
         let expectations = [before, self.expectation(node)];
-        let excused = expectations.contains(&NodeExpectation::Faulty)
-            || expectations.contains(&NodeExpectation::Degraded)
-                && AttemptOutcome::outcome_matches_status_code(status);
+        if expectations.into_iter().any(NodeExpectation::allows_any_error) {
+            return;
+        }
+        self.shared.failures.lock().push(started..Instant::now());
+        let excused = expectations.contains(&NodeExpectation::Degraded)
+            && AttemptOutcome::outcome_matches_status_code(status);
         if !excused {
             self.record_violation(
                 node,

@@ -1,6 +1,6 @@
 //! The seed and round count of a crash test, and helpers for random timing.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use coterie_test_support::harness::NodeProcess;
 use coterie_test_support::rng::SimRng;
@@ -25,7 +25,7 @@ impl TestPlan {
             Ok(text) => text.parse().expect("COTERIE_CRASH_ROUNDS is `medium`, `full` or a number"),
         };
         let seed = match std::env::var("COTERIE_CRASH_SEED") {
-            Err(_) => random_seed(),
+            Err(_) => 1,
             Ok(text) => text.parse().expect("COTERIE_CRASH_SEED is a number"),
         };
         eprintln!(
@@ -60,9 +60,4 @@ pub(crate) fn stop_or_kill(node: &mut NodeProcess, rng: &mut SimRng) {
 pub(crate) fn stop_gracefully(node: &mut NodeProcess) {
     let status = node.terminate();
     assert!(status.success(), "{} exited with {status}", node.spec.name);
-}
-
-fn random_seed() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::from(since_epoch.subsec_nanos()) ^ u64::from(std::process::id()) << 32
 }

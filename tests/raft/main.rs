@@ -4,9 +4,9 @@
 //! (`faults.rs`). The checks in `invariants/` run after every action. Once the faults stop, the
 //! group must make progress again (`run.rs`).
 //!
-//! * `COTERIE_RAFT_SEED=7 cargo test --test raft replay -- --nocapture` runs one seed. Add
+//! * `COTERIE_RAFT_SEED=7 cargo test -p coterie-raft-tests replay -- --nocapture` runs one seed. Add
 //!   `COTERIE_RAFT_TRACE=1` to print every event.
-//! * `COTERIE_RAFT_SEEDS=1000 cargo test --test raft fresh` runs that many new seeds, starting at
+//! * `COTERIE_RAFT_SEEDS=1000 cargo test -p coterie-raft-tests fresh` runs that many seeds, starting at
 //!   `COTERIE_RAFT_BASE` if it is set.
 //! * `seeds.txt` lists regression seeds, which always run.
 //! * `differential.rs` compares the core with another implementation.
@@ -28,14 +28,12 @@ mod scripts;
 mod setup;
 mod show;
 
-use std::hash::{BuildHasher, RandomState};
-
 use coterie_test_support::parallel::map_in_parallel;
 use coterie_test_support::trace::TraceCounts;
 
 use run::{RunReport, run_seed};
 
-/// The default number of newly chosen random seeds to run.
+/// The default number of seeds to run.
 const FRESH_SEEDS: u64 = 50;
 
 #[test]
@@ -54,9 +52,7 @@ fn recorded_seeds_pass() {
 #[test]
 fn fresh_seeds_pass() {
     let count = number_from_env_var("COTERIE_RAFT_SEEDS").unwrap_or(FRESH_SEEDS);
-    // `RandomState` is seeded by the operating system.
-    let base = number_from_env_var("COTERIE_RAFT_BASE")
-        .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
+    let base = number_from_env_var("COTERIE_RAFT_BASE").unwrap_or(0);
     println!("running fresh seeds from {base}; to repeat, set COTERIE_RAFT_BASE={base}");
     let seeds: Vec<u64> = (base..base + count).collect();
     assert_seeds_pass("fresh", &seeds);
@@ -109,8 +105,8 @@ fn failure_message(report: &RunReport) -> Option<String> {
     let seed = report.seed;
     let violation = report.violation.as_ref()?;
     Some(format!(
-        "seed {seed}: {}: {}\n  replay: COTERIE_RAFT_SEED={seed} cargo test --test raft replay -- \
-         --nocapture",
+        "seed {seed}: {}: {}\n  replay: COTERIE_RAFT_SEED={seed} cargo test \
+         -p coterie-raft-tests replay -- --nocapture",
         violation.invariant, violation.detail
     ))
 }

@@ -2,7 +2,7 @@
 //!
 //! In a script, a line that starts with `> ` is a command. A line that is blank or starts with `#`
 //! is a comment. All other lines are the expected output of the preceding command. Regenerate the
-//! output with `COTERIE_GOLDEN=update cargo test --test raft scripts`.
+//! output with `COTERIE_GOLDEN=update cargo test -p coterie-raft-tests scripts`.
 
 mod runner;
 
@@ -27,7 +27,7 @@ fn scripts_match_expected_output() {
         }
     }
     let advice =
-        "to accept the new output, run: COTERIE_GOLDEN=update cargo test --test raft scripts";
+        "to accept it, run: COTERIE_GOLDEN=update cargo test -p coterie-raft-tests scripts";
     assert!(mismatches.is_empty(), "\n{}\n{advice}", mismatches.join("\n"));
 }
 

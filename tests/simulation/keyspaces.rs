@@ -234,6 +234,7 @@ pub(crate) fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(feature = "full-simulation")]
 mod tests {
     use std::collections::BTreeMap;
 

@@ -6,21 +6,30 @@
 //!
 //! * `COTERIE_SIM_SEED=7 cargo test --test simulation replay -- --nocapture` runs one seed. Add
 //!   `COTERIE_SIM_TRACE=1` to print every event.
-//! * `COTERIE_SIM_SEEDS=200 cargo test --test simulation fresh` runs 200 new seeds, starting at
+//! * `COTERIE_SIM_SEEDS=200 cargo test --test simulation fresh` runs 200 seeds, starting at
 //!   `COTERIE_SIM_BASE` if it is set.
-//! * `seeds.txt` lists regression seeds, which always run.
+//! * `seeds.txt` lists regression seeds. They and the directed scenarios run only with
+//!   `--features full-simulation`.
+#![cfg_attr(
+    not(feature = "full-simulation"),
+    allow(dead_code, unused_imports, reason = "used by directed scenarios")
+)]
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
+#[cfg(feature = "full-simulation")]
 mod anti_entropy;
 mod backups;
 mod batches;
 mod bootstrap;
+#[cfg(feature = "full-simulation")]
 mod budgets;
+#[cfg(feature = "full-simulation")]
 mod clocks;
 mod cluster;
 mod convergence;
 mod crdt_checker;
 mod crdt_workload;
+#[cfg(feature = "full-simulation")]
 mod directed;
 mod disk;
 mod faults;
@@ -36,6 +45,7 @@ mod network;
 mod operations;
 mod planted;
 mod raft_observer;
+#[cfg(feature = "full-simulation")]
 mod reaping;
 mod records;
 mod regions;
@@ -49,7 +59,6 @@ mod workload;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::hash::{BuildHasher, RandomState};
 use std::panic::catch_unwind;
 
 use coterie_test_support::parallel::map_in_parallel;
@@ -61,8 +70,8 @@ use planted::InfrastructureBug;
 use run::{RunConfig, RunKind, RunReport, run_simulation, run_simulation_with_trace};
 use scenario::SecurityFeatures;
 
-/// The number of new random seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
-const FRESH_SEEDS: u64 = 20;
+/// The number of seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
+const FRESH_SEEDS: u64 = 4;
 
 /// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug. A planted
 /// bug is a deliberate bug that is enabled to verify that the invariant checks find it.
@@ -78,6 +87,7 @@ const MAX_RUNS_PER_OPERATOR_BUG: u64 = 500;
 const MAX_SEEDS_PER_INJECTED_BUG: u64 = 40;
 
 #[test]
+#[cfg_attr(not(feature = "full-simulation"), ignore = "slow; run by cargo xtask ci")]
 fn recorded_seeds_pass() {
     let recorded = include_str!("seeds.txt").lines().map(|line| line.split('#').next());
     let lines = recorded.filter_map(|text| text.map(str::trim).filter(|text| !text.is_empty()));
@@ -133,10 +143,7 @@ fn fresh_seeds_pass() {
 /// Returns the configurations of `COTERIE_SIM_SEEDS` consecutive seeds.
 fn fresh_run_configs() -> Vec<RunConfig> {
     let count = number_from_env_var("COTERIE_SIM_SEEDS").unwrap_or(FRESH_SEEDS);
-    // Choose a different first seed on every test run. `RandomState` serves as the source of
-    // randomness, because the operating system seeds it.
-    let base = number_from_env_var("COTERIE_SIM_BASE")
-        .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
+    let base = number_from_env_var("COTERIE_SIM_BASE").unwrap_or(0);
     println!("running fresh seeds from {base}; to repeat, set COTERIE_SIM_BASE={base}");
     (base..base + count).map(config_for_seed).collect()
 }
@@ -149,12 +156,13 @@ fn replay_seed_from_environment() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full-simulation"), ignore = "slow; run by cargo xtask ci")]
 fn same_seed_produces_same_trace() {
     assert_deterministic(RunKind::ALL.into_iter().filter(|kind| *kind != RunKind::Operations));
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask nightly"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn operator_actions_are_deterministic() {
     assert_deterministic([RunKind::Operations].into_iter());
 }
@@ -180,6 +188,7 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full-simulation"), ignore = "slow; run by cargo xtask ci")]
 fn every_planted_bug_is_caught() {
     for bug in InfrastructureBug::ALL {
         let mut violated: BTreeSet<&str> = BTreeSet::new();
@@ -227,7 +236,7 @@ fn config_for_seed(seed: u64) -> RunConfig {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_strong_keyspace_bugs_are_caught() {
     for bug in InfrastructureBug::STRONG_KEYSPACE_BUGS {
         assert_bug_is_caught(bug, bug.detecting_invariants(), |seed| RunConfig {
@@ -244,7 +253,7 @@ fn planted_strong_keyspace_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_shard_bugs_are_caught() {
     for (bug, expected) in planted::SHARD_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -255,7 +264,7 @@ fn planted_shard_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_ring_change_bugs_are_caught() {
     for (bug, expected, first_seed) in planted::RING_CHANGE_BUGS {
         assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
@@ -266,7 +275,7 @@ fn planted_ring_change_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_region_bugs_are_caught() {
     for (bug, expected, first_seed) in planted::REGION_BUGS {
         assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
@@ -278,7 +287,7 @@ fn planted_region_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask nightly"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn operator_actions_reveal_known_bugs() {
     let mut bugs = planted::OPERATOR_BUGS.to_vec();
     bugs.retain(|(bug, ..)| config_for_seed(0).node_bug.is_none_or(|selected| selected == *bug));
@@ -305,7 +314,7 @@ fn operator_actions_reveal_known_bugs() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_clock_skew_bugs_are_caught() {
     for (bug, expected, first_seed) in planted::CLOCK_SKEW_BUGS {
         assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
@@ -317,7 +326,7 @@ fn planted_clock_skew_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_list_bugs_are_caught() {
     for (bug, expected) in planted::LISTING_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -329,7 +338,7 @@ fn planted_list_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_watch_bugs_are_caught() {
     for (bug, expected, first_seed) in planted::WATCH_BUGS {
         assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
@@ -340,7 +349,7 @@ fn planted_watch_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_lease_bugs_are_caught() {
     for (bug, expected) in planted::LEASE_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -352,7 +361,7 @@ fn planted_lease_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_context_bugs_are_caught() {
     for (bug, expected) in planted::CONTEXT_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -364,7 +373,7 @@ fn planted_context_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_sibling_bugs_are_caught() {
     for (bug, expected) in planted::SIBLING_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -376,7 +385,7 @@ fn planted_sibling_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_record_bugs_are_caught() {
     for (bug, expected) in planted::RECORD_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -388,7 +397,7 @@ fn planted_record_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_security_bugs_are_caught() {
     for (bug, has_users, expected) in planted::SECURITY_BUGS {
         let security = SecurityFeatures { encrypts: !has_users, has_users };

@@ -54,7 +54,7 @@ fn cluster_keeps_its_guarantees() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and a dev build; run by cargo xtask nightly --only soak-planted"]
+#[ignore = "needs root and a dev build; run by cargo xtask extended --only soak-planted"]
 fn planted_bugs_are_caught() -> Result<()> {
     for (bug, check) in [("OldTallyKept", "records"), ("FeedOmitsDeletes", "strong feed")] {
         let violations = run::run(&Plan {

@@ -145,6 +145,7 @@ fn nodes_of_unequal_zones_share_the_load_of_their_zone() {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn maximum_partition_count_is_balanced() {
     let members = seeded_members(1, 5, 0);
     let factor = ReplicationFactor::Total(1);

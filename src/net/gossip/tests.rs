@@ -437,6 +437,7 @@ async fn datagrams_stay_small_with_many_members_and_generations() {
 }
 
 #[tokio::test]
+#[ignore = "16 unoptimized nodes overload a busy core; run by cargo xtask ci"]
 async fn paced_cluster_spreads_changes_and_detects_a_killed_node() {
     const NODES: u64 = 16;
     assert!(pacing::stride_for(NODES as usize) > 1);

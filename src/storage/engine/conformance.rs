@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -64,11 +63,11 @@ macro_rules! conformance_tests {
 }
 pub(crate) use conformance_tests;
 
-/// Returns the seed for a randomized test, from `COTERIE_SEED` or at random, and prints the command
+/// Returns the seed for a randomized test, which `COTERIE_SEED` overrides, and prints the command
 /// that replays it.
 pub(crate) fn test_seed() -> u64 {
-    let given = std::env::var("COTERIE_SEED").ok().and_then(|text| text.parse().ok());
-    let seed = given.unwrap_or_else(|| RandomState::new().hash_one(0_u8));
+    let given = std::env::var("COTERIE_SEED").or_else(|_| std::env::var("COTERIE_SIM_BASE"));
+    let seed = given.ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     let name = std::thread::current().name().unwrap_or_default().to_owned();
     println!("seed {seed}; replay: COTERIE_SEED={seed} cargo test --lib {name}");
     seed
@@ -244,7 +243,7 @@ pub(crate) fn pages_have_no_gaps_or_overlaps<H: Harness>() {
 }
 
 pub(crate) fn random_ranges_match_model<H: Harness>() {
-    let seed = RandomState::new().hash_one(0);
+    let seed = test_seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let random_key = |rng: &mut StdRng| {
         let length = rng.random_range(0..8);

@@ -375,12 +375,16 @@ pub fn run_with_seeds(test: &str, count: u64, run: impl Fn(u64)) {
     impl Drop for ReplayOnPanic<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                eprintln!("replay: COTERIE_SEED={} cargo test --lib {}", self.1, self.0);
+                eprintln!(
+                    "replay: COTERIE_SEED={} cargo test --lib {} -- --include-ignored",
+                    self.1, self.0
+                );
             }
         }
     }
-    let fixed_seed = std::env::var("COTERIE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seeds = fixed_seed.map_or(0..count, |seed: u64| seed..seed + 1);
+    let variable = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let base = variable("COTERIE_SIM_BASE").unwrap_or(0);
+    let seeds = variable("COTERIE_SEED").map_or(base..base + count, |seed| seed..seed + 1);
     for seed in seeds {
         let _guard = ReplayOnPanic(test, seed);
         run(seed);

@@ -251,6 +251,7 @@ fn writes_are_rejected_after_a_failed_write() {
 /// repeated because, without the watchdog, only about half of the runs hang.
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn threads_waiting_on_failed_write_get_an_error() {
     for _ in 0..4 {
         read_and_write_until_syncs_fail();
@@ -349,6 +350,7 @@ fn missing_chunk_is_reported_as_corruption() {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn large_value_reads_are_atomic() {
     let harness = start_with_rows();
     let engine = harness.sled();

@@ -14,7 +14,6 @@ mod keyspace;
 mod replay;
 mod templates;
 
-use std::hash::{BuildHasher, RandomState};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
@@ -29,9 +28,8 @@ use super::{RespConnection, RespReply};
 use crate::expiry::unix_time_ms;
 use crate::strong::start_strong_cluster_with_arguments;
 
-/// Unless the number of seeds is given, no further seed is started after this time, provided that
-/// every kind of keyspace has been checked.
-const RUN_TIME_MS: u64 = 15_000;
+/// The number of seeds, unless `COTERIE_REDIS_SEEDS` is set.
+const DEFAULT_SEEDS: u64 = 12;
 
 /// The keyspace kinds for consecutive seeds. The length is odd, so that each kind is tested with
 /// both protocol versions.
@@ -133,18 +131,11 @@ fn replies_and_contents_match_redis() {
     let nodes = [0, 1, 2].map(|node: usize| cluster.nodes[node].spec.client_address);
     let redis = free_address();
     let _redis_server = RedisServer::start(redis);
-    let first_seed = number_from_environment("COTERIE_REDIS_SEED")
-        .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
-    let seed_count = number_from_environment("COTERIE_REDIS_SEEDS");
-    println!("the first seed is {first_seed}");
-    let deadline_ms = unix_time_ms() + RUN_TIME_MS;
-    let mut checked = 0;
-    let min_count = seed_count.unwrap_or(KEYSPACE_ROTATION.len() as u64);
-    while checked < min_count || (seed_count.is_none() && unix_time_ms() < deadline_ms) {
-        check_seed(nodes, redis, first_seed + checked);
-        checked += 1;
+    let first_seed = number_from_environment("COTERIE_REDIS_SEED").unwrap_or(0);
+    let seed_count = number_from_environment("COTERIE_REDIS_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    for seed in first_seed..first_seed + seed_count {
+        check_seed(nodes, redis, seed);
     }
-    println!("checked {checked} seeds");
     fixed_cases::check_copied_sketches(nodes[0], redis);
     fixed_cases::check_no_command_is_unknown(nodes[0], redis);
 }

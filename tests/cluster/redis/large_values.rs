@@ -111,7 +111,7 @@ fn pipelined_pops_remove_only_the_items_that_they_return() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask nightly"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn values_survive_a_leader_kill_a_snapshot_and_a_restore() {
     // Without an archive, a replica that misses a large entry is rebuilt from a snapshot.
     let flags = ["--max-raft-archive-size=0", "--max-raft-log-size=1MiB"];
@@ -149,7 +149,7 @@ fn values_survive_a_leader_kill_a_snapshot_and_a_restore() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask nightly"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn many_clients_with_large_values_stay_below_the_memory_limit() {
     let value = &value_of_size(MAX_MESSAGE_BYTES);
     for engine in ["--engine=sled", "--engine=lsm"] {

@@ -409,7 +409,7 @@ fn calls_are_linearizable_and_garbage_is_reclaimed() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_procedure_bugs_are_caught() {
     let max_seeds = crate::number_from_env_var("COTERIE_SIM_PROCEDURE_SEEDS").unwrap_or(150);
     // The search for each bug starts at the seed that last caught it.

@@ -39,7 +39,7 @@ const KEYS: usize = 500;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
-#[ignore = "takes minutes; run by cargo xtask nightly"]
+#[ignore = "takes minutes; run by cargo xtask extended"]
 fn hundreds_of_nodes_form_lose_a_zone_and_rebalance() {
     form_lose_a_zone_and_rebalance(
         crate::number_from_env_var("COTERIE_SIM_NODES").unwrap_or(NODES),

@@ -299,7 +299,7 @@ fn transfers_across_shards_are_strictly_serializable() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_transaction_bugs_are_caught() {
     const MAX_SEEDS: usize = 150;
     // The search for each bug starts at the seed that last caught it, which saves several minutes.

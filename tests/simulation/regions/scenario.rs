@@ -231,6 +231,7 @@ fn affects_region(fault: &Fault, region: &BTreeSet<usize>, spec: &ClusterSpec) -
 }
 
 #[cfg(test)]
+#[cfg(feature = "full-simulation")]
 mod tests {
     use super::*;
 

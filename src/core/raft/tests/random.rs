@@ -274,6 +274,7 @@ fn run_random_faults_with_seed(seed: u64) -> (u64, u64) {
 /// Injects random faults for 150 seeds, checking safety throughout and progress afterward. Run a
 /// single seed with `RAFT_SEED=n cargo test -p coterie-core raft::tests::random`.
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn group_is_safe_under_random_faults_and_recovers() {
     if let Some(seed) = std::env::var("RAFT_SEED").ok().and_then(|seed| seed.parse().ok()) {
         run_random_faults_with_seed(seed);

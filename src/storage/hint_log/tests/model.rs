@@ -104,6 +104,7 @@ impl HintLogModel {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn hint_log_matches_queue_model() {
     run_with_seeds("hint_log_matches_queue_model", 300, |seed| {
         let mut model = HintLogModel::new(seed);

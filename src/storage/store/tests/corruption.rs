@@ -182,11 +182,13 @@ fn count_rows_missing_from_scans(engine: &dyn Engine, rows: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn corrupt_sled_files_never_return_wrong_values() {
     check_random_corruption(EngineKind::Sled);
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn corrupt_lsm_files_never_return_wrong_values() {
     check_random_corruption(EngineKind::Lsm);
 }

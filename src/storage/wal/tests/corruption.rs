@@ -108,6 +108,7 @@ fn count_outcomes(outcomes: &[RecoveryOutcome]) -> [usize; 3] {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn every_bit_flip_is_harmless_or_reported() {
     for intact in IntactWal::all_variants() {
         let mut outcomes = Vec::new();
@@ -125,6 +126,7 @@ fn every_bit_flip_is_harmless_or_reported() {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn segment_file_truncated_at_any_length_is_rejected() {
     for intact in IntactWal::all_variants() {
         for name in segment_names(&intact.files) {

@@ -161,7 +161,8 @@ fn run_seed(seed: u64) -> Result<(), String> {
     result.map_err(|violation| {
         format!(
             "seed {seed}: {violation}\n  replay: COTERIE_SIM_KIND=strong COTERIE_SIM_BASE={seed} \
-             COTERIE_SIM_SEEDS=1 cargo test --test simulation fresh_seeds_run_inline_turns"
+             COTERIE_SIM_SEEDS=1 cargo test --features full-simulation \
+             --test simulation fresh_seeds_run_inline_turns"
         )
     })
 }

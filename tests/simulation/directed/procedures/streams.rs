@@ -34,6 +34,7 @@ use super::{ID_DIGITS, JOURNAL, PHASE, RedisCall, read_journal};
 use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::{read_applied_state, read_stored_rows_of_group};
+use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
 use crate::faults::{self, FAULT_KINDS_WITH_RAFT, Fault, PlannedFault};
 use crate::invariants::{Violation, groups_serve_after_healing};
@@ -566,7 +567,8 @@ fn streams_survive_faults_and_restores() {
         run_seed(*seed, None).map_err(|Violation { invariant, detail }| {
             format!(
                 "{invariant}: {detail:.2000}\n  replay: COTERIE_SIM_BASE={seed} \
-                 COTERIE_SIM_STREAM_SEEDS=1 cargo test --test simulation streams_survive"
+                 COTERIE_SIM_STREAM_SEEDS=1 cargo test --features full-simulation \
+                 --test simulation streams_survive"
             )
         })
     };
@@ -587,8 +589,41 @@ fn streams_survive_faults_and_restores() {
     }
 }
 
+/// Takes a backup right after a large removal, and checks the restored keyspace.
+async fn restore_after_removal(delay: Duration) -> Checked {
+    let mut rng = SimRng::new(1);
+    let run = StreamRun::start(&rng).await;
+    run.record(run.send_until_accepted(requests::create(run.cluster.true_wall_ms())).await?);
+    for _ in 0..4 {
+        run.record(run.send_until_accepted(requests::grow(&mut rng)).await?);
+    }
+    run.cluster.scheduler.sleep(delay).await;
+    run.record(run.send_until_accepted(requests::shrink(&mut rng)).await?);
+    let backup = run.back_up(0).await?;
+    run.restore(&backup).await?;
+    let result = Box::pin(run.check_keyspace(Some(&backup))).await;
+    run.cluster.shut_down();
+    result
+}
+
+/// If restored garbage has no marker, its rows leak, and removed members of a sorted set reappear.
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
+fn garbage_in_a_backup_is_reclaimed_after_a_restore() {
+    // Reclamation starts every 500 ms, so the backup precedes it with one of these delays.
+    let delays = [0, 125, 250, 375].map(Duration::from_millis);
+    assert_detects_planted_bug(PlantedBug::RestoredGarbageNotMarked, async || {
+        for delay in delays {
+            if let Err(Violation { invariant, detail }) = restore_after_removal(delay).await {
+                println!("{invariant} with a delay of {delay:?}: {detail:.200}");
+                return false;
+            }
+        }
+        true
+    });
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_stream_bugs_are_caught() {
     for (bug, invariant) in [
         (PlantedBug::EmptyStreamForgetsLastId, IDS_RISE),
@@ -596,11 +631,10 @@ fn planted_stream_bugs_are_caught() {
         (PlantedBug::ClaimAcknowledgesEntry, ENTRIES_STAY_PENDING),
         (PlantedBug::RestoreSkipsIncrementalElements, RESTORE_IS_EXACT),
         (PlantedBug::TrimLeaksEntryRows, ROWS_ARE_RECLAIMED),
-        (PlantedBug::RestoredGarbageNotMarked, ROWS_ARE_RECLAIMED),
     ] {
         let is_caught =
             |seed: &u64| run_seed(*seed, Some(bug)).is_err_and(|it| it.invariant == invariant);
-        let seed = (first_seed()..first_seed() + MAX_SEARCHED_SEEDS).find(is_caught);
+        let seed = (0..MAX_SEARCHED_SEEDS).find(is_caught);
         let seed = seed.unwrap_or_else(|| panic!("{invariant} did not catch {bug:?}"));
         println!("{bug:?} was caught by {invariant} with seed {seed}");
     }
