@@ -12,9 +12,10 @@ use coterie_client::low_level::{bearer_token, validate_address};
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::access::{AccessControl, INITIAL_USER};
 use coterie_core::kv::RequestError;
-use coterie_core::types::Sha256;
+use coterie_core::types::{Sha256, random_bytes};
 use coterie_net::tls::key_dir::KeyDir;
 use coterie_net::tls::{self, pinned};
+use coterie_node::context::env::{Env, SystemEnv};
 use coterie_node::service::Node;
 use coterie_proto::v1;
 use serde_json::json;
@@ -202,7 +203,8 @@ const SERVE_COMMAND: &str = "coterie serve --listen HOST:7400 --peer-listen HOST
 
 /// Returns a random join token for a cluster that does not exist yet.
 pub(crate) fn generate_join_token() -> String {
-    GeneratedToken { secret: rand::random() }.to_string()
+    let env = SystemEnv::new();
+    GeneratedToken { secret: random_bytes(|| env.random()) }.to_string()
 }
 
 /// Runs `coterie token create --join`.

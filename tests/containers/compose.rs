@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::process::{Command, Output};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -45,8 +44,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const NETWORKS: u32 = 256;
 
 /// The join token of the secure clusters.
-static JOIN_TOKEN: LazyLock<String> =
-    LazyLock::new(|| GeneratedToken { secret: rand::random() }.to_string());
+const JOIN_TOKEN: GeneratedToken = GeneratedToken { secret: [7; 32] };
 
 /// Serializes the tests, because concurrent clusters would compete for CPU and distort the results.
 static SERIAL_LOCK: Mutex<()> = Mutex::new(());
@@ -216,7 +214,7 @@ impl ComposeProject {
         command.env("COTERIE_INSECURE", self.is_insecure.to_string());
         match self.is_insecure {
             true => command.env_remove("COTERIE_JOIN_TOKEN"),
-            false => command.env("COTERIE_JOIN_TOKEN", &*JOIN_TOKEN),
+            false => command.env("COTERIE_JOIN_TOKEN", JOIN_TOKEN.to_string()),
         };
         for (number, node) in (1..).zip(nodes()) {
             let port = self.published_address(node).port().to_string();
