@@ -104,8 +104,9 @@ impl SecurityArgs {
         let reason = match File::open(&file) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound && dir.is_dir() => {
-                "the directory has no node certificate; if you provide your own certificates, \
-                 use --ca, --cert and --cert-key; if the cluster is insecure, omit --as-node"
+                "the directory has no node certificate; if the node is new, wait until it has \
+                 joined; if you provide your own certificates, use --ca, --cert and --cert-key; \
+                 if the cluster is insecure, omit --as-node"
                     .to_owned()
             }
             Err(error) => format!("cannot read {}: {error}", file.display()),
