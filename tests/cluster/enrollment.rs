@@ -268,6 +268,7 @@ fn node_with_expired_first_certificate_joins_with_new_token() {
     let mut cluster = start_secure_cluster(1);
     let bootstrap_node = &cluster.nodes[0];
     let mut node = Cluster::prepare(1, &[]).nodes.remove(0);
+    node.spec.name = "joiner".to_owned();
     node.spec.data_dir = cluster.root.path().join("joiner");
     node.spec.log = node.spec.data_dir.with_extension("log");
     node.spec.seeds.clear();
