@@ -93,14 +93,16 @@ fn bench_reports_no_errors_while_a_quorum_survives() {
     let mut bench = coterie_command();
     bench.args("bench -k default --keys 1000 --rate 50 --duration 5s --warmup 0s -c 6".split(' '));
     bench.args(cluster.nodes.iter().map(|node| format!("--node={}", node.spec.client_address)));
-    let bench = thread::spawn(move || run_to_completion(&mut bench, b""));
-    wait_until("the benchmark writes", WAIT_TIMEOUT, || {
-        match run(&cluster.nodes[1], "scan --count").trim() {
-            "0" => Err("no keys"),
-            _ => Ok(()),
-        }
+    let (_, out, err) = thread::scope(|scope| {
+        let bench = scope.spawn(move || run_to_completion(&mut bench, b""));
+        wait_until("the benchmark writes", WAIT_TIMEOUT, || {
+            match run(&cluster.nodes[1], "scan --count").trim() {
+                "0" => Err("no keys"),
+                _ => Ok(()),
+            }
+        });
+        cluster.nodes[0].kill();
+        bench.join().expect("no panic")
     });
-    cluster.nodes[0].kill();
-    let (_, out, err) = bench.join().expect("no panic");
     assert!(out.contains("errors: 0") && !out.contains("miss"), "{out} {err}");
 }
