@@ -81,7 +81,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
 /// Starts the node and serves clients until a stop signal arrives or the server fails.
 async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
     let config = loaded.config.clone();
-    let mut signals = StopSignals::new()?;
+    let mut signals = StopSignals::for_server()?;
     let _trim_task = config.memory.map(|max| tokio::spawn(trim_heap_periodically(max)));
     // Bind the client port before the node recovers its data, which can be slow, so that a port
     // conflict is reported immediately.

@@ -25,6 +25,15 @@ impl StopSignals {
         Ok(signals)
     }
 
+    /// Listens for SIGTERM and SIGINT, and keeps SIGHUP from terminating the process. Operators and
+    /// log rotation tools send SIGHUP to make a server reload its files.
+    pub(crate) fn for_server() -> Result<Self> {
+        // Tokio keeps the handler installed after the listener is dropped.
+        let _listener = signal(SignalKind::hangup())
+            .map_err(Failure::with_action_context("install a signal handler"))?;
+        StopSignals::new()
+    }
+
     /// Listens for SIGQUIT and SIGHUP in addition to SIGTERM and SIGINT. If SIGHUP is already
     /// ignored, as under `nohup`, it stays ignored.
     pub(crate) fn with_terminal_signals() -> Result<Self> {

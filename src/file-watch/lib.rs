@@ -28,7 +28,6 @@ pub fn file_version(path: &Path) -> FileVersion {
 /// Waits until it is time to check the watched files for changes again. The wait ends after two
 /// seconds, or earlier if the process receives SIGHUP.
 pub async fn wait_for_next_check() {
-    // Installing a handler also stops SIGHUP from terminating the process.
     let mut hangup = signal(SignalKind::hangup()).ok();
     tokio::select! {
         () = tokio::time::sleep(POLL_INTERVAL) => {}

@@ -44,7 +44,6 @@ use coterie_storage::identity::NodeIdentity;
 use coterie_storage::prerelease;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Config, Trigger};
 use crate::context::env::{Env, SystemEnv};
@@ -97,12 +96,6 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     let peer_listener = TcpListener::from_std(peer_listener).map_err(listen_error)?;
     let warning = enrollment::plaintext_exposure_warning(&config);
     let node = run_blocking_step(move || open_node(config, files, env)).await?;
-    if node.audit().log().is_some() {
-        // Log rotation tools may send SIGHUP, which terminates a process that has no handler for
-        // it.
-        let _handler = signal(SignalKind::hangup())
-            .map_err(|error| StartError::new("cannot install the SIGHUP handler", &error))?;
-    }
     if let Some(warning) = warning {
         node.local.health.add_operator_notice(Condition::Plaintext, warning);
     }

@@ -245,3 +245,12 @@ fn child_starts_with_default_signals_and_settings() {
         assert_eq!(output.stdout, b"\n", "{signal}: {output:?}");
     }
 }
+
+#[test]
+fn plaintext_node_survives_sighup() {
+    let mut cluster = Cluster::start_with(1, &["--partitions=2"]);
+    let node = &mut cluster.nodes[0];
+    node.send_signal("HUP");
+    node.put("/kv/k", "v").expect_status(200);
+    assert!(node.terminate().success());
+}
