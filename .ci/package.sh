@@ -81,6 +81,12 @@ if on 1 coterie --node "$(address 1):7400" get color; then
     exit 1
 fi
 
+echo "A backup outside the writable directories fails, and names the remedy"
+for directory in /var/tmp/coterie /var/backups/coterie; do
+    for node in "${nodes[@]}"; do on "$node" install -d -o coterie "$directory"; done
+    [[ $(cli 1 backup create "$directory" 2>&1) == *"ReadWritePaths=$directory"* ]]
+done
+
 echo "Upgrading one node at a time"
 for node in "${nodes[@]}"; do
     on "$node" apt-get install --yes /packages/2.deb

@@ -40,6 +40,18 @@ pub enum ArchiveError {
     /// The destination's directory does not exist.
     #[error("{}: directory does not exist; create it or mount its file system", .0.display())]
     MissingDirectory(PathBuf),
+    /// The destination's directory is read-only for this process.
+    #[error(
+        "{path}: directory is not writable: {cause}; on every node, give the node's user write \
+         access to it, and under systemd add `ReadWritePaths={path}` with `systemctl edit coterie` \
+         and restart the node"
+    )]
+    NotWritable {
+        /// The directory.
+        path: PathBuf,
+        /// The error that the file system reported.
+        cause: io::Error,
+    },
     /// An object name is not valid.
     #[error(
         "{destination}: cannot use object name {name:?}: each path segment must consist of a-z, \

@@ -391,3 +391,12 @@ fn import_is_idempotent() {
     assert!(code == 2 && error.contains("line 1: missing field `value`"), "{code}: {error}");
     assert_eq!(run_expecting_success(node, "get k1 -k plain"), "value 1");
 }
+
+/// Not even root can create a directory in sysfs.
+#[cfg(target_os = "linux")]
+#[test]
+fn backup_to_a_read_only_directory_names_the_remedy() {
+    let cluster = Cluster::start_with(1, &["--partitions=2"]);
+    let remedy = "ReadWritePaths=/sys/dev";
+    run_expecting_failure(&cluster.nodes[0], "backup create /sys/dev", remedy);
+}

@@ -28,8 +28,7 @@ pub(super) struct DirectoryStore(pub(super) PathBuf);
 impl ObjectStore for DirectoryStore {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError> {
         let path = self.object_path(name)?;
-        self.write_atomically(&path, bytes)
-            .map_err(|error| operation_error(&self.0.display(), "store", name, error))
+        self.write_atomically(&path, bytes).map_err(|error| self.write_error("store", name, error))
     }
 
     fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
@@ -59,7 +58,7 @@ impl ObjectStore for DirectoryStore {
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != ErrorKind::NotFound
         {
-            return Err(operation_error(&self.0.display(), "delete", name, error));
+            return Err(self.write_error("delete", name, error));
         }
         // Remove the parent directories that are now empty.
         let mut dirs = path.ancestors().skip(1).take_while(|dir| *dir != self.0);
@@ -74,6 +73,15 @@ impl DirectoryStore {
     /// put the backup on the wrong disk.
     fn check_root_exists(&self) -> Result<(), ArchiveError> {
         if self.0.is_dir() { Ok(()) } else { Err(ArchiveError::MissingDirectory(self.0.clone())) }
+    }
+
+    fn write_error(&self, operation: &'static str, name: &str, cause: io::Error) -> ArchiveError {
+        match cause.kind() {
+            ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied => {
+                ArchiveError::NotWritable { path: self.0.clone(), cause }
+            }
+            _ => operation_error(&self.0.display(), operation, name, cause),
+        }
     }
 
     fn object_path(&self, name: &str) -> Result<PathBuf, ArchiveError> {
