@@ -1,4 +1,4 @@
-//! Measures thread CPU time, and detects tasks that block an async worker (decision 0110).
+//! Reads the clocks that `std` lacks, and detects tasks that block an async worker (decision 0110).
 //!
 //! A node wraps its tasks in [`check_polls`], which is a no-op unless the `testing` feature is
 //! enabled. If the test harness sets `TEST_MAX_POLL_CPU_MS`, any poll that exceeds this CPU time is
@@ -10,12 +10,26 @@ use std::time::Duration;
 use crate::self_wake::absorb_self_wakes;
 
 /// Returns the CPU time that the current thread has used. This makes a system call.
-#[allow(unsafe_code, reason = "std cannot read the CPU time of a thread")]
 pub fn thread_cpu_time() -> Duration {
+    read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+/// Returns the time since the machine booted, including the time for which it was suspended.
+pub fn time_since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+    // On macOS, this clock keeps running during sleep.
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+    read_clock(CLOCK)
+}
+
+#[allow(unsafe_code, reason = "std cannot read these clocks")]
+fn read_clock(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: The pointer is valid for writes. The call cannot fail, because the clock exists on
     // all supported platforms.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

@@ -1,4 +1,4 @@
-//! Recovery from wall clocks that were far ahead.
+//! Recovery from wall clocks that were far ahead, and from a suspend.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,12 @@ use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_secure
 
 /// Prepares a single node whose clock is 400 days ahead while the returned file exists.
 fn prepare_node_with_faulty_clock() -> (Cluster, PathBuf) {
-    let mut cluster = Cluster::prepare(1, &["--partitions=4"]);
+    prepare_cluster_with_clock_jump(1, 400 * 86_400)
+}
+
+/// Prepares nodes whose clocks are `ahead_s` seconds ahead while the returned file exists.
+fn prepare_cluster_with_clock_jump(nodes: usize, ahead_s: i64) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare(nodes, &["--partitions=4"]);
     let library = cluster.root.path().join("sick.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/overview/sick.c");
     let mut compiler = Command::new("cc");
@@ -22,11 +27,13 @@ fn prepare_node_with_faulty_clock() -> (Cluster, PathBuf) {
     let fault = cluster.root.path().join("clock-is-ahead");
     let environment = [
         ("LD_PRELOAD", library.display().to_string()),
-        ("SICK_LATE_S", (-400 * 86_400).to_string()),
+        ("SICK_LATE_S", (-ahead_s).to_string()),
         ("SICK_LATE_WHILE", fault.display().to_string()),
     ];
     let environment = environment.map(|(name, value)| (name.to_owned(), value));
-    cluster.nodes[0].spec.environment.extend(environment);
+    for node in &mut cluster.nodes {
+        node.spec.environment.extend(environment.clone());
+    }
     (cluster, fault)
 }
 
@@ -127,4 +134,28 @@ fn status_reports_future_group_time_until_it_is_reset() {
     assert!(version > future_version, "{version} is not above {future_version}");
     assert!(expiry_ms + 399 * 86_400_000 < future_expiry_ms, "{expiry_ms}");
     assert_eq!(run(&["get", "k", "-k", "locks"]).trim(), "present");
+}
+
+#[test]
+fn ttls_are_correct_immediately_after_a_suspend() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (mut cluster, resumed) = prepare_cluster_with_clock_jump(3, 14 * 3600);
+    for node in &mut cluster.nodes {
+        node.spec.environment.extend([("SICK_SUSPEND".to_owned(), "1".to_owned())]);
+        node.start();
+    }
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    let put = |key: &str| {
+        let reply = node.put(&format!("/kv/{key}?ttl=1h&level=all"), "v").expect_status(200);
+        reply.json()["expires_at_ms"].as_u64().expect("an expiry time")
+    };
+    let old_expiry_ms = put("old");
+    fs::write(&resumed, "").expect("written");
+    let later_ms = put("new") - old_expiry_ms;
+    assert_eq!((later_ms + HOUR_MS / 2) / HOUR_MS, 14, "the TTL starts after the suspend");
+    for node in &cluster.nodes {
+        node.get("/kv/old").expect_status(404);
+        node.get("/kv/new").expect_status(200);
+    }
 }

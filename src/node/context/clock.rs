@@ -33,6 +33,8 @@ const SKEW_CHECK_THRESHOLD: u32 = 3;
 pub struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
+    /// Runs on [`Env::boot_time`]. With a clock that stops during a suspend, all peers would appear
+    /// to be behind afterward, and would outvote the correct wall clock.
     peers: RwLock<PeerClocks>,
     /// The members whose clocks confirm the time, or `None` until the node knows its cluster's
     /// members. An empty set means that this node's clock alone is trusted.
@@ -97,14 +99,14 @@ impl Clock {
     /// wall clock is wrong.
     pub fn corrected_wall_ms(&self) -> u64 {
         let wall_ms = self.env.wall_ms();
-        let now = self.env.now();
+        let now = self.env.boot_time();
         self.peers.read().corrected_time_ms(wall_ms, now)
     }
 
     /// Returns the time that the members' clocks confirm, or `None` if too few of them are known.
     pub(crate) fn confirmed_time(&self) -> Option<ConfirmedTime> {
         let others = self.other_members.read();
-        self.peers.read().confirmed_time(others.as_ref()?, self.env.wall_ms(), self.env.now())
+        self.peers.read().confirmed_time(others.as_ref()?, self.env.wall_ms(), self.env.boot_time())
     }
 
     /// Returns a Unix time in milliseconds that has certainly been reached, or 0 if none is known.
@@ -132,7 +134,7 @@ impl Clock {
         peer: NodeId,
         reading: ClockReading,
     ) {
-        self.peers.write().on_reading(peer, reading, self.env.now());
+        self.peers.write().on_reading(peer, reading, self.env.boot_time());
         if reading.echo.is_none() {
             self.send_clock_reading(transport, peer);
         }
@@ -146,7 +148,7 @@ impl Clock {
 
     /// Sends this node's clock reading to `peer`.
     fn send_clock_reading(&self, transport: &dyn Transport, peer: NodeId) {
-        let reading = self.peers.read().reading_for(peer, self.env.wall_ms(), self.env.now());
+        let reading = self.peers.read().reading_for(peer, self.env.wall_ms(), self.env.boot_time());
         // Ignore a send failure: an unreachable peer is sent a new clock reading when it
         // reconnects.
         let _unreachable =
@@ -200,7 +202,7 @@ impl Clock {
     /// Measures the current skew against the peers' clocks.
     fn measure_skew(&self) -> ClockSkew {
         let wall_ms = self.env.wall_ms();
-        let now = self.env.now();
+        let now = self.env.boot_time();
         let peers = self.peers.read();
         match (peers.local_skew_ms(wall_ms, now), peers.skew_from_only_peer_ms(wall_ms, now)) {
             (0, ahead_ms) => ClockSkew { ahead_ms, is_disputed: true },

@@ -23,6 +23,12 @@ pub trait Env: Send + Sync {
     /// Returns the current monotonic time.
     fn now(&self) -> Moment;
 
+    /// Returns a monotonic time that also advances while the machine is suspended. It cannot be
+    /// compared with [`Env::now`], which may stop during a suspend.
+    fn boot_time(&self) -> Moment {
+        self.now()
+    }
+
     /// Returns the Unix time in milliseconds. It may jump forward or backward.
     fn wall_ms(&self) -> u64;
 
@@ -101,6 +107,10 @@ impl Default for SystemEnv {
 impl Env for SystemEnv {
     fn now(&self) -> Moment {
         Moment::default() + self.started.elapsed()
+    }
+
+    fn boot_time(&self) -> Moment {
+        Moment::default() + coterie_net::cpu_time::time_since_boot()
     }
 
     fn wall_ms(&self) -> u64 {
