@@ -29,7 +29,7 @@ use smallvec::SmallVec;
 use crate::plant;
 use crate::raft::message::IdleReport;
 use crate::raft::quiet::PeerStatus;
-use crate::raft::replica::{Raft, RaftOptions};
+use crate::raft::replica::{Raft, RaftOptions, RoleState};
 use crate::rng::SplitMix64;
 use crate::types::{GroupId, NodeId, ReplicaId};
 
@@ -226,6 +226,27 @@ impl NodeLiveness {
             peer.status.is_disconnected = true;
             peer.set_live(false, &mut self.affected);
         }
+    }
+
+    /// Returns the nodes that host a follower of a leader in `replicas`, and have responded neither
+    /// to any of these leaders nor to node heartbeats for an election timeout.
+    pub fn unresponsive_followers<'a>(
+        &self,
+        replicas: impl Iterator<Item = &'a Raft>,
+        now: u64,
+    ) -> BTreeSet<NodeId> {
+        let mut last_contacts = BTreeMap::new();
+        for raft in replicas {
+            let RoleState::Leader(leader_state) = &raft.state else { continue };
+            for (replica, progress) in &leader_state.peers {
+                let Some(node) = raft.log.membership().node_hosting(*replica) else { continue };
+                let heartbeat = || self.peers.get(&node).map_or(0, |peer| peer.status.last_contact);
+                let contact = last_contacts.entry(node).or_insert_with(heartbeat);
+                *contact = progress.last_active_tick.max(*contact);
+            }
+        }
+        last_contacts.retain(|_, contact| now >= *contact + self.timeout_ticks);
+        last_contacts.into_keys().collect()
     }
 
     /// Returns the groups that need a call to [`NodeLiveness::sync`], because another replica's

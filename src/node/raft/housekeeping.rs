@@ -25,7 +25,7 @@ const GROUPS_PER_SKIPPED_ROUND: usize = 512;
 
 const MAX_SKIPPED_ROUNDS: usize = 9;
 
-/// The number of rounds that run in full after any activity. Some decisions count rounds, such as
+/// The number of rounds that run in full after any activity. Some decisions take time, such as
 /// whether a node has been up for long enough to become a leader.
 const ROUNDS_AFTER_ACTIVITY: usize = 10;
 

@@ -37,9 +37,17 @@ const GROUPS_PER_TRANSFER: usize = 64;
 /// resulting elections fast.
 const DRAIN_CONCURRENCY: usize = 32;
 
-/// Number of consecutive housekeeping rounds (one every half second) for which a node must be up,
-/// with a disk that is not stalled, before the balancer moves leadership to it.
-const MIN_UP_ROUNDS: u32 = 6;
+/// How long a node must be healthy before the balancer moves leadership to it.
+const MIN_UPTIME: Duration = Duration::from_millis(2500);
+
+/// Replaces [`MIN_UPTIME`] after a node's second outage in a row.
+const MIN_UPTIME_AFTER_RELAPSE: Duration = Duration::from_secs(15);
+
+/// Replaces [`MIN_UPTIME`] after any further outage.
+const MIN_UPTIME_WHILE_FLAPPING: Duration = Duration::from_secs(60);
+
+/// How long a node must be healthy before its outages are forgotten.
+const OUTAGE_MEMORY: Duration = Duration::from_secs(120);
 
 /// Number of consecutive housekeeping rounds for which this node's disk must be stalled before the
 /// node transfers its leaderships. If other disks stalled at the same time, gossip reports that in
@@ -73,11 +81,47 @@ impl TransferCooldowns {
     }
 }
 
+/// The recent outages of a node. Each outage of a leader fails requests, so a node that keeps
+/// failing must stay healthy for longer before it leads again (flap damping).
+#[derive(Debug, Default)]
+struct NodeStability {
+    /// The tick since which the node has been healthy, or `None` during an outage.
+    healthy_since: Option<u64>,
+    /// For how many ticks the node had been healthy at the last observation.
+    uptime_ticks: u64,
+    outages: u32,
+}
+
+impl NodeStability {
+    fn observe(&mut self, is_healthy: bool, now: u64) {
+        if self.has_been_up_for(OUTAGE_MEMORY) {
+            self.outages = 0;
+        }
+        // Raft and gossip notice an outage at different times, which must not count as two.
+        if !is_healthy && self.has_been_up_for(MIN_UPTIME) {
+            self.outages = self.outages.saturating_add(1);
+        }
+        self.healthy_since = is_healthy.then_some(self.healthy_since.unwrap_or(now));
+        self.uptime_ticks = self.healthy_since.map_or(0, |since| now.saturating_sub(since));
+    }
+
+    fn is_stable(&self) -> bool {
+        self.has_been_up_for(match self.outages {
+            0 | 1 => MIN_UPTIME,
+            2 => MIN_UPTIME_AFTER_RELAPSE,
+            _ => MIN_UPTIME_WHILE_FLAPPING,
+        })
+    }
+
+    fn has_been_up_for(&self, duration: Duration) -> bool {
+        self.uptime_ticks >= duration_to_ticks(duration)
+    }
+}
+
 /// Chooses the leader for each of one driver's groups, and transfers leadership to it.
 pub(super) struct LeaderBalancer {
     deps: Arc<RaftDriverDependencies>,
-    /// For each node, the number of consecutive housekeeping rounds in which the node was up.
-    rounds_up: BTreeMap<NodeId, u32>,
+    stability: BTreeMap<NodeId, NodeStability>,
     /// The number of consecutive housekeeping rounds in which this node's disk was stalled.
     rounds_stalled: u32,
     cooldowns: TransferCooldowns,
@@ -87,7 +131,7 @@ impl LeaderBalancer {
     pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> LeaderBalancer {
         LeaderBalancer {
             deps: Arc::clone(deps),
-            rounds_up: BTreeMap::new(),
+            stability: BTreeMap::new(),
             rounds_stalled: 0,
             cooldowns: TransferCooldowns::default(),
         }
@@ -111,10 +155,13 @@ impl LeaderBalancer {
         let topology = self.deps.topology.load();
         let faulty = topology.nodes_with_disk_faults();
         let healthy = &topology.up - &faulty;
-        self.rounds_up.retain(|node, _| healthy.contains(node));
-        for node in &healthy {
-            let rounds = self.rounds_up.entry(*node).or_insert(0);
-            *rounds = rounds.saturating_add(1);
+        // An outage can cause elections although it is too short for gossip to report it.
+        let replicas = host.groups.values().map(|group| &group.raft);
+        let unresponsive = host.quiet.liveness.lock().unresponsive_followers(replicas, host.now);
+        self.stability.retain(|node, _| topology.members.contains(node));
+        for node in &topology.members {
+            let is_healthy = healthy.contains(node) && !unresponsive.contains(node);
+            self.stability.entry(*node).or_default().observe(is_healthy, host.now);
         }
         let is_stalled = topology.stalled.contains(&self.deps.local_id);
         let is_drained = topology.drained.contains(&self.deps.local_id);
@@ -304,8 +351,7 @@ impl LeaderBalancer {
 
     /// Returns the node that should lead the group. This is the first node in the group's
     /// preference order that hosts a voter and is not drained. A node other than the local node
-    /// qualifies only if it has also been up for [`MIN_UP_ROUNDS`] housekeeping rounds and its log
-    /// is up to date.
+    /// qualifies only if it is also stable (see [`NodeStability`]) and its log is up to date.
     fn preferred_leader(
         &self,
         snapshots: &Snapshots,
@@ -332,7 +378,7 @@ impl LeaderBalancer {
             let replica = placement.replica_on(*node);
             let is_voter = |replica: &ReplicaId| log.membership().voters.contains(replica);
             let Some(replica) = replica.filter(is_voter) else { return false };
-            let is_stable = self.rounds_up.get(node).is_some_and(|rounds| *rounds >= MIN_UP_ROUNDS);
+            let is_stable = self.stability.get(node).is_some_and(NodeStability::is_stable);
             // Require the replica to have stored a log entry from the current term. This check
             // excludes a replica whose disk has been full since before this leader was elected,
             // because such a replica cannot have accepted any of this leader's entries.
@@ -493,6 +539,28 @@ mod tests {
         let full = BTreeSet::from([NodeId(2)]);
         assert_eq!(select_successors(voters.clone(), |_| true, &full), [NodeId(3)]);
         assert_eq!(select_successors(voters, |node| *node != NodeId(3), &full), [NodeId(2)]);
+    }
+
+    #[test]
+    fn required_uptime_grows_with_each_outage_until_they_are_forgotten() {
+        let mut node = NodeStability::default();
+        let mut now = 0;
+        for _ in 0..2 {
+            node.observe(true, now);
+            now += duration_to_ticks(OUTAGE_MEMORY);
+            node.observe(true, now);
+            for uptime in [MIN_UPTIME, MIN_UPTIME_AFTER_RELAPSE, MIN_UPTIME_WHILE_FLAPPING] {
+                // The same outage is reported twice.
+                for is_healthy in [false, true, false, true] {
+                    node.observe(is_healthy, now);
+                }
+                now += duration_to_ticks(uptime);
+                node.observe(true, now - 1);
+                assert!(!node.is_stable(), "{node:?}");
+                node.observe(true, now);
+                assert!(node.is_stable(), "{node:?}");
+            }
+        }
     }
 
     #[test]

@@ -429,3 +429,38 @@ fn brief_stall_of_the_leader_fails_no_write() {
         cluster.shut_down();
     });
 }
+
+/// The link of a preferred leader is down for 4 seconds in every 15, which gossip may not notice.
+async fn check_flapping_leader(is_quiet: bool) {
+    let cluster = &start_cluster(1, 3, 4).await;
+    let key = &Key::from("key");
+    let group = group_of(cluster, key);
+    let flapping = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+    let node = cluster.session((flapping + 1) % 3).expect("node is running").node;
+    for outage in 1..=8 {
+        let is_damped = outage > 3;
+        let leads = find_leader(cluster, group, &[flapping]).await.is_some();
+        assert!(!(is_damped && leads), "the node leads again before outage {outage}");
+        for (is_down, seconds) in [(true, 4), (false, 11)] {
+            cluster.network.set_partitioned(&BTreeSet::from([flapping]), is_down);
+            let until = cluster.scheduler.now() + Duration::from_secs(seconds);
+            while cluster.scheduler.now() < until {
+                if !is_quiet {
+                    let written = node.transact(vec![append(key)], options()).await;
+                    assert!(written.is_ok() || !is_damped, "outage {outage}: {written:?}");
+                }
+                cluster.scheduler.sleep(Duration::from_millis(250)).await;
+            }
+        }
+    }
+    cluster.scheduler.sleep(Duration::from_secs(60) + SETTLE_TIME).await;
+    assert_eq!(find_leader(cluster, group, &[0, 1, 2]).await, Some(flapping));
+    cluster.shut_down();
+}
+
+#[test]
+fn node_with_a_flapping_link_leads_again_only_when_it_is_stable() {
+    for is_quiet in [false, true] {
+        run_in_virtual_time(check_flapping_leader(is_quiet));
+    }
+}
