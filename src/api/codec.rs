@@ -162,6 +162,15 @@ pub(crate) fn parse_text_or_bytes(name: &'static str, text: String, bytes: Bytes
     Ok(if bytes.is_empty() { text.into() } else { bytes })
 }
 
+/// Validates a bound that is present in a range delete. An empty one typically comes from an unset
+/// variable, and would widen the range.
+pub(crate) fn check_delete_bound(name: &'static str, bound: &[u8]) -> Result<()> {
+    if bound.is_empty() {
+        return Err(invalid(name, "must not be empty in a range delete; set a value or omit it"));
+    }
+    Ok(())
+}
+
 /// Validates the bounds of an increment.
 pub(crate) fn parse_bounds(min: Option<i64>, max: Option<i64>) -> Result<IntegerBounds> {
     match (min, max) {

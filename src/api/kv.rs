@@ -212,15 +212,31 @@ fn parse_delete_range_request(
     message: v1::DeleteRangeRequest,
     origin: RequestOrigin,
 ) -> Result<(DeleteRangeRequest, RequestOptions)> {
-    let guarantee = codec::quorum_guarantee(message.level, 0, None)?;
+    let guarantee = codec::quorum_guarantee(message.level, message.w, None)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let bounds = KeyBounds {
-        prefix: codec::parse_text_or_bytes("prefix", message.prefix, message.prefix_bytes)?,
-        start: codec::parse_text_or_bytes("start", message.start, message.start_bytes)?,
-        end: codec::parse_text_or_bytes("end", message.end, message.end_bytes)?,
+        prefix: parse_delete_bound("prefix", message.prefix, message.prefix_bytes)?,
+        start: parse_delete_bound("start", message.start, message.start_bytes)?,
+        end: parse_delete_bound("end", message.end, message.end_bytes)?,
     };
     let cursor = (!message.cursor.is_empty()).then_some(message.cursor);
-    Ok((DeleteRangeRequest { bounds, all: message.all, atomic: message.atomic, cursor }, options))
+    let v1::DeleteRangeRequest { all, atomic, dry_run, .. } = message;
+    Ok((DeleteRangeRequest { bounds, all, atomic, dry_run, cursor }, options))
+}
+
+/// Parses one bound of a range delete. The result is empty if the bound is absent.
+fn parse_delete_bound(
+    name: &'static str,
+    text: Option<String>,
+    bytes: Option<Bytes>,
+) -> Result<Bytes> {
+    if text.is_none() && bytes.is_none() {
+        return Ok(Bytes::new());
+    }
+    let bound =
+        codec::parse_text_or_bytes(name, text.unwrap_or_default(), bytes.unwrap_or_default())?;
+    codec::check_delete_bound(name, &bound)?;
+    Ok(bound)
 }
 
 /// Fetches the next page of a scan. Also returns the request for the following page. That request

@@ -21,10 +21,13 @@ pub(crate) struct DeleteRangeArgs {
     keyspace: KeyspaceArg,
     #[command(flatten)]
     range: RangeArgs,
-    /// Delete every key of the keyspace.
-    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    /// Allow an open-ended range: the whole keyspace, or only one of --start and --end.
+    #[arg(long, conflicts_with = "prefix")]
     #[arg(required_unless_present_any = ["prefix", "start", "end"])]
     all: bool,
+    /// Count the keys instead of deleting them.
+    #[arg(long)]
+    dry_run: bool,
     /// Delete either the whole range or nothing. Requires a range of up to 1000 keys in one shard
     /// of a strong keyspace.
     #[arg(long)]
@@ -34,8 +37,11 @@ pub(crate) struct DeleteRangeArgs {
     cursor: Option<String>,
     /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
     /// each_quorum.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "w")]
     level: Option<Level>,
+    /// Find and delete the keys on this number of replicas.
+    #[arg(short, long = "write-quorum", value_parser = clap::value_parser!(u32).range(1..))]
+    w: Option<u32>,
     /// Give up if the cluster is overloaded or rate-limited, and deletes no key for this long.
     #[arg(long, value_name = "DURATION", default_value = DEFAULT_RETRY_TIME)]
     #[arg(value_parser = parse_duration)]
@@ -51,7 +57,17 @@ pub(crate) async fn run(
     let RangeBounds { prefix, start, end } = args.range.decode()?;
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
     let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
-    let request = request.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
+    let mut request = request.w(args.w).dry_run(args.dry_run);
+    // An empty bound was omitted, because the command line parser rejects empty arguments.
+    if !prefix.as_bytes().is_empty() {
+        request = request.prefix(prefix.as_bytes());
+    }
+    if !start.as_bytes().is_empty() {
+        request = request.start(start.as_bytes());
+    }
+    if !end.as_bytes().is_empty() {
+        request = request.end(end.as_bytes());
+    }
     let mut cursor = args.cursor.clone();
     let mut backoff = StallBackoff::new(args.retry_for);
     let mut deleted = 0;
@@ -61,7 +77,9 @@ pub(crate) async fn run(
             Err(error) if is_transient(&error) && backoff.wait().await => continue,
             Err(error) => {
                 // The error may be about the cursor that the user passed, so never suggest that one.
-                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.cursor) {
+                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.cursor)
+                    && !args.dry_run
+                {
                     output::print_diagnostic(format_args!(
                         "interrupted after deleting {}; resume with --cursor {cursor}",
                         format_count(deleted, "key")
@@ -74,7 +92,8 @@ pub(crate) async fn run(
         deleted += batch.deleted;
         cursor = batch.cursor;
         if cursor.is_none() {
-            let text = || format!("deleted {}", format_count(deleted, "key"));
+            let verb = if args.dry_run { "would delete" } else { "deleted" };
+            let text = || format!("{verb} {}", format_count(deleted, "key"));
             return out.print_result(|| json!({ "deleted": deleted }), text);
         }
     }

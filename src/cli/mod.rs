@@ -385,8 +385,21 @@ fn parse_command_line<W: Into<OsString>>(
 
 /// Arguments for which an empty string is rejected. If it were accepted, it would be treated as an
 /// omitted argument, and the command could then apply to all keyspaces, keys or tokens.
-const NON_EMPTY_ARGS: [&str; 8] =
-    ["keyspace", "member", "prefix", "user", "id", "backup", "destination", "into"];
+const NON_EMPTY_ARGS: [&str; 13] = [
+    "keyspace",
+    "member",
+    "prefix",
+    "user",
+    "id",
+    "backup",
+    "destination",
+    "into",
+    "start",
+    "end",
+    "group",
+    "node",
+    "expect_version",
+];
 
 /// Returns an error message if one of [`NON_EMPTY_ARGS`] was passed as an empty string, typically
 /// from an unset shell variable.
@@ -761,6 +774,10 @@ mod tests {
             "watch -k orders --prefix ",
             "put k v -k ",
             "token drop ",
+            "delete-range --start log/ --end ",
+            "delete-range --prefix log/ --start ",
+            "delete k --expect-version ",
+            "node check-stop ",
         ];
         for line in empty_arguments {
             let error = parse_space_separated_args(line).expect_err(line).to_string();

@@ -175,19 +175,19 @@ macro_rules! call_option {
     (range) => {
         /// Selects only the keys that start with `prefix`.
         pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
-            self.call.request.prefix_bytes = bytes::Bytes::copy_from_slice(prefix.as_ref());
+            self.call.request.prefix_bytes = bytes::Bytes::copy_from_slice(prefix.as_ref()).into();
             self
         }
 
         /// Selects only the keys from `start` on, including `start`.
         pub fn start(mut self, start: impl AsRef<[u8]>) -> Self {
-            self.call.request.start_bytes = bytes::Bytes::copy_from_slice(start.as_ref());
+            self.call.request.start_bytes = bytes::Bytes::copy_from_slice(start.as_ref()).into();
             self
         }
 
-        /// Selects only the keys below `end`. An empty `end` sets no bound.
+        /// Selects only the keys below `end`. In a listing, an empty `end` sets no bound.
         pub fn end(mut self, end: impl AsRef<[u8]>) -> Self {
-            self.call.request.end_bytes = bytes::Bytes::copy_from_slice(end.as_ref());
+            self.call.request.end_bytes = bytes::Bytes::copy_from_slice(end.as_ref()).into();
             self
         }
     };

@@ -14,6 +14,8 @@ impl Keyspace {
     /// [`DeleteRange::atomic`] to require that the whole range is deleted at once.
     ///
     /// # Errors
+    /// An empty prefix, start or end is rejected with `invalid_argument`.
+    ///
     /// Fails with a [`ClientError`] if a batch fails. Its outcome describes only that batch: earlier
     /// batches stay deleted. A batch whose outcome is unknown is not retried, because the retry
     /// could delete keys that were written in between. If that is acceptable, repeat the call.
@@ -39,7 +41,7 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to delete a range of keys, returned by [`Keyspace::delete_range`].
-    DeleteRange(DeleteRangeRequest range level) => u64;
+    DeleteRange(DeleteRangeRequest range level w) => u64;
 }
 
 /// The result of [`DeleteRange::send_batch`].
@@ -53,8 +55,14 @@ pub struct DeletedBatch {
 }
 
 impl DeleteRange {
-    /// Allows the range to be the whole keyspace. Otherwise a request without a prefix, a start and
-    /// an end is rejected.
+    /// Counts the keys instead of deleting them.
+    pub fn dry_run(mut self, dry_run: bool) -> Self {
+        self.call.request.dry_run = dry_run;
+        self
+    }
+
+    /// Allows an open-ended range, up to the whole keyspace. Otherwise the request needs a prefix,
+    /// or both a start and an end.
     pub fn all(mut self, all: bool) -> Self {
         self.call.request.all = all;
         self

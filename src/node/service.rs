@@ -168,7 +168,7 @@ impl Node {
         let procedures = ProcedureService::new(&requests);
         let elements = ElementService::new(&requests);
         let listing = Arc::new(ListingService::new(&shared, &requests));
-        let range_deletes = RangeDeleteService::new(&requests, &listing);
+        let range_deletes = RangeDeleteService::new(&shared, &requests, &listing);
         let watches = Arc::new(WatchService::new(&shared, &access, &requests));
         let inspection = Arc::new(InspectionService::new(&shared, &requests));
         let broadcasts = BroadcastService::new(&shared, &access, &audit);

@@ -312,19 +312,20 @@ async fn delete_all_keys(
     database: &Database<'_>,
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
+    let deletes = database.client.node.range_deletes();
     // Fall back to batches only if the leader has replied with an error. A call that failed without
     // a reply may still take effect, and could then delete keys that were written after the
     // fallback.
     if database.layout.shard_count() == 1
         && shard::try_execute_one(database, PartitionId(0), bare_command("flushdb")).await? == OK
     {
+        deletes.record_event(database.options.keyspace_name());
         *has_deleted = true;
         return Ok(());
     }
     let mut cursor = None;
     loop {
         let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
-        let deletes = database.client.node.range_deletes();
         let delete = || deletes.delete_range(request, database.options.clone());
         let batch = database.client.unless_abandoned(delete).await?;
         *has_deleted |= batch.deleted > 0;

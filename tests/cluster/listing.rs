@@ -259,13 +259,16 @@ fn check_range_deletes(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<St
         let count = run_expecting_success(node, &format!("scan -k {keyspace} -p user: --count"));
         count.trim().parse::<usize>().expect("a number")
     };
-    for (query, field) in [("prefix=", "all:"), ("prefix=user:&atomic=true", "atomic:")] {
+    for (query, field) in [("all=false", "all:"), ("prefix=user:&atomic=true", "atomic:")] {
         let rejected = node.delete(&format!("/v1/{keyspace}?{query}")).expect_status(400).json();
         assert!(
             rejected["error"].as_str().is_some_and(|error| error.starts_with(field)),
             "{rejected}"
         );
     }
+    let line = format!("delete-range -k {keyspace} -p user: --dry-run");
+    let preview = format!("would delete {} keys", expected.len());
+    assert_eq!(run_expecting_success(node, &line).trim(), preview);
     let path = format!("/v1/{keyspace}?start={}&end={}", user_key(1), user_key(4));
     assert_eq!(
         node.delete(&path).expect_status(200).json(),
@@ -447,5 +450,56 @@ fn listing_resolves_the_keys_that_a_stale_replica_has_inside_a_run() {
         let series = format!("coterie_list_{name}_total{{keyspace=\"default\"}} ");
         let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
         assert!(value.is_some_and(|value| value != "0"), "{series}{value:?}");
+    }
+}
+
+#[test]
+fn range_delete_is_open_ended_only_on_request() {
+    let cluster = Cluster::start_with(1, &["--partitions=2"]);
+    let node = &cluster.nodes[0];
+    for key in ["a", "log/1", "user/ada"] {
+        node.put(&format!("/kv/{key}"), "v").expect_status(200);
+    }
+    // A trailing space results in an empty argument.
+    run_expecting_failure(node, "delete-range --start log/ --end ", "is empty");
+    run_expecting_failure(node, "delete-range --start log/", "open-ended");
+    for query in
+        ["start=log/", "end=log/", "start=log/&end=", "prefix=log/&start", "prefix=&all=true"]
+    {
+        node.delete(&format!("/v1/default?{query}")).expect_status(400);
+    }
+    let grpc = node.grpc_clients();
+    let request = v1::DeleteRangeRequest {
+        prefix: Some("log/".to_owned()),
+        end: Some(String::new()),
+        ..Default::default()
+    };
+    let status = grpc.block_on(grpc.kv().delete_range(request)).expect_err("the end is empty");
+    assert_eq!(status.code(), Code::InvalidArgument);
+    grpc.block_on(async {
+        let client = Client::builder().nodes([node.spec.client_address.to_string()]);
+        let client = client.timeout(WAIT_TIMEOUT).connect().expect("a client");
+        let result = client.keyspace("default").delete_range().prefix("log/").end("").await;
+        assert_eq!(result.expect_err("the end is empty").code(), "invalid_argument");
+    });
+
+    let deleted = run_expecting_success(node, "delete-range --start log/ --all");
+    assert_eq!(deleted.trim(), "deleted 2 keys");
+    node.get("/kv/a").expect_status(200);
+}
+
+#[test]
+fn range_deletes_are_one_event_and_dry_runs_are_none() {
+    let cluster = Cluster::start_with(1, &["--partitions=2"]);
+    let node = &cluster.nodes[0];
+    let event = "a range delete ran in keyspace default";
+    for (dry_run, status, events) in [(true, 200, 0), (false, 404, 1), (false, 404, 1)] {
+        node.put("/kv/secret", "v").expect_status(200);
+        let reply = node.delete(&format!("/v1/default?prefix=secret&dry_run={dry_run}"));
+        assert_eq!(reply.expect_status(200).json()["deleted"], 1);
+        node.get("/kv/secret").expect_status(status);
+        let history = run_expecting_success(node, "events");
+        assert_eq!(history.matches(event).count(), events, "{history}");
+        assert!(!history.contains("secret"), "{history}");
     }
 }

@@ -155,6 +155,11 @@ def test_range_is_scanned_counted_and_deleted_in_key_order(
     assert list(keyspace.scan(prefix, limit=0)) == []
     assert keyspace.count(prefix, start=keys[2]) == 6
 
+    with pytest.raises(CoterieError, match="must not be empty"):
+        keyspace.delete_range(prefix, end="")
+    with pytest.raises(CoterieError, match="open-ended"):
+        keyspace.delete_range(start=prefix)
+    assert keyspace.delete_range(prefix, end=keys[6], dry_run=True) == 6
     assert keyspace.delete_range(prefix, end=keys[6]) == 6
     assert [e.key_bytes for e in keyspace.scan(prefix)] == keys[6:]
 

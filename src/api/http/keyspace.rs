@@ -21,7 +21,7 @@ use coterie_net::budget::ByteBudget;
 use coterie_node::frontend::admission::{check_item_count, response_dropped_error};
 use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
-use coterie_node::service::listing::{KeyPage, ListedRow};
+use coterie_node::service::listing::{KeyBounds, KeyPage, ListedRow};
 use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
 use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
@@ -182,6 +182,7 @@ parameter_set!(
 ///
 /// Each request deletes one batch of up to 1000 keys. Repeat the request with the returned `cursor`
 /// until that is null. If the range is in one shard of a strong keyspace, each batch is atomic.
+/// An empty `prefix`, `start` or `end` is rejected.
 #[utoipa::path(
     delete, path = "/v1/{keyspace}", tag = "keyspaces",
     params(DeleteRangeParameters),
@@ -192,15 +193,21 @@ parameter_set!(
 )]
 async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let uri::QueryParams { options, listing, all, atomic, .. } =
+    let uri::QueryParams { options, listing, all, atomic, dry_run, .. } =
         uri::parse_query(uri::DELETE_RANGE_QUERY, &parts.uri, node.limits())?;
+    let KeyBounds { prefix, start, end } = &listing.bounds;
+    for (name, bound) in [("prefix", prefix), ("start", start), ("end", end)] {
+        if uri::has_param(&parts.uri, name) {
+            codec::check_delete_bound(name, bound)?;
+        }
+    }
     let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, "a range delete")?;
     let options = condition::apply_write_headers(&parts.headers, options)?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let request =
-        DeleteRangeRequest { bounds: listing.bounds, all, atomic, cursor: listing.cursor };
+        DeleteRangeRequest { bounds: listing.bounds, all, atomic, dry_run, cursor: listing.cursor };
     let DeletedBatch { deleted, cursor } =
         node.range_deletes().delete_range(request, options).await?;
     Ok(Json(DeletedBatchBody { deleted, cursor }).into_response())
@@ -210,7 +217,7 @@ async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError>
 #[derive(Serialize, ToSchema)]
 #[schema(as = DeletedBatch)]
 struct DeletedBatchBody {
-    /// The number of keys that this request deleted.
+    /// The number of keys that this request deleted, or would delete in a dry run.
     deleted: u64,
     /// The cursor for the next request. Null once the whole range has been deleted.
     #[schema(required)]

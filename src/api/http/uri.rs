@@ -99,7 +99,9 @@ pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
 /// The query parameters accepted by a DELETE request for a range of keys.
 pub(crate) const DELETE_RANGE_QUERY: AllowedParams = AllowedParams {
     name: "a range delete",
-    allowed: &["prefix", "start", "end", "all", "atomic", "cursor", "level", "timeout"],
+    allowed: &[
+        "prefix", "start", "end", "all", "dry_run", "atomic", "cursor", "w", "level", "timeout",
+    ],
 };
 
 /// The query parameters accepted by a watch on one key.
@@ -139,8 +141,10 @@ pub(crate) struct QueryParams {
     pub(crate) ids: IdBounds,
     /// Whether to list a sorted set in score order.
     pub(crate) by_score: bool,
-    /// Whether a range delete may cover the whole keyspace.
+    /// Whether a range delete may be open-ended.
     pub(crate) all: bool,
+    /// Whether a range delete only counts its keys.
+    pub(crate) dry_run: bool,
     /// Whether a range delete must delete either all of its keys or none.
     pub(crate) atomic: bool,
 }
@@ -185,6 +189,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "to_id" => params.ids.to_id = value,
             "count_only" => listing.count_only = parse_bool(name, &value)?,
             "all" => params.all = parse_bool(name, &value)?,
+            "dry_run" => params.dry_run = parse_bool(name, &value)?,
             "atomic" => params.atomic = parse_bool(name, &value)?,
             "limit" => listing.limit = Some(parse_page_limit(&value)?),
             "cursor" => listing.cursor = Some(value),

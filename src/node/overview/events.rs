@@ -68,6 +68,14 @@ impl EventLog {
         push_bounded(&mut self.events.lock(), Event { time_ms, ..event }, MAX_EVENTS);
     }
 
+    /// Appends an event, and removes its earlier occurrence. This keeps an event that clients can
+    /// cause at any rate from evicting the others.
+    pub(crate) fn record_latest(&self, time_ms: u64, event: Event) {
+        let mut events = self.events.lock();
+        events.retain(|earlier| earlier.text != event.text);
+        push_bounded(&mut events, Event { time_ms, ..event }, MAX_EVENTS);
+    }
+
     /// Returns the events, oldest first.
     pub(crate) fn to_vec(&self) -> Vec<Event> {
         self.events.lock().iter().cloned().collect()

@@ -20,6 +20,9 @@ use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
 use coterie_core::types::{Key, share_hash_tag};
 use futures_util::future::join_all;
 
+use crate::overview::events::{EventLog, Severity, new_event};
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
 use crate::service::audit::DataAccess;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
 use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
@@ -37,8 +40,10 @@ const ACCESS: DataAccess = DataAccess { reads: true, writes: true };
 pub struct DeleteRangeRequest {
     /// The keys to delete.
     pub bounds: KeyBounds,
-    /// Whether the range may be the whole keyspace.
+    /// Whether the range may be open-ended: without a prefix, and without a start or an end.
     pub all: bool,
+    /// Whether to count the keys instead of deleting them.
+    pub dry_run: bool,
     /// Whether to fail unless one Raft command can delete the whole range.
     pub atomic: bool,
     /// The cursor returned by the previous request, or `None` for the first request.
@@ -83,13 +88,24 @@ impl DeleteProgress {
 
 /// Deletes ranges of keys.
 pub struct RangeDeleteService {
+    local: Arc<LocalNode>,
+    events: Arc<EventLog>,
     requests: Arc<RequestService>,
     listing: Arc<ListingService>,
 }
 
 impl RangeDeleteService {
-    pub(super) fn new(requests: &Arc<RequestService>, listing: &Arc<ListingService>) -> Self {
-        RangeDeleteService { requests: Arc::clone(requests), listing: Arc::clone(listing) }
+    pub(super) fn new(
+        shared: &SharedComponents,
+        requests: &Arc<RequestService>,
+        listing: &Arc<ListingService>,
+    ) -> Self {
+        RangeDeleteService {
+            local: Arc::clone(&shared.local),
+            events: Arc::clone(&shared.events),
+            requests: Arc::clone(requests),
+            listing: Arc::clone(listing),
+        }
     }
 
     /// Deletes the next batch of keys in a range.
@@ -102,13 +118,31 @@ impl RangeDeleteService {
         request: DeleteRangeRequest,
         options: RequestOptions,
     ) -> Result<DeletedBatch, RequestError> {
-        let described = DataRequest {
-            operation: OperationKind::DeleteRange,
-            options: &options,
-            scope: Scope::Range { bounds: &request.bounds, access: ACCESS },
+        // A dry run must not appear as a delete in the audit log.
+        let (operation, access) = match request.dry_run {
+            true => (OperationKind::List, DataAccess::READ),
+            false => (OperationKind::DeleteRange, ACCESS),
         };
+        let scope = Scope::Range { bounds: &request.bounds, access };
+        let described = DataRequest { operation, options: &options, scope };
         let delete = |admitted| Box::pin(self.delete_batch(admitted, &request));
-        self.requests.serve(&described, delete).await
+        let result = self.requests.serve(&described, delete).await;
+        let may_have_deleted = match &result {
+            Ok(batch) => batch.deleted > 0,
+            Err(error) => error.outcome() == Outcome::Unknown,
+        };
+        if may_have_deleted && !request.dry_run {
+            self.record_event(options.keyspace_name());
+        }
+        result
+    }
+
+    /// Adds a range delete to the event history. The event omits the bounds, because observers may
+    /// lack the permission to read keys.
+    pub fn record_event(&self, keyspace: &str) {
+        let text = format!("a range delete ran in keyspace {keyspace}");
+        let event = new_event(Severity::Info, "range_delete", "", text);
+        self.events.record_latest(self.local.clock.corrected_wall_ms(), event);
     }
 
     async fn delete_batch(
@@ -117,9 +151,10 @@ impl RangeDeleteService {
         request: &DeleteRangeRequest,
     ) -> Result<DeletedBatch, RequestError> {
         let context = RangeContext::new(admitted, &request.bounds)?;
-        if request.bounds == KeyBounds::default() && !request.all {
-            let problem = "the range is the whole keyspace; set prefix, start or end, or set all to \
-                           delete every key";
+        let KeyBounds { prefix, start, end } = &request.bounds;
+        if prefix.is_empty() && (start.is_empty() || end.is_empty()) && !request.all {
+            let problem = "the range is open-ended; set a prefix or both start and end, or set all \
+                           to delete up to the first or last key of the keyspace";
             return Err(RequestError::invalid_field("all", problem));
         }
         let keyspace = context.admitted.keyspace.keyspace_id();
@@ -137,13 +172,17 @@ impl RangeDeleteService {
         let idempotency_key = context.admitted.options().idempotency_key;
         let DeleteProgress { deleted, resume_at } =
             match (idempotency_key, &context.admitted.keyspace) {
+                _ if request.dry_run => {
+                    let page = self.list_batch(&context, &remaining).await?;
+                    DeleteProgress::through(page.reached.as_ref(), page.rows.len() as u64)
+                }
                 (Some(key), _) => delete_once(&context, remaining, request.atomic, key).await?,
                 (None, ResolvedKeyspace::Strong(strong)) if is_one_shard => {
                     self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
                 }
                 (None, _) => self.delete_listed_keys(&context, remaining).await?,
             };
-        if request.atomic && resume_at.is_some() {
+        if request.atomic && !request.dry_run && resume_at.is_some() {
             let problem = format!(
                 "the range has more than {MAX_BATCH_KEYS} keys or {} MiB, so nothing was deleted; \
                  narrow the range, or omit atomic to delete it in batches",

@@ -112,8 +112,8 @@ fn kv_calls() -> Vec<AccessCase> {
         "List" READ_ALL QUORUM ListRequest { prefix: "user".to_owned() }
         "List" READ QUORUM ListRequest { start: "user:1".to_owned(), end: "user;".to_owned() }
         "List" READ_ALL QUORUM ListRequest { start: "user:1".to_owned(), end: "users".to_owned() }
-        "DeleteRange" READ_AND_WRITE QUORUM DeleteRangeRequest { prefix: "user:none".to_owned() }
-        "DeleteRange" READ_AND_WRITE STRONG DeleteRangeRequest { prefix: "user:none".to_owned() }
+        "DeleteRange" READ_AND_WRITE QUORUM DeleteRangeRequest { prefix: Some("user:none".to_owned()) }
+        "DeleteRange" READ_AND_WRITE STRONG DeleteRangeRequest { prefix: Some("user:none".to_owned()) }
         "ListElements" READ STRONG ListElementsRequest { key: key() }
         "ListElements" READ_ALL STRONG ListElementsRequest { key: "users".to_owned() }
         "AppendEntry" WRITE STRONG AppendEntryRequest {

@@ -153,7 +153,11 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "end" => (string(), "The key at which the range ends, exclusive. It may be any bytes."),
         "reverse" => (boolean(), "List in descending order. The bounds keep their meaning."),
         "count_only" => (boolean(), "Return only `count`, and no rows."),
-        "all" => (boolean(), "Allow a range without `prefix`, `start` and `end`."),
+        "all" => (
+            boolean(),
+            "Allow an open-ended range: one that has no `prefix`, and lacks `start` or `end`.",
+        ),
+        "dry_run" => (boolean(), "Count the keys of the batch instead of deleting them."),
         "atomic" => (
             boolean(),
             "Delete either the whole range or nothing. The range must be in one shard of a strong \

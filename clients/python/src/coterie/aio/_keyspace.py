@@ -588,28 +588,33 @@ class Keyspace:
 
     async def delete_range(
         self,
-        prefix: Key = "",
+        prefix: Key | None = None,
         *,
-        start: Key = "",
-        end: Key = "",
+        start: Key | None = None,
+        end: Key | None = None,
         all: bool = False,
         atomic: bool = False,
+        dry_run: bool = False,
     ) -> int:
         """Deletes the keys in a range in batches, and returns their number.
 
         After an error, some batches may have been deleted; call the method again to finish. With
         `atomic`, the call deletes the whole range or nothing, and fails unless the range is in one
-        shard of a strong keyspace and fits in one batch. An unbounded range requires `all`.
+        shard of a strong keyspace and fits in one batch.
+
+        The call needs a `prefix`, or both `start` and `end`, or `all`. An empty bound is rejected.
+        With `dry_run`, it only counts the keys.
         """
         if self._options.write_quorum:
             raise ValueError("delete_range does not support write_quorum; use a level instead")
         request = kv_pb2.DeleteRangeRequest(
             keyspace=self.name,
-            prefix_bytes=to_bytes(prefix),
-            start_bytes=to_bytes(start),
-            end_bytes=to_bytes(end),
+            prefix_bytes=None if prefix is None else to_bytes(prefix),
+            start_bytes=None if start is None else to_bytes(start),
+            end_bytes=None if end is None else to_bytes(end),
             all=all,
             atomic=atomic,
+            dry_run=dry_run,
             level=self._options.level_name(),
         )
         total = 0
