@@ -40,8 +40,11 @@ pub(crate) struct ImportArgs {
     keyspace: KeyspaceArg,
     /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
     /// each_quorum.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "w")]
     level: Option<Level>,
+    /// Wait until each row is durable on this number of replicas (W).
+    #[arg(short, long = "write-quorum", value_parser = clap::value_parser!(u32).range(1..))]
+    w: Option<u32>,
     /// Skip the lines before this one, to resume an interrupted import.
     #[arg(long, value_name = "LINE", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
@@ -71,7 +74,7 @@ pub(crate) async fn run_import(
     let mut importer = Importer {
         kind: if existing.mode == "strong" { existing.mode } else { existing.merge },
         keyspace: client.keyspace(name),
-        level: args.level,
+        quorum: Quorum { level: args.level, w: args.w },
         concurrency: MAX_BATCH_ROWS,
         backoff: StallBackoff::new(args.retry_for),
         progress: Progress::new("imported"),
@@ -144,10 +147,18 @@ fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Ba
     }
 }
 
+/// The replicas that an import waits for.
+#[derive(Clone, Copy)]
+struct Quorum {
+    /// Applies to reads and writes.
+    level: Option<Level>,
+    w: Option<u32>,
+}
+
 /// Writes rows to a keyspace, and tracks how far the import has come.
 struct Importer {
     keyspace: Keyspace,
-    level: Option<Level>,
+    quorum: Quorum,
     /// `strong`, or the name of the merge strategy of a quorum keyspace.
     kind: String,
     /// The number of rows to write at once. It halves after a failure and grows after a success.
@@ -226,7 +237,8 @@ impl Importer {
     /// failed, in the order of the input.
     async fn write_next_rows(&mut self, pending: &mut VecDeque<Row>) -> Vec<(Row, ClientError)> {
         let rows: Vec<Row> = pending.drain(..self.concurrency.min(pending.len())).collect();
-        let writes = rows.iter().map(|row| import_row(&self.keyspace, &self.kind, self.level, row));
+        let writes =
+            rows.iter().map(|row| import_row(&self.keyspace, &self.kind, self.quorum, row));
         let results = join_all(writes).await;
         let mut failed = Vec::new();
         for (row, result) in rows.into_iter().zip(results) {
@@ -311,7 +323,7 @@ fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
 async fn import_row(
     keyspace: &Keyspace,
     kind: &str,
-    level: Option<Level>,
+    quorum: Quorum,
     row: &Row,
 ) -> Result<RowOutcome, ClientError> {
     let remaining = |expiry_ms: u64| expiry_ms.saturating_sub(SystemEnv::new().wall_ms());
@@ -332,7 +344,7 @@ async fn import_row(
     }
     // A key that was exported without an expiry must not get the keyspace's default TTL.
     let new_ttl = ttl.map_or(Ttl::Never, |ttl| Ttl::After(ttl.min(MAX_TTL)));
-    write_row(keyspace, kind, level, row, new_ttl).await?;
+    write_row(keyspace, kind, quorum, row, new_ttl).await?;
     Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
 }
 
@@ -368,23 +380,25 @@ fn invalid_value(row: &Row, expected: &str) -> ClientError {
 async fn write_row(
     keyspace: &Keyspace,
     kind: &str,
-    level: Option<Level>,
+    quorum: Quorum,
     row: &Row,
     ttl: Ttl,
 ) -> Result<(), ClientError> {
     let Row { key, value, .. } = row;
     if !row.fields.is_empty() {
-        return record::replace_record(keyspace, key, &row.fields, level, ttl).await;
+        return record::replace_record(keyspace, key, &row.fields, quorum, ttl).await;
     }
     if row.is_set || row.collection.is_some() {
-        return record::add_to_set(keyspace, key, set_elements(row)?, level, ttl).await;
+        return record::add_to_set(keyspace, key, set_elements(row)?, quorum, ttl).await;
     }
     // In a siblings keyspace, read the key's context first and pass it to the put. The imported
     // value then replaces the existing siblings instead of becoming another sibling.
     let context = match kind {
-        "siblings" => keyspace.get(key).level(level).await?.and_then(|found| found.receipt.context),
+        "siblings" => {
+            keyspace.get(key).level(quorum.level).await?.and_then(|found| found.receipt.context)
+        }
         _ => None,
     };
     let put = keyspace.put(key, value.clone()).ttl(ttl);
-    put.context(context.unwrap_or_default()).level(level).await.map(drop)
+    put.context(context.unwrap_or_default()).level(quorum.level).w(quorum.w).await.map(drop)
 }

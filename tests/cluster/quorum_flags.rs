@@ -22,10 +22,11 @@ fn run(node: &NodeProcess, line: &str) -> String {
 #[test]
 fn every_command_spells_the_flags_alike() {
     let flags = ["-n, --replication-factor <N>", "-r, --read-quorum <R>", "-w, --write-quorum <W>"];
-    let cases: [(&[&str], &[&str]); 3] = [
+    let cases: [(&[&str], &[&str]); 4] = [
         (&["serve", "dev", "keyspace create", "keyspace alter", "bench"], &flags),
         (&["get", "scan", "export"], &[flags[1]]),
         (&["put", "delete", "expire", "update", "increment", "write-batch"], &[flags[2]]),
+        (&["delete-range", "import"], &[flags[2]]),
     ];
     for (commands, flags) in cases {
         for command in commands {
@@ -105,4 +106,19 @@ fn bench_reports_no_errors_while_a_quorum_survives() {
         bench.join().expect("no panic")
     });
     assert!(out.contains("errors: 0") && !out.contains("miss"), "{out} {err}");
+}
+
+#[test]
+fn bulk_commands_send_their_write_quorum() {
+    let cluster = Cluster::start_with(1, &["--partitions=2"]);
+    let address = cluster.nodes[0].spec.client_address.to_string();
+    let row = concat!(r#"{"key":"k","value":"v"}"#, "\n");
+    for (line, input) in [("import", row), ("delete-range --all", "")] {
+        for (quorum, succeeds) in [("9", false), ("1", true)] {
+            let mut command = coterie_command();
+            command.args(line.split(' ')).args(["--node", &address, "-w", quorum]);
+            let (code, _, error) = run_to_completion(&mut command, input.as_bytes());
+            assert_eq!(code == 0, succeeds, "{line} -w {quorum}: {error}");
+        }
+    }
 }
