@@ -2,7 +2,7 @@
 
 use coterie_core::types::Key;
 
-use crate::cli::failure::Result;
+use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
 
 #[derive(Debug, clap::Args)]
@@ -31,9 +31,20 @@ pub(crate) struct RangeBounds {
 impl RangeArgs {
     pub(crate) fn decode(&self) -> Result<RangeBounds> {
         Ok(RangeBounds {
-            prefix: decode_key(&self.prefix, self.hex_keys)?,
-            start: decode_key(&self.start, self.hex_keys)?,
-            end: decode_key(&self.end, self.hex_keys)?,
+            prefix: self.decode_bound("prefix", &self.prefix)?,
+            start: self.decode_bound("start", &self.start)?,
+            end: self.decode_bound("end", &self.end)?,
         })
+    }
+
+    fn decode_bound(&self, name: &str, argument: &str) -> Result<Key> {
+        let bound = decode_key(argument, self.hex_keys)?;
+        // This is `0x` without digits, which must not count as an absent bound.
+        if bound.as_bytes().is_empty() && !argument.is_empty() {
+            return Err(Failure::invalid_usage(format!(
+                "--{name} {argument} is empty; provide a value or omit the argument"
+            )));
+        }
+        Ok(bound)
     }
 }

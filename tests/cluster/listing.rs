@@ -462,6 +462,7 @@ fn range_delete_is_open_ended_only_on_request() {
     }
     // A trailing space results in an empty argument.
     run_expecting_failure(node, "delete-range --start log/ --end ", "is empty");
+    run_expecting_failure(node, "delete-range --hex-keys --prefix 6c --end 0x", "is empty");
     run_expecting_failure(node, "delete-range --start log/", "open-ended");
     for query in
         ["start=log/", "end=log/", "start=log/&end=", "prefix=log/&start", "prefix=&all=true"]
