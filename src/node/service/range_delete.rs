@@ -190,8 +190,10 @@ impl RangeDeleteService {
             );
             return Err(RequestError::invalid_field("atomic", problem));
         }
-        // Admission has already charged one operation.
-        context.admitted.charge(deleted.saturating_sub(1), 0);
+        if !request.dry_run {
+            // Admission has already charged one operation.
+            context.admitted.charge(deleted.saturating_sub(1), 0);
+        }
         let cursor = resume_at.map(|start| scope.encode(&KeyRange { start, end: None }));
         Ok(DeletedBatch { deleted, cursor })
     }
