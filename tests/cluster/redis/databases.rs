@@ -27,6 +27,16 @@ fn databases_map_to_keyspaces_of_every_kind() {
     for database in ["0", "1", "2"] {
         check_commands_on_all_keys(&cluster, database);
     }
+    assert_eq!(connect(&cluster.nodes[0], "5").pipeline("FLUSHDB"), "OK");
+    wait_until("each FLUSHDB is an event", WAIT_TIMEOUT, || {
+        let events = cluster.nodes[0].get("/events").text();
+        let has_event = |name| events.contains(&format!("a range delete ran in keyspace {name}"));
+        if ["redis-5", "sharded", "default"].into_iter().all(has_event) {
+            Ok(())
+        } else {
+            Err(events)
+        }
+    });
 }
 
 fn check_creation_on_first_use(cluster: &Cluster) {
