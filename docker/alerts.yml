@@ -279,7 +279,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} found at startup that it had lost data."
-          runbook_url: docs/how-to/runbooks.md#the-storage-engine-was-quarantined
+          runbook_url: docs/how-to/runbooks.md#a-node-has-found-corrupt-files
       - alert: CoterieHintsCorrupt
         expr: coterie_condition{condition="hints_corrupt"} == 1
         labels: { severity: warning }

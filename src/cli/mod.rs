@@ -39,6 +39,7 @@ mod range_args;
 mod reference;
 mod repair;
 mod replication_args;
+mod restart;
 mod row_format;
 mod scan;
 mod serve;

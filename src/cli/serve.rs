@@ -27,6 +27,7 @@ use tokio::task::JoinHandle;
 use crate::cli::config_file;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::login::print_next_steps;
+use crate::cli::restart::Restarter;
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_multi_thread_runtime, logging, output};
 
@@ -89,11 +90,21 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     let address = config.listen;
     let procedures = config.procedures.clone().with(ProcedureId::REDIS, RedisProcedure);
     let config = Config { procedures, ..config };
-    let node = tokio::select! { biased;
+    let restarter = Restarter::new();
+    let launched = tokio::select! { biased;
         // A stop signal abandons the startup. This is safe at any point, because storage recovery
         // tolerates crashes.
         _ = signals.recv() => return Ok(()),
-        node = launch_node(config) => node.map_err(|error| Failure::from_message(error.to_string()))?,
+        launched = launch_node(config) => launched,
+    };
+    let node = match launched {
+        Ok(node) => node,
+        // The same settings have worked before, so the disk is probably still failing.
+        Err(error) if restarter.is_restart() && !error.needs_operator => {
+            tracing::error!(%error, "the node cannot start yet");
+            return restarter.restart(&mut signals, async {}).await;
+        }
+        Err(error) => return Err(Failure::from_message(error.to_string())),
     };
     node.settings().install(RunningSettings::new(loaded, &node.config, set_log_level));
     let listener = socket.listen(BACKLOG).map_err(listen_error_mapper(address))?;
@@ -106,6 +117,7 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     tokio::select! { biased;
         signal = signals.recv() => tracing::info!(signal, "received a stop signal; draining and stopping the node"),
         result = &mut server => return Err(server_exit_error(result)),
+        () = node.local.wait_for_failure() => return restarter.restart(&mut signals, retire(&node)).await,
         never = print_message_when_ready(name, &node) => match never {},
     }
     // Drain the node before stopping it, so that Raft leadership and clients move to other nodes. A
@@ -116,6 +128,13 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     }
     stop.send(()).unwrap_or(());
     shut_down(&mut signals, &node, server).await
+}
+
+/// Disconnects a failed node from its peers, and waits until it has the disk space to start again.
+/// Meanwhile, the client port reports the failure.
+async fn retire(node: &Node) {
+    let _may_hang_on_the_disk = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stop()).await;
+    node.local.wait_for_disk_space().await;
 }
 
 /// Limits the number of malloc arenas according to the node's memory limit, `max_bytes`.

@@ -101,6 +101,10 @@ pub enum PlantedBug {
     AbsenceProvesDeletion,
     /// Bug: a node ignores that a reap floor shows its disk to be rolled back.
     OutdatedRowsKept,
+    /// Bug: a node keeps the deleted keys that corruption of its engine has brought back.
+    SuspectRowsKept,
+    /// Bug: a replica of a shard serves after its engine was salvaged, without being verified.
+    SuspectReplicaServes,
     /// Bug: a node passes its rollback check if its disk image was taken during a refill.
     RefillHidesRollback,
     /// Bug: a node that detects a rollback of its disk drops all of its rows.

@@ -114,6 +114,8 @@ with_defaults! {
         /// Declares that the data directory is an earlier copy: a label, optionally followed by `@`
         /// and the names of the nodes to which it applies. Each label takes effect once.
         pub rolled_back: Option<String> = None,
+        /// Whether to continue after a loss of data of which no other node has a copy.
+        pub salvage: bool = false,
         /// The host names under which a node without TLS may be addressed, in addition to those
         /// that public DNS cannot resolve.
         pub allowed_hosts: Vec<String> = Vec::new(),

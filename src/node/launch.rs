@@ -41,7 +41,6 @@ use coterie_storage::engine::EngineError;
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
-use coterie_storage::prerelease;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
@@ -57,6 +56,7 @@ use crate::launch::seeds::{
 };
 use crate::launch::token_discovery::UnopenedNode;
 use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
+use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
 use crate::service::backup::schedules;
 use crate::telemetry::Condition;
@@ -144,16 +144,16 @@ fn lock_data_dir(
     let directory = &config.data_dir;
     let context = format!("cannot use the data directory {}", directory.display());
     let files = DiskFiles::open(directory).map_err(|error| StartError::new(&context, &error))?;
-    prerelease::check_data_dir(&files).map_err(|error| StartError::new(&context, &error))?;
+    // The identity comes first, because it has the format of the whole directory.
+    let identity = NodeIdentity::load(&files).map_err(|error| StartError::new(&context, &error))?;
     let random_env = Arc::clone(env);
     let random: RandomSource = Arc::new(move || random_env.random());
-    // Check the encryption key before reading anything else. With the wrong key, all encrypted data
+    // Check the encryption key before reading any data. With the wrong key, all encrypted data
     // would look corrupt.
     let cipher = data_keys::load_cipher(&files, config.encryption_key_file.as_deref(), &random)
         .map_err(|error| StartError::with_message(&context, error))?;
     BackupKeys::from_key_file(config.backup_key_file.as_deref())
         .map_err(|error| StartError::with_message("cannot use the backup key", error))?;
-    let identity = NodeIdentity::load(&files).map_err(|error| StartError::new(&context, &error))?;
     Ok((files.with_cipher(cipher), identity))
 }
 
@@ -164,12 +164,31 @@ fn open_node(
     files: Arc<dyn Files>,
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
-    let engine_error =
-        |error: EngineError| StartError::new("cannot open the storage engine", &error);
     // This removes the copy of an interrupted rewrite, which could make the disk look full.
     let engine_dir = EngineDir::new(&config.data_dir, config.storage).map_err(engine_error)?;
     trim_log_archive_if_disk_is_full(&config, &files, &*env)?;
-    let (engine, quarantine) = engine_dir.open().map_err(engine_error)?;
+    let was_corrupt = engine_dir.has_found_corruption();
+    let open = || assemble_node(config.clone(), &engine_dir, Arc::clone(&files), Arc::clone(&env));
+    let node = match open() {
+        // Recovery has read a corrupt part of the engine, which the second attempt salvages.
+        Err(_) if !was_corrupt && engine_dir.has_found_corruption() => open()?,
+        opened => opened?,
+    };
+    enrollment::check_tls_required_if_auth_enabled(&node)?;
+    Ok(node)
+}
+
+fn engine_error(error: EngineError) -> StartError {
+    StartError::new("cannot open the storage engine", &error)
+}
+
+fn assemble_node(
+    config: Config,
+    engine_dir: &EngineDir,
+    files: Arc<dyn Files>,
+    env: Arc<SystemEnv>,
+) -> Result<Arc<Node>, StartError> {
+    let (engine, corruption) = open_or_salvage_engine(&config, &*files, engine_dir)?;
     let (engine, rewrite_error) = engine_dir.rewrite_if_needed(engine).map_err(engine_error)?;
     let rewrite_warning = rewrite_error.map(|error| {
         let setting = match config.storage.engine {
@@ -181,17 +200,13 @@ fn open_node(
              the node"
         )
     });
-    let engine_lost = quarantine.map(|quarantine| {
-        let path = quarantine.path.display().to_string();
-        let reason = quarantine.reason;
-        format!("storage engine could not be opened ({reason}) and was moved to {path}")
-    });
-    let parts = NodeResources { env, files, engine, engine_lost };
-    let node = Node::assemble(config, parts)?;
+    let node = Node::assemble(config, NodeResources { env, files, engine })?;
+    if let Some(corruption) = corruption {
+        node.local.health.add_operator_notice(Condition::DataLost, corruption);
+    }
     if let Some(warning) = rewrite_warning {
         node.local.health.add_operator_notice(Condition::EngineRewriteFailed, warning);
     }
-    enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)
 }
 

@@ -10,7 +10,9 @@ pub(crate) mod flusher;
 pub(crate) mod group_rows;
 pub mod local;
 pub(crate) mod ownership_check;
+mod replay;
 pub(crate) mod rollback;
+pub(crate) mod salvage;
 pub(crate) mod sizes;
 pub(crate) mod usage_scan;
 pub(crate) mod value_budget;
@@ -29,7 +31,7 @@ use coterie_core::message::{
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Timestamp, WriteRows,
+    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, Record, Timestamp, WriteRows,
 };
 use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
@@ -138,7 +140,7 @@ impl LocalNode {
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         self.check_keyspace_is_known(rows.first.keyspace)?;
-        self.check_not_rolled_back()?;
+        self.check_not_rolled_back((rows.first.keyspace, partition))?;
         if !self.admission.may_start_work(class) {
             return Err(ReplicaRejection::Overloaded);
         }
@@ -179,13 +181,13 @@ impl LocalNode {
     pub(crate) fn read(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, ReplicaRejection> {
         let KeyLookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace_is_known(*keyspace)?;
-        self.check_not_rolled_back()?;
+        self.check_not_rolled_back((*keyspace, *partition))?;
         // After losing its data, a node copies the data back from other nodes. Until the copy
         // finishes, a missing key may simply not have been copied yet. So check whether the copy
         // has finished, and do that before reading the key. With the opposite order, the copy could
         // finish between the read and the check. A key that the read missed would then be reported
         // as definitely absent.
-        let complete = self.has_all_data();
+        let complete = self.has_all_rows((*keyspace, *partition));
         let record = self
             .store
             .read((*keyspace, *partition), key)
@@ -200,8 +202,8 @@ impl LocalNode {
     ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
         let KeyLookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace_is_known(*keyspace)?;
-        self.check_not_rolled_back()?;
-        let complete = self.has_all_data();
+        self.check_not_rolled_back((*keyspace, *partition))?;
+        let complete = self.has_all_rows((*keyspace, *partition));
         let read = self.store.read_nonblocking((*keyspace, *partition), key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
         record.map(|record| self.build_read_result(record, lookup.want, complete)).transpose()
@@ -213,9 +215,18 @@ impl LocalNode {
         !self.health.is_rebuilding() && !self.health.is_rolled_back()
     }
 
-    /// Rejects requests while the rows may include deleted keys, and may yet be dropped.
-    pub(crate) fn check_not_rolled_back(&self) -> Result<(), ReplicaRejection> {
-        match self.health.is_rolled_back() {
+    /// Like [`LocalNode::has_all_data`], for one partition.
+    pub(crate) fn has_all_rows(&self, location: KeyspacePartition) -> bool {
+        !self.health.is_incomplete(location) && !self.health.is_rolled_back()
+    }
+
+    /// Rejects requests while a partition's rows may include deleted keys, and may yet be dropped.
+    pub(crate) fn check_not_rolled_back(
+        &self,
+        location: KeyspacePartition,
+    ) -> Result<(), ReplicaRejection> {
+        let is_suspect = self.health.has_suspect_rows() && self.health.is_incomplete(location);
+        match is_suspect || self.health.is_rolled_back() {
             true => Err(ReplicaRejection::RolledBack),
             false => Ok(()),
         }
@@ -248,7 +259,7 @@ impl LocalNode {
         pass: RefreshMode,
     ) -> Result<TreeResult, ReplicaRejection> {
         self.check_keyspace_is_known(keyspace)?;
-        self.check_not_rolled_back()?;
+        self.check_not_rolled_back((keyspace, partition))?;
         if let TreeQuery::Rows { buckets, after } = query {
             let buckets: BucketSet = buckets.iter().copied().collect();
             let list = self.store.bucket_versions((keyspace, partition), &buckets, after.clone());

@@ -24,7 +24,7 @@ use coterie_file_watch::{FileVersion, file_version};
 use zeroize::Zeroizing;
 
 use crate::encryption::{Cipher, RandomSource};
-use crate::files::{Files, replace_atomically};
+use crate::files::{Files, load_either_copy, replace_both_copies};
 use crate::key_file::{KeyFileError, read_key_file};
 use crate::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header};
 
@@ -118,7 +118,8 @@ pub fn read_cipher(
     key_file: &Path,
     random: &RandomSource,
 ) -> Result<Option<Arc<Cipher>>, DataKeyError> {
-    let Some(encrypted) = decode_data_keys_file(std::fs::read(dir.join(FILE_NAME)))? else {
+    let load = |name: &str| decode_data_keys_file(std::fs::read(dir.join(name)));
+    let Some(encrypted) = load_either_copy(FILE_NAME, load)? else {
         return Ok(None);
     };
     let keys = decrypt_data_keys(&encrypted, &read_wrapping_ciphers(key_file, random)?, key_file)?;
@@ -169,7 +170,7 @@ fn rotate_data_key(files: &dyn Files, path: &Path, cipher: &Cipher) -> Result<()
     wrapping_ciphers[0].encrypt(&MAGIC, &mut encrypted, 0);
     let mut bytes = encode_header(&MAGIC, FORMAT, [crc32c::crc32c(&encrypted).into(), 0, 0]);
     bytes.append(&mut encrypted);
-    replace_atomically(files, FILE_NAME, &bytes).map_err(DataKeyError::Write)?;
+    replace_both_copies(files, FILE_NAME, &bytes).map_err(DataKeyError::Write)?;
     // Install the new key last: it must be durable before anything is encrypted with it.
     *cipher.keys.write() = keys;
     Ok(())
@@ -216,7 +217,9 @@ impl KeyRotation {
 
 /// Reads the encrypted data keys. Returns `None` if the directory has no `data-keys` file.
 fn read_encrypted_data_keys(files: &dyn Files) -> Result<Option<Vec<u8>>, DataKeyError> {
-    decode_data_keys_file(files.open(FILE_NAME).and_then(|file| file.read_all()))
+    load_either_copy(FILE_NAME, |name| {
+        decode_data_keys_file(files.open(name).and_then(|file| file.read_all()))
+    })
 }
 
 /// Verifies the result of reading the `data-keys` file, and returns the encrypted keys in it.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, random_bytes};
 use parking_lot::RwLock;
 
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
@@ -185,6 +185,14 @@ impl Engine for EncryptedEngine {
 
     fn checkpoint(&self) -> Result<(), EngineError> {
         self.engine.checkpoint()
+    }
+
+    fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
+        self.engine.seek_partition(from)
+    }
+
+    fn failure(&self) -> Option<&str> {
+        self.engine.failure()
     }
 
     fn stats(&self) -> EngineStats {

@@ -7,10 +7,9 @@
 
 pub(crate) mod cache;
 pub(crate) mod guard;
-mod markers;
+pub(crate) mod markers;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
@@ -60,6 +59,9 @@ pub struct RowChange {
     pub value: Option<Bytes>,
 }
 
+/// Receives the rows of an engine that is being copied.
+pub(crate) type RowSink<'a> = &'a mut dyn FnMut(RowChange) -> Result<(), EngineError>;
+
 /// Statistics reported by an engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
@@ -89,17 +91,6 @@ pub struct EngineStats {
     pub cache_hits: u64,
     /// The number of row cache misses.
     pub cache_misses: u64,
-}
-
-/// Describes a corrupt engine directory. The directory was renamed so that the node could start
-/// with an empty engine. The node does not count toward read quorums again until it has copied its
-/// data back from other replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QuarantinedEngineDir {
-    /// The new path of the directory.
-    pub path: PathBuf,
-    /// A description of the corruption.
-    pub reason: String,
 }
 
 /// An ordered store of rows, addressed by keyspace, partition and key. A keyspace that does not
@@ -182,6 +173,34 @@ pub trait Engine: Send + Sync {
 
     /// Returns statistics for metrics.
     fn stats(&self) -> EngineStats;
+
+    /// Returns why the engine must be reopened, if a write has failed or any call, including a
+    /// background compaction, has found corruption.
+    fn failure(&self) -> Option<&str> {
+        None
+    }
+}
+
+/// Visits all rows of an engine, in order.
+pub(crate) fn for_each_row(engine: &dyn Engine, sink: RowSink<'_>) -> Result<(), EngineError> {
+    const PAGE_ROWS: usize = 256;
+    for keyspace in engine.keyspaces() {
+        let mut from = Some(0);
+        while let Some(start) = from
+            && let Some(partition) = engine.seek_partition((keyspace, PartitionId(start)))?
+        {
+            from = partition.0.max(start).checked_add(1);
+            let mut page = engine.scan((keyspace, partition), None, PAGE_ROWS)?;
+            loop {
+                for (key, value) in page.rows {
+                    sink(RowChange { keyspace, partition, key, value: Some(value) })?;
+                }
+                let Some(after) = page.reached else { break };
+                page = engine.scan((keyspace, partition), Some(&after), PAGE_ROWS)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Decodes the big-endian partition number at `offset` in an engine's own key for a row.

@@ -8,6 +8,8 @@
 //!
 //! A rewrite is optional work, so a failure before the commit point does not stop the node. See
 //! decision 0135 in `docs/decisions`.
+//!
+//! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files.
 
 mod copy;
 
@@ -17,12 +19,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use self::copy::EngineCopy;
+use self::copy::{EngineCopy, MIN_FREE_BYTES, plan_space};
 use crate::disk::sync_parent_dir;
-use crate::engine::guard::{ErrorContext, open_or_quarantine};
-use crate::engine::{Engine, EngineError, EngineStats, QuarantinedEngineDir};
-use crate::lsm::LsmEngine;
-use crate::sled::SledEngine;
+use crate::engine::guard::ErrorContext;
+use crate::engine::markers::{Checkpoint, recorded_corruption};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange, for_each_row};
+use crate::lsm::{self, LsmEngine};
+use crate::partition_set::PartitionSet;
+use crate::sled::{self, SledEngine};
+use crate::store::unknown_watermark_row;
 use crate::{EngineKind, StorageOptions};
 
 /// The name of the subdirectory of the data directory that holds the storage engine's files.
@@ -64,9 +69,6 @@ pub enum RewriteError {
         /// The free space before the rewrite.
         free_bytes: u64,
     },
-    /// The copy exceeded the estimate, or another process used the free space.
-    #[error("the disk ran low on space during the copy; add or free disk space")]
-    DiskFilled,
     /// The process ended during each of the previous attempts.
     #[error(
         "the node was stopped during the last {MAX_ATTEMPTS} attempts; raise the start timeout or \
@@ -82,12 +84,6 @@ pub enum RewriteError {
     /// The copy failed verification.
     #[error("the copy differs from the original; check the disk")]
     Mismatch,
-    /// The old engine is corrupt. It has recorded that, so the next start quarantines it.
-    #[error(
-        "it is corrupt ({0}), and the next start will quarantine it; check that other replicas or \
-         a backup have this node's data"
-    )]
-    SourceCorrupt(String),
     /// One of the two engines failed.
     #[error("{0}; check the disk")]
     Engine(#[from] EngineError),
@@ -123,17 +119,48 @@ impl EngineDir {
 
     /// Opens the existing engine, whatever its kind, or creates the configured one.
     ///
-    /// A corrupt engine is not an error. It is quarantined and reported, and an empty engine is
-    /// returned.
+    /// # Errors
+    /// Returns `EngineError::Corrupt` if the engine must be [salvaged](Self::salvage), and
+    /// `EngineError::Failed` if the directory cannot be used.
+    pub fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        open_engine(&self.path, self.engine_kind(), &self.options)
+    }
+
+    fn engine_kind(&self) -> EngineKind {
+        self.detect_engine_kind().or(self.options.engine).unwrap_or(EngineKind::Sled)
+    }
+
+    /// Returns whether the engine has found corruption after it was opened.
+    pub fn has_found_corruption(&self) -> bool {
+        recorded_corruption(&self.path).is_some()
+    }
+
+    /// Copies the intact rows of a corrupt engine into new files. The engine itself is unchanged
+    /// until [`SalvagedEngine::install`] is called.
     ///
     /// # Errors
-    /// Returns `EngineError::Failed` if the directory cannot be used.
-    pub fn open(&self) -> Result<(Arc<dyn Engine>, Option<QuarantinedEngineDir>), EngineError> {
-        let if_empty =
-            self.options.engine.or(self.detect_engine_kind()).unwrap_or(EngineKind::Sled);
-        open_or_quarantine(&self.path, || {
-            open_engine(&self.path, self.detect_engine_kind().unwrap_or(if_empty), &self.options)
-        })
+    /// Fails if the copy cannot be written, for example because it does not fit on the disk.
+    pub fn salvage(&self) -> Result<SalvagedEngine<'_>, RewriteError> {
+        let mut salvaged = SalvagedEngine { dir: self, lost: PartitionSet::default() };
+        let checkpoint = Checkpoint::load(&self.path)?.unwrap_or_else(|| {
+            salvaged.lost = PartitionSet::all();
+            Checkpoint::default()
+        });
+        let kind = self.engine_kind();
+        let partial = self.path.with_file_name(PARTIAL_DIR);
+        let mut copy = EngineCopy::create(&partial, kind, self.options, MIN_FREE_BYTES)?;
+        let watermark = unknown_watermark_row();
+        let mut add_row = |row: RowChange| match row.keyspace == watermark.keyspace {
+            true => Ok(()),
+            false => copy.add_row(row),
+        };
+        salvaged.lost.insert_all(&match kind {
+            EngineKind::Sled => sled::salvage(&self.path, &checkpoint, &mut add_row)?,
+            EngineKind::Lsm => lsm::salvage(&self.path, &checkpoint, &mut add_row)?,
+        });
+        copy.add_row(watermark)?;
+        copy.finish(checkpoint.lsn)?;
+        Ok(salvaged)
     }
 
     /// Converts or compacts `engine` if the options call for it. `engine` must be the only handle
@@ -199,10 +226,13 @@ impl EngineDir {
         if current.is_symlink() || current.dev() != partial.metadata()?.dev() {
             return Err(RewriteError::NotReplaceable);
         }
-        let copy = EngineCopy::plan(source, &partial, kind, self.options)?;
+        let min_free_bytes = plan_space(&source.stats(), &partial, kind, &self.options)?;
         self.count_attempt()?;
         tracing::info!(%kind, "rewriting the storage engine; the node starts when this is done");
-        let overhead = copy.run()?.reusable_bytes;
+        let mut copy = EngineCopy::create(&partial, kind, self.options, min_free_bytes)?;
+        source.keyspaces().into_iter().try_for_each(|id| copy.engine.create_keyspace(id))?;
+        for_each_row(source, &mut |row| copy.add_row(row))?;
+        let overhead = copy.finish(source.applied_lsn())?.reusable_bytes;
         if overhead > 0 {
             fs::write(partial.join(OVERHEAD_FILE), overhead.to_string())?;
         }
@@ -244,6 +274,42 @@ impl EngineDir {
         // A failed sled engine never closes its file, so removal alone would not free the space.
         let _best_effort = File::options().write(true).truncate(true).open(partial.join("db"));
         remove_dir_if_present(&partial)
+    }
+}
+
+/// The intact rows of a corrupt engine. Dropping this value discards them.
+#[derive(Debug)]
+pub struct SalvagedEngine<'a> {
+    dir: &'a EngineDir,
+    /// The partitions in which rows may be missing, or may have reverted to an earlier version.
+    pub lost: PartitionSet,
+}
+
+impl SalvagedEngine<'_> {
+    /// Replaces the corrupt engine. The caller must have durably recorded the loss.
+    ///
+    /// If user data is lost, the old files are kept, and their new path is returned.
+    ///
+    /// # Errors
+    /// Fails if a directory cannot be renamed or removed.
+    pub fn install(self) -> io::Result<Option<PathBuf>> {
+        let path = &self.dir.path;
+        fs::rename(path.with_file_name(PARTIAL_DIR), path.with_file_name(COMPLETE_DIR))?;
+        sync_parent_dir(path)?;
+        let mut names = (1_u32..).map(|n| path.with_extension(format!("quarantined-{n}")));
+        let quarantine = names.find(|name| !name.exists()).filter(|_| self.lost.has_user_data());
+        if let Some(quarantine) = &quarantine {
+            fs::rename(path, quarantine)?;
+        }
+        self.dir.finish_rewrite()?;
+        Ok(quarantine)
+    }
+}
+
+impl Drop for SalvagedEngine<'_> {
+    fn drop(&mut self) {
+        // If this fails, the next start removes the copy.
+        let _best_effort = self.dir.discard_copy();
     }
 }
 

@@ -12,6 +12,9 @@ use crate::encryption::Cipher;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+/// The unit in which reads from a failing disk succeed or fail.
+const BLOCK_BYTES: u64 = 4096;
+
 /// An open file that supports positional reads and writes.
 pub trait FileHandle: Send + Sync {
     /// Reads into `buffer` at `offset` and returns the number of bytes read. Reads are short only
@@ -36,6 +39,30 @@ pub trait FileHandle: Send + Sync {
         let mut bytes = vec![0; usize::try_from(self.size_bytes()?).map_err(io::Error::other)?];
         let read = self.read_at(0, &mut bytes)?;
         bytes.truncate(read);
+        Ok(bytes)
+    }
+
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file. Blocks that the disk
+    /// cannot read are returned as zeros, so the caller must verify checksums.
+    fn read_around_bad_blocks(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        match self.read_at(offset, &mut bytes) {
+            Ok(read) => bytes.truncate(read),
+            Err(error) if is_bad_block(&error) => {
+                bytes.truncate(self.size_bytes()?.saturating_sub(offset) as usize);
+                let mut start = 0;
+                while start < bytes.len() {
+                    let position = offset + start as u64;
+                    let end =
+                        bytes.len().min(start + (BLOCK_BYTES - position % BLOCK_BYTES) as usize);
+                    if self.read_at(position, &mut bytes[start..end]).is_err() {
+                        bytes[start..end].fill(0);
+                    }
+                    start = end;
+                }
+            }
+            Err(error) => return Err(error),
+        }
         Ok(bytes)
     }
 
@@ -74,11 +101,44 @@ pub trait Files: Send + Sync {
     }
 }
 
+/// Returns whether a read failed because the disk or the file system has lost the data.
+pub(crate) fn is_bad_block(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG))
+}
+
+/// Returns the names of the two copies of a small file without which the data would be unusable.
+pub(crate) fn copy_names(name: &str) -> [String; 2] {
+    [name.to_owned(), format!("{name}.copy")]
+}
+
+/// Durably replaces both copies of a file. After an error, each has its old or its new contents.
+pub(crate) fn replace_both_copies(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
+    copy_names(name).iter().try_for_each(|name| replace_atomically(files, name, bytes))
+}
+
+/// Returns the first copy of a file that `load` finds and accepts. Returns `None` only if neither
+/// copy exists.
+pub(crate) fn load_either_copy<T, E>(
+    name: &str,
+    load: impl Fn(&str) -> Result<Option<T>, E>,
+) -> Result<Option<T>, E> {
+    let [first, second] = copy_names(name);
+    match load(&first) {
+        Ok(Some(loaded)) => Ok(Some(loaded)),
+        Ok(None) => load(&second),
+        Err(error) => {
+            let Ok(Some(loaded)) = load(&second) else { return Err(error) };
+            tracing::warn!("{first} is unreadable, so {second} replaces it; check the disk");
+            Ok(Some(loaded))
+        }
+    }
+}
+
 /// Atomically creates or replaces a file in the root directory by writing, syncing and renaming a
 /// temporary file.
 ///
 /// The file is durable on return. After an error, it has either its old or its new contents.
-pub(crate) fn replace_atomically(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn replace_atomically(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temp_name = format!("{name}.new");
     match files.remove(&temp_name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

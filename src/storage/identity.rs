@@ -2,8 +2,8 @@
 //!
 //! The identity is stored in `identity.json`, which operators may read but must not edit. A
 //! checksum covers every byte of the contents, because a corrupt `incarnation` or `clock_floor`
-//! could make the node assign the same version to two writes. The file is always replaced
-//! atomically.
+//! could make the node assign the same version to two writes. The file has two copies, which are
+//! replaced atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -13,15 +13,16 @@ use coterie_core::cluster::bootstrap::Ballot;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::rollback::RollbackState;
 use coterie_core::cluster::system::settings::ClusterSettings;
-use coterie_core::types::{Incarnation, NodeId, Timestamp};
+use coterie_core::types::{Incarnation, Lsn, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{Files, replace_atomically};
+use crate::files::{Files, load_either_copy, replace_both_copies};
+use crate::partition_set::PartitionSet;
 
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 9;
+const FORMAT: u32 = 10;
 const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
 
 /// The contents of `identity.json`.
@@ -53,10 +54,15 @@ pub struct NodeIdentity {
     /// What the node needs to detect a rollback of this directory, and to recover from one.
     #[serde(default)]
     pub rollback: RollbackState,
-    /// Whether the node is missing rows because the data in its storage engine was lost. It must
-    /// copy its partitions from the other replicas (a refill) before it counts toward read quorums
-    /// again.
-    pub rebuilding: bool,
+    /// The WAL records up to this position may have been deleted after a checkpoint. Any later ones
+    /// that are missing were lost.
+    pub checkpoint_lsn: Lsn,
+    /// The partitions in which the node may have lost rows. It must copy them from the other
+    /// replicas (a refill) before they count toward read quorums again.
+    pub incomplete: PartitionSet,
+    /// Whether the `incomplete` partitions may have rows whose deletion was lost. They are not
+    /// served until they have been compared with another replica.
+    pub has_suspect_rows: bool,
     /// Whether all user data in the directory is encrypted.
     pub encrypted: bool,
     /// Whether the node has ever had a certificate from the cluster's CA. If so, it never uses
@@ -86,7 +92,7 @@ pub enum IdentityError {
     /// The file has a format version that this binary cannot read.
     #[error(
         "identity.json has unsupported format {got}; this version supports format {supported}. Run \
-         the version that wrote the file, or a newer one"
+         the version that wrote the file, or restore a backup into a new cluster"
     )]
     UnknownFormat {
         /// The format version in the file.
@@ -119,7 +125,11 @@ impl NodeIdentity {
     /// may not be durable yet. The caller must therefore increment `generation` and store the
     /// identity again before relying on it.
     pub fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
-        let file = match files.open(FILE_NAME) {
+        load_either_copy(FILE_NAME, |name| NodeIdentity::load_copy(files, name))
+    }
+
+    fn load_copy(files: &dyn Files, name: &str) -> Result<Option<NodeIdentity>, IdentityError> {
+        let file = match files.open(name) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(map_io_error("open"))?,
         };
@@ -135,7 +145,7 @@ impl NodeIdentity {
     pub fn store(&self, files: &dyn Files) -> Result<(), IdentityError> {
         let body = serde_json::to_string_pretty(self).map_err(io::Error::other);
         let body = body.map_err(map_io_error("serialize"))?;
-        replace_atomically(files, FILE_NAME, wrap_in_envelope(&body).as_bytes())
+        replace_both_copies(files, FILE_NAME, wrap_in_envelope(&body).as_bytes())
             .map_err(map_io_error("replace"))
     }
 }
@@ -203,7 +213,9 @@ mod tests {
             clock_floor: Timestamp(u64::MAX - 1),
             reap_fence: Timestamp(u64::MAX - 2),
             rollback: RollbackState { has_old_rows: true, ..RollbackState::default() },
-            rebuilding: false,
+            checkpoint_lsn: Lsn(5),
+            incomplete: PartitionSet::all(),
+            has_suspect_rows: true,
             encrypted: true,
             certified: true,
             denied: [
@@ -220,6 +232,21 @@ mod tests {
         let files = MemoryFiles::default();
         sample_identity(generation).store(&files).unwrap();
         files
+    }
+
+    fn files_with_one_copy() -> MemoryFiles {
+        let files = files_with_identity(1);
+        files.remove("identity.json.copy").unwrap();
+        files
+    }
+
+    #[test]
+    fn second_copy_replaces_a_corrupt_or_missing_identity() {
+        let files = files_with_identity(1);
+        files.edit_file(FILE_NAME, |bytes| bytes[60] ^= 1);
+        assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(1)));
+        files.remove(FILE_NAME).unwrap();
+        assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(1)));
     }
 
     #[test]
@@ -249,18 +276,18 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":9,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":10,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
-                        clock_floor reap_fence rollback rebuilding encrypted certified denied \
-                        lagging_replicas bootstrap_vote";
+                        clock_floor reap_fence rollback incomplete encrypted certified denied \
+                        lagging_replicas bootstrap_vote checkpoint_lsn has_suspect_rows";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 
     #[test]
     fn every_bit_flip_is_detected() {
-        let intact = files_with_identity(1);
+        let intact = files_with_one_copy();
         for bit in 0..intact.file_contents(FILE_NAME).len() * 8 {
             let files = intact.copy();
             files.edit_file(FILE_NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
@@ -270,7 +297,7 @@ mod tests {
 
     #[test]
     fn every_truncation_is_reported_as_corruption() {
-        let intact = files_with_identity(1);
+        let intact = files_with_one_copy();
         for len in 0..intact.file_contents(FILE_NAME).len() {
             let files = intact.copy();
             files.edit_file(FILE_NAME, |bytes| bytes.truncate(len));
@@ -283,15 +310,18 @@ mod tests {
 
     #[test]
     fn newer_identity_format_is_reported() {
-        let files = files_with_identity(1);
+        let files = files_with_one_copy();
         files.edit_file(FILE_NAME, |bytes| bytes.insert(ENVELOPE_PREFIX.len(), b'1'));
         let error = NodeIdentity::load(&files).unwrap_err();
-        assert!(matches!(error, IdentityError::UnknownFormat { got: 19, supported: 9 }), "{error}");
+        assert!(
+            matches!(error, IdentityError::UnknownFormat { got: 110, supported: 10 }),
+            "{error}"
+        );
     }
 
     #[test]
     fn corruption_error_includes_remedy() {
-        let files = files_with_identity(1);
+        let files = files_with_one_copy();
         files.edit_file(FILE_NAME, |bytes| bytes[60] ^= 1);
         let text = NodeIdentity::load(&files).unwrap_err().to_string();
         assert!(text.contains("move the data directory away"), "{text}");
@@ -299,7 +329,7 @@ mod tests {
 
     #[test]
     fn crash_leaves_previous_or_new_identity() {
-        for operations in 0..6 {
+        for operations in 0..12 {
             for seed in 0..16 {
                 let files = files_with_identity(1);
                 files.crash_after_operations(operations);

@@ -16,7 +16,8 @@
 //!
 //! * Rows: [`store`], [`memtable`] and [`record_codec`].
 //! * Engines: [`sled`](mod@crate::sled) is the default, and [`lsm`] is for data that is much larger
-//!   than memory. [`engine_dir`] detects the engine of a data directory and converts between them.
+//!   than memory. [`engine_dir`] detects the engine of a data directory, converts between them, and
+//!   salvages a corrupt one.
 //! * Logs: [`wal`] also holds the Raft logs, which [`group_log`] mirrors in memory.
 //!   [`log_archive`] keeps their compacted entries, and [`hint_log`] stores the writes for
 //!   unavailable replicas.
@@ -46,7 +47,7 @@ pub mod memory;
 mod memory_tests;
 pub mod memtable;
 mod options;
-pub mod prerelease;
+pub mod partition_set;
 pub mod record_codec;
 pub mod sled;
 pub mod store;

@@ -134,20 +134,6 @@ impl Memtable {
         self.totals.lock().subtract_removed_rows(removed, now);
     }
 
-    /// Removes all rows with a timestamp at or below `cutoff`.
-    pub(crate) fn remove_rows_up_to(&self, cutoff: Timestamp, now: Moment) {
-        let mut removed = Vec::new();
-        for stripe in &self.stripes {
-            for rows in stripe.write().values_mut() {
-                let is_old = |row: &(Key, Record)| row.1.version.timestamp <= cutoff;
-                let (old, retained) = std::mem::take(rows).into_iter().partition(is_old);
-                *rows = retained;
-                removed.extend(old);
-            }
-        }
-        self.totals.lock().subtract_removed_rows(removed, now);
-    }
-
     /// Returns whether a partition's rows in older memtables and the engine count as deleted.
     pub(crate) fn is_partition_cleared(&self, location: KeyspacePartition) -> bool {
         let cleared = self.cleared.read();
@@ -361,18 +347,6 @@ mod tests {
         assert_eq!(memtable.totals(), expected);
         insert_rows(&memtable, 5, vec![new_row("c", 9, None)]);
         assert_eq!(memtable.totals().first_write_at, Some(Moment(40)));
-    }
-
-    #[test]
-    fn removing_rows_up_to_timestamp_updates_totals() {
-        let memtable = Memtable::new(Timestamp(0));
-        let rows =
-            [new_row("a", 4, Some("old")), new_row("b", 5, None), new_row("c", 6, Some("new"))];
-        insert_rows(&memtable, 1, rows.to_vec());
-        memtable.remove_rows_up_to(Timestamp(5), Moment(20));
-        assert_eq!(["a", "b", "c"].map(|key| timestamp_of(&memtable, key)), [None, None, Some(6)]);
-        let totals = memtable.totals();
-        assert_eq!((totals.rows, totals.bytes), (1, rows[2].1.cost_bytes()));
     }
 
     #[test]

@@ -56,6 +56,7 @@ use parking_lot::{Mutex, RwLock};
 
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
+pub(crate) use self::flush::unknown_watermark_row;
 pub use self::reap::{ReapProgress, TombstoneSummary};
 use self::run_cache::RunCache;
 use self::trees::MerkleTreeCache;
@@ -405,6 +406,11 @@ impl Store {
         let tables = self.tables.read();
         let frozen = tables.frozen.as_ref().and_then(|frozen| frozen.totals().first_write_at);
         frozen.or_else(|| tables.active.totals().first_write_at)
+    }
+
+    /// Returns why the engine must be reopened, if it has failed or found corruption.
+    pub fn engine_failure(&self) -> Option<&str> {
+        self.engine.failure()
     }
 
     /// Returns the engine's statistics.

@@ -102,6 +102,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
         run_crash_tests("sled", "medium")
     }),
+    Step::new("crash", "damage", "Damage the files of aged clusters", || {
+        run_damage_tests("damage::sample")
+    }),
     Step::new("crash", "full-disk", "Fill a real file system with each engine", || {
         ["sled", "lsm"].into_iter().try_for_each(|engine| {
             cargo_test("--test crash -- --ignored full_disk")
@@ -202,6 +205,10 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("extended", "crash-lsm", "Run the crash tests with the LSM engine", || {
         run_crash_tests("lsm", "medium")
     }),
+    Step::new("extended", "damage-all", "Cross all kinds of files with all disk faults", || {
+        run_damage_tests("damage:: --skip damage::sample --test-threads 1")
+    })
+    .timeout_minutes(45),
     Step::new("extended", "memory", "Check that both engines stay below --memory", || {
         slow_cluster_tests("memory::").run_tests()
     }),
@@ -468,6 +475,10 @@ fn run_crash_tests(engine: &str, rounds: &str) -> Result {
         .env("COTERIE_TEST_ENGINE", engine)
         .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", rounds))
         .run_tests()
+}
+
+fn run_damage_tests(filters: &str) -> Result {
+    cargo_test(&format!("--test crash -- --ignored --nocapture {filters}")).run_tests()
 }
 
 fn simulate(seeds: &str) -> Result {

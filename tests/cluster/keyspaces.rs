@@ -250,7 +250,7 @@ fn create_write_drop_cycles_leave_no_groups_or_rows() {
         wait_until("the engine has no dropped keyspace", WAIT_TIMEOUT, || {
             node.terminate();
             let directory = EngineDir::new(&node.spec.data_dir, StorageOptions::default());
-            let (engine, _) = directory.and_then(|directory| directory.open()).expect("opened");
+            let engine = directory.and_then(|directory| directory.open()).expect("opened");
             let mut stored = engine.keyspaces();
             drop(engine);
             stored.retain(|keyspace| ids.contains(&keyspace.0));

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use coterie_test_support::certificates::unix_time;
-use coterie_test_support::disk::{FaultyDisk, list_files};
+use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ports::free_address;
 use serde_json::Value;
@@ -175,9 +175,11 @@ impl DiskFaultTestbed {
         token
     }
 
-    /// Requests `path` from the third node, and returns the raw HTTP response.
+    /// Requests `path` from the third node, and returns the raw HTTP response. The response is empty
+    /// while the node restarts.
     fn get(&self, token: &AdminToken, path: &str) -> String {
-        token.get(&self.cluster, &self.cluster.nodes[2], &self.runtime, path)
+        let get = || token.get(&self.cluster, &self.cluster.nodes[2], &self.runtime, path);
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(get)).unwrap_or_default()
     }
 
     fn wait_for_response(&self, token: &AdminToken, path: &str, status: &str, text: &str) {
@@ -200,9 +202,11 @@ fn failed_node_stops_serving_data_when_a_token_is_revoked() {
     testbed.disk.inject_fault("eio", "sync wal/");
     assert_eq!(run_with_node_certificate(healthy, healthy, &["put", "k", "w"]).0, 0);
     testbed.wait_for_response(&kept, "/readyz", UNAVAILABLE, "nput/output error");
+    // Without free space, the node postpones its restart.
+    testbed.disk.inject_fault("size", "1");
     revoked.revoke(&testbed.cluster);
     for path in ["/kv/k", "/backup-schedules"] {
-        testbed.wait_for_response(&revoked, path, UNAVAILABLE, OUTDATED_PERMISSIONS_ERROR);
+        testbed.wait_for_response(&revoked, path, UNAVAILABLE, "nput/output error");
     }
     for path in ["/status", "/metrics"] {
         testbed.wait_for_response(&kept, path, OK, "");
@@ -216,12 +220,7 @@ fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
     let healthy = &testbed.cluster.nodes[0];
     let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
 
-    // Leave less than half of the reserve. Without any space, a pending checkpoint of sled would
-    // fail the node until its restart.
-    let data = &testbed.disk.data;
-    let files = list_files(data).into_iter().filter_map(|file| data.join(file).metadata().ok());
-    let used: u64 = files.map(|file| file.len()).sum();
-    testbed.disk.inject_fault("size", &(used + (96 << 20)).to_string());
+    testbed.disk.inject_fault("size", "1");
     wait_until("the disk is full", WAIT_TIMEOUT, || {
         let status = testbed.get(&kept, "/status").replace(' ', "");
         if status.contains(r#""disk_full":true"#) { Ok(()) } else { Err(status) }
@@ -233,11 +232,11 @@ fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
         let response = revoked.read_key_with_token(&testbed.cluster, healthy, &testbed.runtime);
         if response.starts_with(UNAUTHORIZED) { Ok(()) } else { Err((output, response)) }
     });
-    // The node either stores the revocation in the remaining space, or stops serving data.
+    // The node either stores the revocation in a preallocated WAL segment, or stops serving data.
     wait_until("the node with the full disk rejects the token", WAIT_TIMEOUT, || {
         let response = testbed.get(&revoked, "/kv/k");
-        let is_rejected =
-            response.starts_with(UNAUTHORIZED) || response.contains(OUTDATED_PERMISSIONS_ERROR);
+        let reasons = [UNAUTHORIZED, OUTDATED_PERMISSIONS_ERROR, "No space left on device"];
+        let is_rejected = reasons.iter().any(|reason| response.contains(reason));
         if is_rejected { Ok(()) } else { Err(response) }
     });
 

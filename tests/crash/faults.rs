@@ -1,147 +1,113 @@
 //! Injects I/O errors into a node's disk.
 //!
-//! The node must stop acknowledging writes, report the cause, and never return wrong data. After a
-//! restart on a healthy disk, every acknowledged write must be present.
-//!
-//! After a WAL failure, all reads must still succeed. After a storage engine failure, reads of
-//! pages that are not cached may fail, because sled syncs its own log before it reads such a page.
+//! The node must stop serving, report the cause, and recover by itself once the disk does. As on
+//! Linux, the pages of a failed sync stay readable but are never written, so a later power loss
+//! reveals whether recovery has trusted them.
 
-use coterie_proto::v1::{self, Level};
+use coterie_proto::v1::Level;
 use coterie_test_support::disk::FaultyDisk;
 use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::load::{
     Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
-    verify_all_keys_ignoring_errors,
 };
-use tonic::{Code, Status};
 
 use crate::plan::{TestPlan, sleep_for_random_time};
 use crate::power_loss::SMALL_STORAGE_ARGS;
 
 const WRITERS: usize = 4;
-/// Number of writes to attempt after the node has reported the failure.
-const REJECTED_WRITES: usize = 20;
 
 #[test]
-fn wal_sync_error_stops_acknowledgements() {
-    check_io_fault_stops_acknowledgements(
-        "faults::wal_sync_error_stops_acknowledgements",
-        "sync wal/",
-        |_| false,
-    );
+fn node_recovers_from_a_wal_sync_error() {
+    check_recovery("faults::node_recovers_from_a_wal_sync_error", "sync wal/");
 }
 
 #[test]
-fn wal_write_error_stops_acknowledgements() {
-    check_io_fault_stops_acknowledgements(
-        "faults::wal_write_error_stops_acknowledgements",
-        "write wal/",
-        |_| false,
-    );
+fn node_recovers_from_a_wal_write_error() {
+    check_recovery("faults::node_recovers_from_a_wal_write_error", "write wal/");
 }
 
 #[test]
-fn engine_sync_error_stops_acknowledgements() {
-    let test = "faults::engine_sync_error_stops_acknowledgements";
-    check_io_fault_stops_acknowledgements(test, "sync engine/", is_storage_error);
+fn node_recovers_from_an_engine_sync_error() {
+    check_recovery("faults::node_recovers_from_an_engine_sync_error", "sync engine/");
 }
 
 #[test]
-fn engine_write_error_stops_acknowledgements() {
-    let test = "faults::engine_write_error_stops_acknowledgements";
-    check_io_fault_stops_acknowledgements(test, "write engine/", is_storage_error);
+fn node_recovers_from_an_engine_write_error() {
+    check_recovery("faults::node_recovers_from_an_engine_write_error", "write engine/");
 }
 
-fn is_storage_error(status: &Status) -> bool {
-    status.code() == Code::Aborted && status.message().contains("storage error on the")
+#[test]
+fn restart_after_a_failed_sync_leaves_no_hole_in_the_wal() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut spec = NodeSpec::new(root.path(), "n1", &[]);
+    let disk = FaultyDisk::attach(&mut spec, true);
+    let mut node = NodeProcess::new(spec);
+    disk.mark_all_synced();
+    node.start();
+    node.wait_ready();
+    disk.inject_fault("eio", "sync wal/0000000000000001.log");
+    assert_ne!(node.put("/kv/unknown", &"x".repeat(20_000)).status, 200);
+    node.kill();
+    disk.clear_fault("eio");
+    node.start();
+    node.wait_ready();
+    let paths = Vec::from_iter((0..50).map(|number| format!("/kv/{number}")));
+    paths.iter().for_each(|path| drop(node.put(path, "kept").expect_status(200)));
+    lose_power_and_start(&mut node, &disk);
+    paths.iter().for_each(|path| drop(node.get(path).expect_status(200)));
 }
 
-/// Injects the I/O error `fault` into a node under load, and checks that the node stops
-/// acknowledging writes and loses no acknowledged write. `may_fail` selects the read errors that
-/// are acceptable after the fault.
-fn check_io_fault_stops_acknowledgements(test: &str, fault: &str, may_fail: fn(&Status) -> bool) {
+fn lose_power_and_start(node: &mut NodeProcess, disk: &FaultyDisk) {
+    node.kill();
+    disk.lose_power();
+    disk.mark_all_synced();
+    node.start();
+    node.wait_ready();
+}
+
+/// Injects the I/O error `fault` into a node under load.
+fn check_recovery(test: &str, fault: &str) {
     let plan = TestPlan::new(test, 1, 3);
     let mut rng = plan.rng();
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
     spec.arguments = SMALL_STORAGE_ARGS.map(str::to_owned).to_vec();
-    let disk = FaultyDisk::attach(&mut spec, false);
+    let disk = FaultyDisk::attach(&mut spec, true);
     let mut node = NodeProcess::new(spec);
     let mut writers = new_writers(WRITERS, &rng);
+    disk.mark_all_synced();
+    node.start();
+    node.wait_ready();
     for round in 0..plan.rounds {
         let context = format!("{fault}, round {round}");
-        node.start();
-        node.wait_ready();
         let load = Workload::start(std::slice::from_ref(&node), writers, WorkloadMix::MIXED, false);
         sleep_for_random_time(&mut rng, 100, 800);
         disk.inject_fault("eio", fault);
-        wait_until("the node reports that it is not ready", WAIT_TIMEOUT, || {
-            check_not_ready(&node)
-        });
+        wait_until("the node reports the failure", WAIT_TIMEOUT, || check_failed(&node));
+        disk.clear_fault("eio");
+        node.wait_ready();
+        sleep_for_random_time(&mut rng, 500, 1500);
         let (returned, violations) = load.finish();
         writers = returned;
         assert_no_violations(&context, &violations);
-        assert_writes_rejected(&node);
-        assert_no_violations(
-            &context,
-            &verify_all_keys_ignoring_errors(&node, &mut writers, Level::Quorum, may_fail),
-        );
-        // The node must keep rejecting writes until it is restarted, even if the disk recovers.
-        disk.clear_fault("eio");
-        assert_writes_rejected(&node);
-        assert_metadata_changes_rejected(&node);
-        node.kill();
-        node.start();
-        node.wait_ready();
+        lose_power_and_start(&mut node, &disk);
         assert_no_violations(&context, &verify_all_keys(&node, &mut writers, Level::Quorum));
-        node.put("/kv/after", "the fault").expect_status(200);
-        node.kill();
     }
     assert!(acknowledged_count(&writers) > 0, "nothing was written");
 }
 
-fn check_not_ready(node: &NodeProcess) -> Result<(), String> {
-    let reply =
-        node.try_http_request("GET", "/readyz", &[], b"").map_err(|error| error.to_string())?;
+/// Checks that the node has failed. It must then reject requests with the cause, until it closes its
+/// port to restart.
+fn check_failed(node: &NodeProcess) -> Result<(), String> {
+    let reply = node.try_http_request("GET", "/healthz", &[], b"").map_err(|it| it.to_string())?;
     if reply.status != 503 {
         return Err(reply.text());
     }
-    let status = node.status()?;
-    let warnings = status["warnings"].to_string();
-    // The reported cause must include the operating system's message for EIO, "Input/output error".
-    assert!(reply.text().contains("nput/output error"), "{}", reply.text());
-    assert!(warnings.contains("nput/output error"), "{warnings}");
+    for (method, path) in [("GET", "/readyz"), ("GET", "/kv/k?level=one"), ("DELETE", "/kv/k")] {
+        let Ok(reply) = node.try_http_request(method, path, &[], b"") else { break };
+        let text = reply.expect_status(503).text();
+        assert!(text.contains("nput/output error"), "{path}: {text}");
+    }
     Ok(())
-}
-
-/// Asserts that the node acknowledges no writes.
-fn assert_writes_rejected(node: &NodeProcess) {
-    for number in 0..REJECTED_WRITES {
-        let reply = node.put(&format!("/kv/refused-{number}"), "v");
-        assert!(reply.status >= 500, "{}: {}", reply.status, reply.text());
-        let outcome = reply.json()["outcome"].as_str().unwrap_or_default().to_owned();
-        assert!(["failed", "unknown"].contains(&outcome.as_str()), "{}", reply.text());
-    }
-}
-
-/// Asserts that the node rejects metadata changes with an error that clients retry on another node.
-fn assert_metadata_changes_rejected(node: &NodeProcess) {
-    let grpc = node.grpc_clients();
-    let create_request = v1::CreateKeyspaceRequest {
-        name: "orders".to_owned(),
-        mode: "strong".to_owned(),
-        ..Default::default()
-    };
-    let drop_request = v1::DropKeyspaceRequest { name: "default".to_owned() };
-    let ring_change = v1::RingChange { leave: vec!["n1".to_owned()], ..Default::default() };
-    let errors = [
-        grpc.block_on(grpc.admin().create_keyspace(create_request)).expect_err("a rejection"),
-        grpc.block_on(grpc.admin().drop_keyspace(drop_request)).expect_err("a rejection"),
-        grpc.block_on(grpc.admin().change_ring(ring_change)).expect_err("a rejection"),
-    ];
-    for error in errors {
-        assert_eq!(error.code(), Code::Unavailable, "{error}");
-        assert!(error.message().contains("nput/output error"), "{error}");
-    }
 }

@@ -15,8 +15,8 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]
 
+mod damage;
 mod disk;
-mod engine_corruption;
 mod engine_rewrite;
 mod engine_selection;
 mod faults;

@@ -47,15 +47,6 @@ pub(crate) fn sleep_for_random_time(rng: &mut SimRng, min_ms: u64, max_ms: u64) 
     std::thread::sleep(Duration::from_millis(rng.between(min_ms, max_ms)));
 }
 
-/// Stops a node gracefully or kills it, at random.
-pub(crate) fn stop_or_kill(node: &mut NodeProcess, rng: &mut SimRng) {
-    if rng.chance(500) {
-        node.kill();
-    } else {
-        stop_gracefully(node);
-    }
-}
-
 /// Stops a node gracefully and asserts that it exits successfully.
 pub(crate) fn stop_gracefully(node: &mut NodeProcess) {
     let status = node.terminate();

@@ -82,8 +82,7 @@ impl KilledNodeFixture {
     }
 
     /// Starts the node on the corrupt WAL. Returns `true` if the node failed to start and reported
-    /// the corruption, or if it reported lost rows. Otherwise verifies the node's data and returns
-    /// `false`.
+    /// the corruption. Otherwise verifies the node's data and returns `false`.
     fn start_and_check_corruption_reported(&mut self, segment: &str, context: &str) -> bool {
         let log_offset = self.node.read_log().len();
         self.node.start();
@@ -106,12 +105,6 @@ impl KilledNodeFixture {
                 reports_corruption(&log, segment),
                 "{context}: the corruption was not reported: {log}"
             );
-            return true;
-        }
-        let warnings = self.node.status().expect("a status")["warnings"].to_string();
-        if warnings.contains("rows older than the write-ahead log are lost") {
-            // The node cannot distinguish a missing first WAL segment from missing storage engine
-            // files. In both cases it reports that rows were lost, which satisfies the test.
             return true;
         }
         let mut writers = self.writers.clone();

@@ -22,7 +22,9 @@ use coterie_core::types::{ClusterId, Key, NodeId};
 use coterie_node::config::{AuditOptions, Config, GroupOptions};
 use coterie_node::service::Node;
 use coterie_redis_engine::RedisProcedure;
+use coterie_storage::identity::NodeIdentity;
 use coterie_storage::memory::MemoryDisk;
+use coterie_storage::partition_set::PartitionSet;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::FutureExt;
@@ -418,7 +420,17 @@ impl Cluster {
     pub(crate) fn wipe_storage_engine(&self, machine: usize) {
         self.log(format_args!("{machine} loses its engine"));
         *self.hosts[machine].engine_lost.lock() = true;
+        self.steps.damaged_nodes.lock().extend(*self.hosts[machine].node_id.lock());
         self.hosts[machine].engine_disk.copy_from(&MemoryDisk::new());
+    }
+
+    /// Records that a stopped node has salvaged its engine, and lost changes in all partitions.
+    pub(crate) fn record_salvage(&self, machine: usize) {
+        let files = self.hosts[machine].disk.mount();
+        let mut identity = NodeIdentity::load(&*files).ok().flatten().expect("an identity");
+        identity.incomplete = PartitionSet::all();
+        identity.has_suspect_rows = true;
+        identity.store(&*files).expect("the disk works");
     }
 
     /// Crashes a machine's node. `survival` determines how much unsynced data is kept.

@@ -42,6 +42,8 @@ pub(crate) struct RaftObserver {
     /// Further keyspaces that may be dropped.
     droppable: Mutex<BTreeSet<KeyspaceId>>,
     is_suspended: AtomicBool,
+    /// The nodes whose replicas are expected to fail verification.
+    pub(crate) damaged_nodes: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The checker state of one group, across all of its replicas.
@@ -79,6 +81,7 @@ impl RaftObserver {
             first_droppable: Mutex::default(),
             droppable: Mutex::default(),
             is_suspended: AtomicBool::default(),
+            damaged_nodes: Mutex::default(),
         })
     }
 
@@ -313,6 +316,9 @@ impl GroupObserver for NodeObserver {
     }
 
     fn on_digest_mismatch(&self, node: NodeId, group: GroupId, problem: &str) {
+        if self.observer.damaged_nodes.lock().contains(&node) {
+            return;
+        }
         let at = self.observer.scheduler.now();
         let violation = healthy_replicas_pass_verification::violation(node, group, at, problem);
         self.observer.mismatches.lock().push(violation);

@@ -2,7 +2,7 @@
 //! or fill up. Also has helpers for copying data directories.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -64,6 +64,21 @@ impl FaultyDisk {
     /// Removes an injected fault.
     pub fn clear_fault(&self, name: &str) {
         fs::remove_file(self.faults.join(name)).expect("a fault file");
+    }
+
+    /// Removes all injected faults.
+    pub fn clear_all_faults(&self) {
+        // The node removes the fault of an unreadable block when it overwrites the block.
+        list_files(&self.faults).iter().for_each(|it| drop(fs::remove_file(self.faults.join(it))));
+    }
+
+    /// Makes reads of the block at `offset` in a file fail, until the block is overwritten.
+    pub fn make_unreadable(&self, file: &Path, offset: u64) -> std::io::Result<()> {
+        // The link keeps the file system from reusing the inode.
+        let link = self.faults.join("bad-file");
+        fs::hard_link(file, &link)?;
+        self.inject_fault("bad-block", &format!("{} {offset}", link.metadata()?.ino()));
+        Ok(())
     }
 
     /// Marks all current data as durable, by copying the data directory to the image that holds the

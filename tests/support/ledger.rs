@@ -92,12 +92,6 @@ impl Ledger {
         self.keys.keys()
     }
 
-    /// Takes the most recently attempted value of each key, and returns the longest of them.
-    pub fn longest_value(&self) -> Vec<u8> {
-        let last = self.keys.iter().filter_map(|(key, attempts)| attempts.last()?.value(key));
-        last.max_by_key(Vec::len).unwrap_or_default()
-    }
-
     /// Checks the result of a read against the writes to `key`. If the value is allowed, it becomes
     /// the oldest value that later reads may return.
     ///

@@ -14,6 +14,7 @@
 
 pub mod binary;
 pub mod certificates;
+pub mod damage;
 pub mod disk;
 pub mod harness;
 pub mod ledger;

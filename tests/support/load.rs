@@ -275,17 +275,6 @@ pub fn verify_all_keys(
     writers: &mut [Writer],
     level: v1::Level,
 ) -> Vec<String> {
-    verify_all_keys_ignoring_errors(node, writers, level, |_| false)
-}
-
-/// Like [`verify_all_keys`], but ignores errors for which `is_expected` returns `true`. A wrong
-/// value is always a violation.
-pub fn verify_all_keys_ignoring_errors(
-    node: &NodeProcess,
-    writers: &mut [Writer],
-    level: v1::Level,
-    is_expected: fn(&Status) -> bool,
-) -> Vec<String> {
     let runtime = new_runtime();
     let client = runtime.block_on(async { new_kv_client(node.spec.client_address) });
     let mut violations = Vec::new();
@@ -299,7 +288,6 @@ pub fn verify_all_keys_ignoring_errors(
         for (result, key) in runtime.block_on(results) {
             let checked = match result {
                 Ok(value) => writer.ledger.check_read(&key, value.as_deref()),
-                Err(status) if is_expected(&status) => Ok(()),
                 Err(status) => Err(format!("{key} cannot be read: {status:?}")),
             };
             violations.extend(checked.err());

@@ -6,7 +6,9 @@
  *                      copy of POWER_LOSS_DIR when the node starts. After a kill, the test restarts
  *                      the node from the image, or from a random mix of the image and the unsynced
  *                      writes.
- *   POWER_LOSS_FAULTS  A directory of fault files, checked on every write and sync:
+ *   POWER_LOSS_FAULTS  A directory of fault files, checked on every read, write and sync:
+ *     bad-block        Contains "INODE OFFSET". Reads of that page fail with EIO until it is
+ *                      overwritten.
  *     eio              Contains "write PREFIX" or "sync PREFIX". While it exists, those calls fail
  *                      with EIO on files whose names start with PREFIX.
  *     stall            While it exists, syncs of tracked files do not return.
@@ -17,11 +19,13 @@
  * immediately and in order. A file's contents and size become durable page by page, and only
  * through fsync or fdatasync on that file. A rename without a preceding sync therefore leaves an
  * empty file, as on a journaling file system without data ordering. With an image, no real sync is
- * performed.
+ * performed. A page that one process has left unsynced stays so until another writes it again, as
+ * after a failed sync on Linux.
  *
  * Not intercepted, because Coterie does not use them: mmap, writev, link, truncate.
  */
 #define _GNU_SOURCE
+#undef _FORTIFY_SOURCE /* which would define read and pread inline */
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -80,6 +84,9 @@ static ssize_t real_pwrite(int fd, const void *bytes, size_t count, off_t offset
 static ssize_t real_write(int fd, const void *bytes, size_t count) {
     REAL(write, fd, bytes, count);
 }
+static ssize_t real_pread(int fd, void *bytes, size_t count, off_t offset) {
+    REAL(pread64, fd, bytes, count, offset);
+}
 static int real_ftruncate(int fd, off_t size) { REAL(ftruncate64, fd, size); }
 static int real_rename(const char *from, const char *to) { REAL(rename, from, to); }
 static int real_unlink(const char *path) { REAL(unlink, path); }
@@ -110,7 +117,7 @@ static int read_fault(const char *name, char *text, size_t size) {
     if (!faults || snprintf(path, sizeof path, "%s/%s", faults, name) >= PATH_MAX) return 0;
     int fd = real_open(path, O_RDONLY | O_CLOEXEC, 0);
     if (fd < 0) return 0;
-    ssize_t result = read(fd, text, size - 1);
+    ssize_t result = real_pread(fd, text, size - 1, 0);
     real_close(fd);
     text[result > 0 ? result : 0] = 0;
     text[strcspn(text, "\n")] = 0;
@@ -127,6 +134,27 @@ static int should_fail(struct file *file, const char *op) {
     if (strncmp(file->name, prefix, strlen(prefix))) return 0;
     errno = EIO;
     return 1;
+}
+
+/* Returns whether an access touches the unreadable page, and sets errno if so. */
+static int hits_bad_block(int fd, off_t offset, size_t count) {
+    char text[64];
+    unsigned long long inode;
+    long long bad;
+    struct stat now;
+    if (!tracked(fd) || !read_fault("bad-block", text, sizeof text)) return 0;
+    if (sscanf(text, "%llu %lld", &inode, &bad) != 2 || fstat(fd, &now)) return 0;
+    bad -= bad % PAGE;
+    if (now.st_ino != inode || offset >= bad + PAGE || offset + (off_t)count <= bad) return 0;
+    errno = EIO;
+    return 1;
+}
+
+/* A disk replaces an unreadable sector when it is written. */
+static void replace_bad_block(int fd, off_t offset, size_t count) {
+    char path[PATH_MAX];
+    if (!hits_bad_block(fd, offset, count)) return;
+    if (snprintf(path, sizeof path, "%s/bad-block", faults) < PATH_MAX) real_unlink(path);
 }
 
 static long long used;
@@ -221,7 +249,7 @@ static void mark_dirty(struct file *file, off_t from, size_t count) {
 
 static void sync_page(int fd, struct file *file, off_t offset) {
     char bytes[PAGE];
-    ssize_t result = pread(fd, bytes, PAGE, offset);
+    ssize_t result = real_pread(fd, bytes, PAGE, offset);
     if (result < 0) die("power_loss: pread");
     if (result && real_pwrite(file->image, bytes, result, offset) != result)
         die("power_loss: write image");
@@ -300,10 +328,23 @@ int close(int fd) {
 FCNTL(fcntl)
 FCNTL(fcntl64)
 
+#define PREAD(symbol) \
+    ssize_t symbol(int fd, void *bytes, size_t count, off_t offset) { \
+        return hits_bad_block(fd, offset, count) ? -1 : real_pread(fd, bytes, count, offset); \
+    }
+PREAD(pread)
+PREAD(pread64)
+
+ssize_t read(int fd, void *bytes, size_t count) {
+    if (tracked(fd) && hits_bad_block(fd, lseek(fd, 0, SEEK_CUR), count)) return -1;
+    REAL(read, fd, bytes, count);
+}
+
 #define PWRITE(symbol) \
     ssize_t symbol(int fd, const void *bytes, size_t count, off_t offset) { \
         if (!tracked(fd)) return real_pwrite(fd, bytes, count, offset); \
         if (should_fail(tracked(fd), "write") || is_full(fd, offset + count)) return -1; \
+        replace_bad_block(fd, offset, count); \
         pthread_mutex_lock(&lock); \
         ssize_t done = real_pwrite(fd, bytes, count, offset); \
         if (done > 0 && image) mark_dirty(tracked(fd), offset, done); \
@@ -316,6 +357,7 @@ PWRITE(pwrite64)
 ssize_t write(int fd, const void *bytes, size_t count) {
     if (!tracked(fd)) return real_write(fd, bytes, count);
     if (should_fail(tracked(fd), "write") || is_full(fd, lseek(fd, 0, SEEK_CUR) + count)) return -1;
+    replace_bad_block(fd, lseek(fd, 0, SEEK_CUR), count);
     pthread_mutex_lock(&lock);
     ssize_t done = real_write(fd, bytes, count);
     off_t end = lseek(fd, 0, SEEK_CUR);

@@ -188,15 +188,19 @@ async fn serve_openapi_document() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str()).into_response()
 }
 
-/// Returns 200 as long as the process is running.
+/// Returns 200 unless the node's storage has failed.
 #[utoipa::path(
     get, path = "/healthz", operation_id = "get_liveness", tag = "monitoring",
     responses(
         (status = 200, description = "The text `ok`.", body = String),
+        (status = 503, description = "The node is about to restart itself.", body = String),
     ),
 )]
-async fn handle_liveness_probe() -> &'static str {
-    "ok\n"
+async fn handle_liveness_probe(State(node): State<Arc<Node>>) -> (StatusCode, &'static str) {
+    match node.local.has_failed() {
+        true => (StatusCode::SERVICE_UNAVAILABLE, "storage has failed\n"),
+        false => (StatusCode::OK, "ok\n"),
+    }
 }
 
 /// Media type of the OpenMetrics exposition format.

@@ -31,7 +31,7 @@
 //!
 //! * A floor never decreases. It rises only when every owner, in its current incarnation, has
 //!   reported exchanges that started after the partition's last move completed.
-//! * Any change of a partition's owners, and any loss of an owner's rows, invalidates earlier
+//! * Any change of a partition's owners, and any new incarnation of an owner, invalidates earlier
 //!   reports.
 
 #[cfg(test)]
@@ -232,6 +232,12 @@ impl ReapState {
     /// Returns a partition's reap floor, which is zero if none has been committed yet.
     pub fn partition_reap_floor(&self, partition: PartitionId) -> ReapFloor {
         self.partitions.get(&partition).map(|entry| entry.floor).unwrap_or_default()
+    }
+
+    /// Returns how far a partition's floor can rise without another report from its owner `node`.
+    pub fn highest_possible_floor(&self, partition: PartitionId, node: NodeId) -> Timestamp {
+        let reported = self.partitions.get(&partition).and_then(|entry| entry.reported.get(&node));
+        self.partition_reap_floor(partition).at.max(reported.copied().unwrap_or_default())
     }
 
     /// Returns whether `floor` was committed before `keyspace` was created.

@@ -369,8 +369,8 @@ pub enum ReplicaRejection {
     /// as [`VersionRank::SupersededBy`], and the coordinator lists it in the error of a failed write.
     #[error("the replica has a newer version of the key")]
     Superseded,
-    /// The replica's data directory is an earlier copy, so its rows may include deleted keys.
-    #[error("the replica's data directory was rolled back")]
+    /// The replica's files are an earlier copy or were corrupt, so its rows may include deleted keys.
+    #[error("the replica's data directory was rolled back or corrupted")]
     RolledBack,
     /// The write would exceed the limit on the number of fields or the size of a record.
     #[error("the record would be too large")]

@@ -262,6 +262,11 @@ impl StateMachine {
         &self.verification
     }
 
+    /// Makes the replica [suspect](Verification::is_suspect).
+    pub fn mark_suspect(&mut self) {
+        self.verification.is_suspect = true;
+    }
+
     /// Makes the next page of the verification scan the first one.
     pub fn restart_scan(&mut self) {
         self.verification.restart_scan();

@@ -120,6 +120,7 @@ struct Scan {
 pub struct Verification {
     condition: RowCondition,
     mismatch: Option<ScanMismatch>,
+    pub(super) is_suspect: bool,
     scan: Scan,
     /// The latest sample for each number of trailing zero bits in the log index.
     samples: BTreeMap<u32, DigestSample>,
@@ -145,6 +146,12 @@ impl Verification {
     /// Returns the result of the last scan.
     pub fn condition(&self) -> RowCondition {
         self.condition
+    }
+
+    /// Returns whether the storage engine may have lost rows, and neither a scan nor an operator has
+    /// approved the remaining ones. Such a replica must not serve requests or apply entries.
+    pub fn is_suspect(&self) -> bool {
+        self.is_suspect
     }
 
     /// Returns the details of the last scan, if it found corruption.
@@ -218,6 +225,7 @@ impl Verification {
         let Scan { sum, unreadable_rows, .. } = std::mem::take(&mut self.scan);
         let is_intact = sum == expected && unreadable_rows == 0;
         plant!(ScanMismatchIgnored, let is_intact = true);
+        self.is_suspect &= !is_intact;
         self.condition = if is_intact { RowCondition::Intact } else { RowCondition::Corrupt };
         self.mismatch =
             (!is_intact).then_some(ScanMismatch { difference: expected - sum, unreadable_rows });

@@ -318,6 +318,9 @@ settings! {
              keeps its engine, and a new node uses sled. Choose lsm for data larger than memory";
         "compact-engine" "true|false" config.storage.compact_engine as BOOL,
             "Shrink sled's files at startup if more than a third of their space can be reclaimed";
+        "salvage" "true|false" config.salvage as BOOL,
+            "Continue with the intact part of a corrupt data directory, even if no other node has \
+             the lost rows. Remove it once the node is ready";
         "engine-cache-size" "SIZE" config.storage.engine_cache_bytes as SIZE,
             "Use this much memory for the storage engine's cache";
         "disk-reserve" "SIZE" config.storage.disk_reserve_bytes as SIZE,

@@ -2,7 +2,7 @@
 //!
 //! * A full disk stops writes until space is freed.
 //! * A stalled disk delays writes until it recovers.
-//! * A WAL failure stops writes until the node is restarted.
+//! * After a failure of the WAL or the engine, the node serves nothing, and restarts itself.
 //! * A node is disabled, and serves no requests, if it is no longer a member, if another process
 //!   uses its node ID, if its peers belong to a different cluster, if its data directory was rolled
 //!   back, or if its binary is too old for the cluster's protocol version.
@@ -13,8 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::ReplicaRejection;
-use coterie_core::types::NodeId;
+use coterie_core::types::{KeyspacePartition, NodeId};
 use coterie_proto::v1::Warning;
+use coterie_storage::partition_set::PartitionSet;
 use parking_lot::Mutex;
 
 use crate::telemetry::Condition;
@@ -30,11 +31,14 @@ pub(crate) struct NodeHealth {
     disk_space: AtomicU8,
     /// Whether the node has failed or has been disabled. In both cases it rejects writes.
     failed: AtomicBool,
+    /// The partitions in which rows were missing at startup.
+    incomplete: PartitionSet,
     rebuilding: AtomicBool,
+    has_suspect_rows: AtomicBool,
     rolled_back: AtomicBool,
     knows_no_member: AtomicBool,
     disk_stalled: AtomicBool,
-    failure: Mutex<Option<String>>,
+    failure: OnceLock<String>,
     disabled_reason: OnceLock<String>,
     notices: Mutex<Vec<Warning>>,
     /// Why the system group rejects this node's registration, if it does.
@@ -44,6 +48,16 @@ pub(crate) struct NodeHealth {
 }
 
 impl NodeHealth {
+    /// Returns the health of a node that starts without some rows of the `incomplete` partitions.
+    pub(crate) fn new(incomplete: PartitionSet, has_suspect_rows: bool) -> NodeHealth {
+        NodeHealth {
+            rebuilding: AtomicBool::new(!incomplete.is_empty()),
+            has_suspect_rows: AtomicBool::new(has_suspect_rows),
+            incomplete,
+            ..NodeHealth::default()
+        }
+    }
+
     /// Checks that the node can accept a write.
     pub(crate) fn check_writable(&self) -> Result<(), ReplicaRejection> {
         self.check_disk_space(DiskSpace::Available)
@@ -60,12 +74,12 @@ impl NodeHealth {
         }
     }
 
-    /// Marks the node as failed. It acknowledges no writes until it is restarted. Only the first
+    /// Marks the node as failed. It serves no requests until it has restarted. Only the first
     /// cause is kept.
     pub(crate) fn mark_failed(&self, cause: String) {
         if !self.failed.swap(true, Ordering::AcqRel) {
-            tracing::error!(%cause, "node failed; rejecting writes until it is restarted");
-            *self.failure.lock() = Some(cause);
+            tracing::error!(%cause, "storage has failed; the node stops serving, and will restart itself");
+            self.failure.get_or_init(|| cause);
         }
     }
 
@@ -87,7 +101,7 @@ impl NodeHealth {
 
     /// Returns why the node failed, if it did.
     pub(crate) fn failure_cause(&self) -> Option<String> {
-        self.failure.lock().clone()
+        self.failure.get().cloned()
     }
 
     /// Returns whether the node has failed or has been disabled.
@@ -135,15 +149,26 @@ impl NodeHealth {
         self.disk_stalled.load(Ordering::Acquire)
     }
 
-    /// Sets whether the node is rebuilding its data by copying its partitions from other nodes.
-    /// This happens after data loss and when a node first receives its data.
-    pub(crate) fn set_rebuilding(&self, rebuilding: bool) {
-        self.rebuilding.store(rebuilding, Ordering::Release);
+    /// Records that the node has copied its incomplete partitions from other nodes.
+    pub(crate) fn finish_rebuilding(&self) {
+        self.rebuilding.store(false, Ordering::Release);
     }
 
-    /// Returns whether the node is still rebuilding its data by copying its partitions from other
-    /// nodes. Rows may be missing until the rebuild finishes, so the node's responses must not
-    /// count toward a read quorum.
+    /// Returns whether rows of a partition may be missing.
+    pub(crate) fn is_incomplete(&self, location: KeyspacePartition) -> bool {
+        self.is_rebuilding() && self.incomplete.contains(location)
+    }
+
+    /// Returns whether the incomplete partitions may include deleted keys.
+    pub(crate) fn has_suspect_rows(&self) -> bool {
+        self.has_suspect_rows.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn clear_suspect_rows(&self) {
+        self.has_suspect_rows.store(false, Ordering::Release);
+    }
+
+    /// Returns whether any partition is [incomplete](Self::is_incomplete).
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Acquire)
     }
@@ -164,11 +189,12 @@ impl NodeHealth {
         self.knows_no_member.swap(knows_no_member, Ordering::AcqRel) != knows_no_member
     }
 
-    /// Returns why the node must not serve clients or operators, if it has been disabled or cannot
-    /// rejoin its cluster.
+    /// Returns why the node must not serve clients or operators, if it has failed, has been
+    /// disabled or cannot rejoin its cluster.
     pub(crate) fn out_of_service_reason(&self) -> Option<&str> {
         let knows_no_member = self.knows_no_member.load(Ordering::Acquire);
-        self.disabled_reason().or(knows_no_member.then_some(KNOWS_NO_MEMBER))
+        let failure = self.failure.get().map(String::as_str);
+        self.disabled_reason().or(failure).or(knows_no_member.then_some(KNOWS_NO_MEMBER))
     }
 
     /// Logs a warning for the operator, for example that a data directory was quarantined, and

@@ -12,11 +12,13 @@ pub struct StartError {
     pub(crate) context: String,
     /// The underlying error.
     pub(crate) cause: String,
+    /// Whether only a decision of the operator can make another attempt succeed.
+    pub needs_operator: bool,
 }
 
 impl StartError {
     pub(crate) fn with_message(context: &str, cause: impl Display) -> Self {
-        StartError { context: context.to_owned(), cause: cause.to_string() }
+        StartError { context: context.to_owned(), cause: cause.to_string(), needs_operator: false }
     }
 
     pub(crate) fn new(context: &str, cause: &dyn std::error::Error) -> Self {

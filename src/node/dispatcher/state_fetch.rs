@@ -96,10 +96,10 @@ impl Dispatcher {
 }
 
 impl ClusterComponents {
-    /// Returns whether a disk fault may keep this node from applying a change of permissions.
+    /// Returns whether a full disk may keep this node from applying a change of permissions.
     fn may_have_frozen_permissions(&self) -> bool {
         let health = &self.ownership.replica.health;
-        if health.failure_cause().is_none() && health.disk_space() != DiskSpace::Exhausted {
+        if health.disk_space() != DiskSpace::Exhausted {
             return false;
         }
         // Authentication needs TLS. With TLS, it may have been enabled since the fault began.

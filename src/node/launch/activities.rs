@@ -103,7 +103,9 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
             on_rebuild_finished(&node);
         }
     };
-    tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+    tasks.spawn_until_stop(
+        Arc::clone(&attached.refill).refill_partitions(node.config.salvage, completed),
+    );
     let reports = Arc::clone(node.reports());
     tasks.spawn_until_stop(wait_until_caught_up(Arc::clone(&node.dispatcher), reports));
     tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
@@ -119,14 +121,16 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
 /// other replicas after data loss. The node then counts toward quorums again.
 fn on_rebuild_finished(node: &Node) {
     let Some(attached) = node.dispatcher.attached.get() else { return };
-    if let Err(error) = node.local.identity.update(|identity| identity.rebuilding = false) {
+    if let Err(error) =
+        node.local.identity.update(|identity| identity.incomplete = Default::default())
+    {
         tracing::error!(
             %error,
             "cannot record that this node has finished copying its data from other replicas; it \
              will copy the data again after a restart"
         );
     }
-    node.local.health.set_rebuilding(false);
+    node.local.health.finish_rebuilding();
     attached.members.update_metadata(|metadata| metadata.complete = true);
     tracing::info!("refill complete; node now counts toward quorums");
 }

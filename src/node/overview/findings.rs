@@ -140,8 +140,8 @@ pub fn join_names(names: &[String]) -> String {
 
 fn check_storage_failed(node: &Member) -> Option<Finding> {
     let report = node.report.as_ref().filter(|report| report.failed)?;
-    let text = format!("{} has stopped accepting writes: {}", node.name, report.serving_reason());
-    Some(new_node_finding(node, Condition::Failed, text, "Check its disk, then restart it."))
+    let text = format!("{} has stopped serving: {}", node.name, report.serving_reason());
+    Some(new_node_finding(node, Condition::Failed, text, "Check its disk. It restarts by itself."))
 }
 
 /// Returns the regions in which every member is down.

@@ -71,7 +71,7 @@ const FAULTS: [(Fault, &str); 15] = [
             report.serving = Some(Serving { ready: false, reason: "EIO".to_owned() });
             report.failed = true;
         },
-        "n2 has stopped accepting writes: EIO",
+        "n2 has stopped serving: EIO",
     ),
     (
         |nodes| {

@@ -121,7 +121,11 @@ fn queue_partition_drop(
 }
 
 /// Returns whether this node owns the partition, or must still hand its rows over to the owners.
-fn must_keep_rows(topology: &Topology, local_id: NodeId, partition_key: KeyspacePartition) -> bool {
+pub(super) fn must_keep_rows(
+    topology: &Topology,
+    local_id: NodeId,
+    partition_key: KeyspacePartition,
+) -> bool {
     let (keyspace, partition) = partition_key;
     let outages = topology.state.partition_map().outages();
     let is_former_owner = outages.is_former_owner(local_id, keyspace, partition);

@@ -68,10 +68,6 @@ pub(crate) enum CopyReason {
     /// other replicas.
     Refill,
     /// The partition is being transferred to this node.
-    ///
-    /// Each request includes a digest of the local rows in a range, and the source returns rows
-    /// only if its own digest differs. The first source therefore sends the data, and later sources
-    /// send almost nothing. An interrupted copy also skips the ranges that it has already stored.
     Transfer,
 }
 
@@ -134,7 +130,7 @@ impl PartitionCopier {
         epoch: Epoch,
         failed_sources: &mut BTreeSet<NodeId>,
     ) {
-        if self.ownership.replica.health.is_rolled_back() {
+        if self.ownership.replica.check_not_rolled_back(partition_key).is_err() {
             // The partition may yet be dropped, along with the copied rows.
             return;
         }
@@ -233,18 +229,8 @@ impl PartitionCopier {
         let mut complete = true;
         let mut corrupt = 0;
         loop {
-            // Before each page, wait until admission control (which gives client traffic priority)
-            // and the rate limit allow more transfer work.
-            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-            self.rate.wait_until_ready().await;
-            let mut scan = build_scan_request(partition_key, after.clone(), epoch);
-            // Send a digest of the local rows, so that the source can skip a range that is
-            // identical.
-            if self.reason == CopyReason::Transfer {
-                scan.compare = self.local_range_digest(&scan).await?;
-            }
-            let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
-            let reply = self.request_page(source, scan).await?;
+            let (reply, up_to) =
+                self.compare_page(partition_key, source, after.clone(), epoch).await?;
             // The copy from this source counts as complete only if the source reported on every
             // page that it is not refilling.
             complete &= reply.complete;
@@ -293,6 +279,28 @@ impl PartitionCopier {
                 (true, _) => Some(SourceCopyResult::Partial),
             });
         }
+    }
+
+    /// Requests the page that follows the key `after`. Also returns the last key of the compared
+    /// range, unless it extends to the end of the partition.
+    ///
+    /// The request includes a digest of the next local rows, and the source returns rows only if
+    /// its own digest differs. The first source therefore sends what is missing, and later sources
+    /// send almost nothing.
+    pub(super) async fn compare_page(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+        after: Option<Key>,
+        epoch: Epoch,
+    ) -> Result<(ScanReply, Option<Key>), ReplicaRejection> {
+        // Client traffic has priority.
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        self.rate.wait_until_ready().await;
+        let mut scan = build_scan_request(partition_key, after, epoch);
+        scan.compare = self.local_range_digest(&scan).await?;
+        let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
+        Ok((self.request_page(source, scan).await?, up_to))
     }
 
     /// Returns a digest of the local rows after the scan's start key, for the source to compare.

@@ -178,14 +178,14 @@ impl FeedService {
     async fn start_read(&self, request: &Arc<FeedRequest>) -> Result<PageRead, ReplicaRejection> {
         let replica = &self.ownership.replica;
         let logs = &replica.committer.change_logs;
-        replica.check_not_rolled_back()?;
+        let keyspace = request.target.keyspace;
+        request.marks.keys().try_for_each(|it| replica.check_not_rolled_back((keyspace, *it)))?;
         // This precedes the log's end, which then includes all rows of a finished refill.
         let has_all_data = replica.has_all_data();
         let current = self.ownership.topology.load();
         if !logs.is_up_to_date_with(&current) {
             replica.wait_for_queued_commits().await?;
         }
-        let keyspace = request.target.keyspace;
         let found = logs.get(keyspace);
         let found = found.filter(|(log, _)| log.header.disabled_in == request.disabled_in);
         let (log, topology) = found.ok_or(ReplicaRejection::NotServing)?;

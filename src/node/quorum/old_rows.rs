@@ -1,4 +1,7 @@
-//! Decides which rows of quorum keyspaces a node keeps after a declared rollback.
+//! Decides which rows of quorum keyspaces a node keeps after a declared rollback, or after it has
+//! [salvaged](crate::replica::salvage) corrupt files.
+//!
+//! # After a rollback
 //!
 //! The node's rows may include keys that were deleted after its image was taken. That is harmless
 //! while the tombstones exist. They may have been removed only if the partition's reap floor is
@@ -15,58 +18,70 @@
 //!
 //! Until every partition is decided, the node serves no rows and accepts none. It then
 //! [refills](crate::quorum::refill) like any node that has lost data.
+//!
+//! # After corruption
+//!
+//! A partition that has lost a change may have a deleted key again. The node compares it with an
+//! intact owner, and removes the rows that this owner lacks and that are old enough for their
+//! tombstones to be reaped. It keeps all others, because the owner may yet find corruption too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{KeyspacePartition, NodeId};
+use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, Record};
 use coterie_storage::wal::WalRecord;
 
 use crate::context::env::run_blocking;
+use crate::overview::join_names;
+use crate::quorum::cleanup::must_keep_rows;
 use crate::quorum::copying::PartitionCopier;
 use crate::replica::committer::ReplyTo;
+use crate::telemetry::Condition;
 use crate::topology::Topology;
 
 /// The delay before the owners that did not respond are queried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Decides on the rows of every partition, and then lets the node serve again. Returns immediately
-/// unless a rollback was declared.
-pub(super) async fn review_old_rows(copier: &PartitionCopier) {
+/// if no rows are in doubt. Without `salvage`, it never accepts a loss in the only replica.
+pub(super) async fn review_old_rows(copier: &PartitionCopier, salvage: bool) {
     let ownership = &copier.ownership;
     let health = &ownership.replica.health;
-    while health.is_rolled_back() && !health.is_failed() {
-        // The registration is committed after all floors that rose without this incarnation.
-        ownership.topology.wait_until(|topology| topology.is_registered).await;
-        if let Err(rejection) = try_review(copier).await {
-            tracing::debug!(%rejection, "cannot review the rolled-back rows yet");
+    let generation = ownership.replica.identity.startup_count();
+    // The registration of this run is committed after all floors and reports that precede it.
+    let is_current = |topology: &Topology| {
+        let entry = topology.state.members().get(&ownership.local_id);
+        topology.is_registered && entry.is_some_and(|entry| entry.member.revision >= generation)
+    };
+    while (health.is_rolled_back() || health.has_suspect_rows()) && !health.is_failed() {
+        ownership.topology.wait_until(is_current).await;
+        let reviewed = match health.is_rolled_back() {
+            true => review_rolled_back_rows(copier).await,
+            false => review_suspect_rows(copier, salvage).await,
+        };
+        if let Err(rejection) = reviewed {
+            tracing::debug!(%rejection, "cannot review the old rows yet");
             ownership.env.sleep_until(ownership.env.now() + RETRY_INTERVAL).await;
         }
     }
 }
 
-async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
+async fn review_rolled_back_rows(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
     let ownership = &copier.ownership;
     let topology = ownership.topology.load();
     let mut drops = Vec::new();
     let mut highest_floor = ownership.fence.fence_timestamp();
-    for ((keyspace, partition), placement) in topology.keyspace_partitions() {
+    for ((keyspace, partition), _) in topology.keyspace_partitions() {
         highest_floor = highest_floor.max(topology.reap_floor(partition).at);
         let floor = topology.floor_agreed_by(ownership.local_id, (keyspace, partition));
         if floor <= ownership.fence.fence_timestamp() {
             continue;
         }
-        let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
-        let removed = topology.state.removed_nodes();
-        let outages = topology.state.partition_map().outages();
-        let others = owners
-            .filter(|it| *it != ownership.local_id && !removed.contains(it))
-            .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
-            .collect();
-        if has_intact_owner(copier, &topology, (keyspace, partition), others).await? {
+        if find_intact_owner(copier, &topology, (keyspace, partition)).await?.is_some() {
             drops.push(WalRecord::DropPartition(keyspace, partition));
         }
     }
@@ -87,22 +102,134 @@ async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
     Ok(())
 }
 
-/// Returns whether one of `owners` has all of its data. Fails if that depends on an owner that does
-/// not respond.
-async fn has_intact_owner(
+async fn review_suspect_rows(
+    copier: &PartitionCopier,
+    salvage: bool,
+) -> Result<(), ReplicaRejection> {
+    let ownership = &copier.ownership;
+    let replica = &ownership.replica;
+    let topology = ownership.topology.load();
+    let mut unverified = Vec::new();
+    let mut has_lost_only_copy = false;
+    for (location, placement) in topology.keyspace_partitions() {
+        if !replica.health.is_incomplete(location) {
+            continue;
+        }
+        let owners = placement.ring_for_reads(location.1).primaries(location.1);
+        has_lost_only_copy |= owners.iter().all(|owner| *owner == ownership.local_id);
+        // The rows of other partitions are about to be dropped.
+        if must_keep_rows(&topology, ownership.local_id, location) {
+            match find_intact_owner(copier, &topology, location).await? {
+                Some(owner) => remove_deleted_rows(copier, &topology, location, owner).await?,
+                None => unverified.push(location),
+            }
+        }
+    }
+    if has_lost_only_copy && !salvage {
+        let loss = describe_loss(&topology, &unverified);
+        let notice = format!("{loss}; restart the node with --salvage to serve the remaining rows");
+        replica.health.add_operator_notice(Condition::DataLost, notice);
+        return std::future::pending().await;
+    }
+    let local = Arc::clone(replica);
+    let persist = move || {
+        local.store.checkpoint().map_err(|error| local.rejection_for_store_error(&error))?;
+        let updated = local.identity.update(|stored| stored.has_suspect_rows = false);
+        updated.map_err(|_| ReplicaRejection::Storage)
+    };
+    run_blocking(&*ownership.env, persist).await?;
+    if !unverified.is_empty() {
+        replica
+            .health
+            .add_operator_notice(Condition::DataLost, describe_loss(&topology, &unverified));
+    }
+    replica.health.clear_suspect_rows();
+    Ok(())
+}
+
+/// Describes the sorted partitions of which no replica is intact.
+fn describe_loss(topology: &Topology, locations: &[KeyspacePartition]) -> String {
+    let keyspaces = topology.state.keyspaces().filter_map(|keyspace| {
+        let partitions = locations.iter().filter(|(id, _)| *id == keyspace.id);
+        let numbers = Vec::from_iter(partitions.map(|(_, partition)| partition.0.to_string()));
+        let name = &keyspace.name;
+        (!numbers.is_empty())
+            .then(|| format!("keyspace {name} (partitions {})", join_names(&numbers)))
+    });
+    let keyspaces = Vec::from_iter(keyspaces).join(", ");
+    format!("keys may be missing or outdated in {keyspaces}, of which no replica was intact")
+}
+
+/// Removes the local rows that differ from those of the intact `owner`, if a tombstone that
+/// superseded them may be reaped before the refill copies it.
+async fn remove_deleted_rows(
     copier: &PartitionCopier,
     topology: &Topology,
-    partition: KeyspacePartition,
-    owners: BTreeSet<NodeId>,
-) -> Result<bool, ReplicaRejection> {
-    let mut result = Ok(false);
-    for owner in owners {
+    location: KeyspacePartition,
+    owner: NodeId,
+) -> Result<(), ReplicaRejection> {
+    plant!(SuspectRowsKept, return Ok(()));
+    let ownership = &copier.ownership;
+    let floor = topology.state.reap_state().highest_possible_floor(location.1, ownership.local_id);
+    let store_error = |error| ownership.replica.rejection_for_store_error(&error);
+    // After the loss of the whole engine, this saves reading the owner's rows twice.
+    let store = Arc::clone(&ownership.replica.store);
+    let has_old_rows = run_blocking(&*ownership.env, move || store.has_row_up_to(location, floor));
+    let mut is_done = !has_old_rows.await.map_err(store_error)?;
+    let mut after = None;
+    while !is_done {
+        let rest = KeyRange::above(after.as_ref());
+        let (reply, up_to) = copier.compare_page(location, owner, after, Epoch(0)).await?;
+        let page = reply.outcome?;
+        if !reply.complete {
+            return Err(ReplicaRejection::NotServing);
+        }
+        after = match page.same {
+            true => up_to,
+            false => page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone()),
+        };
+        if !page.same {
+            let keys =
+                after.as_ref().map_or(rest.clone(), |it| rest.through(it, Direction::Forward));
+            let intact = BTreeMap::from_iter(page.rows);
+            let is_stale = move |key: &Key, record: &Record| {
+                record.version.timestamp <= floor
+                    && intact.get(key) != Some(record)
+                    && !page.corrupt_keys.contains(key)
+            };
+            let store = Arc::clone(&ownership.replica.store);
+            let remove = move || store.remove_stale_rows(location, keys, &is_stale);
+            run_blocking(&*ownership.env, remove).await.map_err(store_error)?;
+        }
+        is_done = after.is_none();
+    }
+    Ok(())
+}
+
+/// Returns another owner that has all of its rows of a partition. Fails if that depends on an owner
+/// that does not respond.
+async fn find_intact_owner(
+    copier: &PartitionCopier,
+    topology: &Topology,
+    location: KeyspacePartition,
+) -> Result<Option<NodeId>, ReplicaRejection> {
+    let (keyspace, partition) = location;
+    let Some(placement) = topology.placement(keyspace) else { return Ok(None) };
+    let removed = topology.state.removed_nodes();
+    let outages = topology.state.partition_map().outages();
+    let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
+    let others: BTreeSet<NodeId> = owners
+        .filter(|it| *it != copier.ownership.local_id && !removed.contains(it))
+        .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
+        .collect();
+    let mut result = Ok(None);
+    for owner in others {
         let probed = match topology.up.contains(&owner) {
-            true => copier.is_source_complete(partition, owner).await,
+            true => copier.is_source_complete(location, owner).await,
             false => Err(ReplicaRejection::NotServing),
         };
         match probed {
-            Ok(true) => return Ok(true),
+            Ok(true) => return Ok(Some(owner)),
             Ok(false) | Err(ReplicaRejection::RolledBack) => {}
             Err(rejection) => result = Err(rejection),
         }

@@ -1,6 +1,6 @@
 //! Refills a node that has lost its data, by copying its partitions back from other nodes.
 //!
-//! The node refills each quorum keyspace partition for which it is a primary. It copies rows from
+//! The node refills each incomplete quorum keyspace partition that it owns. It copies rows from
 //! the other primaries. Its responses count toward read quorums only after it has copied from enough of these sources. Together, the copied
 //! sources must hold every write that was acknowledged with the keyspace's default write quorum
 //! (W), or by a local quorum in the node's region.
@@ -30,15 +30,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl PartitionCopier {
     /// Copies this node's partitions back from the other replicas after data loss, and then calls
-    /// `completed`.
-    pub(crate) async fn refill_partitions(self: Arc<Self>, completed: impl FnOnce()) {
+    /// `completed`. `salvage` is the setting of that name.
+    pub(crate) async fn refill_partitions(
+        self: Arc<Self>,
+        salvage: bool,
+        completed: impl FnOnce(),
+    ) {
         let ownership = &self.ownership;
-        review_old_rows(&self).await;
-        while ownership.replica.health.is_rebuilding() && !ownership.replica.health.is_rolled_back()
-        {
+        review_old_rows(&self, salvage).await;
+        while ownership.replica.health.is_rebuilding() && !ownership.replica.health.is_failed() {
             // An older state may lack the floors that reveal a source to be rolled back.
             ownership.topology.wait_until(|topology| topology.is_registered).await;
-            let plan = plan_refill(&ownership.topology.load(), ownership.local_id);
+            let plan = self.plan(&ownership.topology.load());
             self.copy_from_pending_sources(&plan).await;
             if self.is_refill_complete(&plan) {
                 return completed();
@@ -55,7 +58,7 @@ impl PartitionCopier {
     /// Returns the number of finished copy tasks and the total number of copy tasks, for status
     /// output. A task copies one partition from one source.
     pub(crate) fn refill_progress(&self) -> (usize, usize) {
-        let plan = plan_refill(&self.ownership.topology.load(), self.ownership.local_id);
+        let plan = self.plan(&self.ownership.topology.load());
         let copied = self.copied.lock();
         (
             partition_source_pairs(&plan).filter(|task| copied.contains_key(task)).count(),
@@ -63,12 +66,18 @@ impl PartitionCopier {
         )
     }
 
+    fn plan(&self, topology: &Topology) -> RefillPlan {
+        let mut plan = plan_refill(topology, self.ownership.local_id);
+        plan.retain(|location, _| self.ownership.replica.health.is_incomplete(*location));
+        plan
+    }
+
     fn is_refill_complete(&self, plan: &RefillPlan) -> bool {
         // The refill is complete only if `plan` still matches the current rings. If the rings have
         // changed, the caller computes a new plan.
         let topology = self.ownership.topology.load();
         topology.is_registered
-            && plan_refill(&topology, self.ownership.local_id) == *plan
+            && self.plan(&topology) == *plan
             && plan.iter().all(|(partition_key, copy_sources)| {
                 self.has_copied_enough_sources(*partition_key, copy_sources)
             })
@@ -116,7 +125,7 @@ impl PartitionCopier {
 /// The nodes to copy from during a refill, for each partition of each keyspace.
 type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
 
-/// Plans the refill of every partition that the local node is a primary of.
+/// Plans the refill of every partition that the local node owns.
 fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
     let sources = topology.keyspace_partitions().filter_map(|(partition_key, placement)| {
         let removed = topology.state.removed_nodes();
@@ -132,7 +141,7 @@ fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePa
 }
 
 /// Returns the nodes from which to copy a partition during a refill, and how many of them must be
-/// copied. Returns `None` if this node is not a primary of the partition.
+/// copied. Returns `None` if this node does not own the partition.
 ///
 /// A write that this node acknowledged before losing its data may survive on only W - 1 other
 /// primaries. To be sure of copying from at least one of them, this node may skip at most W - 2 of
@@ -145,7 +154,8 @@ fn sources_for_refill(
 ) -> Option<CopySources> {
     let ring = placement.ring_for_reads(partition);
     let primaries = ring.primaries(partition);
-    if !primaries.contains(&local_id) {
+    // A future primary is included, because it may have reported its transfer as complete.
+    if !placement.is_partition_owner(local_id, partition) {
         return None;
     }
     // A removed node remains a primary until the partition has moved, and the move may be waiting

@@ -102,7 +102,8 @@ impl ScanService {
     /// another, and then reads the requested page.
     async fn build_reply(&self, scan: Scan) -> ScanReply {
         let request = scan.request;
-        if let Err(rejection) = self.ownership.replica.check_not_rolled_back() {
+        let location = (scan.keyspace, scan.partition);
+        if let Err(rejection) = self.ownership.replica.check_not_rolled_back(location) {
             return rejection_reply(request, rejection);
         }
         let env = &self.ownership.env;
@@ -128,7 +129,7 @@ impl ScanService {
         // Record whether this replica has all its data first, and read the page afterward. A
         // replica that is still copying data from its peers could otherwise finish during the read,
         // and report an incomplete page as complete.
-        let complete = self.ownership.replica.has_all_data();
+        let complete = self.ownership.replica.has_all_rows(location);
         let replica = Arc::clone(&self.ownership.replica);
         let found = run_blocking(&**env, move || read_page(&replica, &scan)).await;
         let outcome = found.map(|(page, read)| {

@@ -63,7 +63,7 @@ impl KeyspaceCopies {
         keyspace: KeyspaceId,
     ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
         let replica = host.group(group).ok_or(ForwardRejection::NotReplica)?;
-        if !replica.raft.is_leader() || replica.installing {
+        if !replica.raft.is_leader() || replica.installing || replica.is_suspect() {
             return Err(ForwardRejection::NotLeader { leader: replica.leader_node() });
         }
         if replica.has_failed_verification() {

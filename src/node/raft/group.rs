@@ -45,7 +45,7 @@ use crate::raft::rewrites::{
 };
 use crate::raft::shrinks::PendingShrink;
 use crate::raft::timers::duration_to_ticks;
-use crate::replica::group_rows::GroupError;
+use crate::replica::group_rows::{GroupError, log_start_of};
 use crate::replica::value_budget::ValueBudget;
 
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
@@ -452,7 +452,7 @@ impl GroupReplica {
         if std::mem::replace(&mut self.previous_leader, leader) != leader {
             effects.leaders_changed.push(self.id);
         }
-        if self.installing {
+        if self.installing || self.is_suspect() {
             return Ok(());
         }
         self.apply_committed_entries(store, effects)?;
@@ -534,6 +534,11 @@ impl GroupReplica {
         let overlay = &self.overlay;
         let fetches = &self.fetches;
         GroupRows { store, overlay, fetches, group: self.id }
+    }
+
+    /// Returns whether the rows were salvaged, and must not be used until they have been verified.
+    pub(crate) fn is_suspect(&self) -> bool {
+        matches!(&self.machine, GroupStateMachine::Strong(it) if it.verification().is_suspect())
     }
 
     /// Returns whether this replica can apply no more entries until it has installed a snapshot.
@@ -741,16 +746,6 @@ pub(crate) fn raft_state_from_applied(applied: &AppliedState) -> RestoredState {
         start: log_start_of(applied),
         entries,
         applied: applied.position.index,
-    }
-}
-
-/// Returns the start of a Raft log that has been compacted through the last entry in `applied`:
-/// that entry's position and the membership at that point.
-pub(crate) fn log_start_of(applied: &AppliedState) -> LogStart {
-    LogStart {
-        position: applied.position,
-        membership: applied.membership.clone(),
-        membership_index: applied.membership_index,
     }
 }
 

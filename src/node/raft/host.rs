@@ -457,6 +457,10 @@ impl GroupHost {
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         };
+        if group.is_suspect() {
+            let leader = group.leader_node().filter(|_| !group.raft.is_leader());
+            return Some((requester, Err(ForwardRejection::NotLeader { leader })));
+        }
         let (keyspace, target, consistency, user) = match request {
             GroupRequest::Propose(..) if is_behind && group.raft.is_leader() => {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
@@ -510,7 +514,7 @@ impl GroupHost {
 
     /// Proposes a command to a local replica without tracking its result.
     pub(super) fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
-        let Some(group) = self.group_mut(id) else { return };
+        let Some(group) = self.group_mut(id).filter(|group| !group.is_suspect()) else { return };
         // If the proposal fails and the command is still needed, the next housekeeping round
         // proposes it again.
         if let Some(calls) = group.calls_holding_proposals() {

@@ -119,7 +119,7 @@ pub(super) fn needs_leader(group: &GroupReplica) -> bool {
 
 /// Returns whether the replica leads a group that takes part in transactions across shards.
 pub(super) fn leads_transactions(group: &GroupReplica) -> bool {
-    group.raft.is_leader() && group.machine.pending_transactions().is_some()
+    group.raft.is_leader() && !group.is_suspect() && group.machine.pending_transactions().is_some()
 }
 
 /// Returns whether the replica must remove the elements of deleted collections.

@@ -16,7 +16,7 @@ use coterie_core::plant;
 use coterie_core::types::{GroupId, ReplicaId, Timestamp};
 use coterie_storage::wal::WalRecord;
 
-use crate::replica::group_rows::snapshot_install_marker_row;
+use crate::replica::group_rows::RowsMarker;
 
 /// The number of ticks without a chunk after which the receiver asks for a snapshot again, in case
 /// the sender has given up. It keeps its progress, so that the sender can still resume.
@@ -120,10 +120,9 @@ pub(crate) fn wal_records_for_chunk(
     max_record_bytes: usize,
 ) -> Vec<WalRecord> {
     let group = chunk.group;
-    let marker = |at, is_set| WalRecord::Rows(vec![snapshot_install_marker_row(group, at, is_set)]);
     let mut records = Vec::new();
     if chunk.number == 0 {
-        records.push(marker(set_at, true));
+        records.push(RowsMarker::Installing.to_wal_record(group, set_at));
         let drops = wal_records_to_drop_rows(group);
         plant!(SnapshotMerged, let drops = Vec::new());
         records.extend(drops);
@@ -146,7 +145,7 @@ pub(crate) fn wal_records_for_chunk(
         rows.push(group.to_stored_row(row.clone()));
     }
     records.extend((!rows.is_empty()).then_some(WalRecord::Rows(rows)));
-    records.extend(chunk.last.then(|| marker(cleared_at, false)));
+    records.extend(chunk.last.then(|| RowsMarker::Usable.to_wal_record(group, cleared_at)));
     records
 }
 

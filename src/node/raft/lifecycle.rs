@@ -31,9 +31,7 @@ use crate::raft::host::GroupHost;
 use crate::raft::leadership::should_be_first_leader;
 use crate::raft::open;
 use crate::raft::system_state::fetched_state_record;
-use crate::replica::group_rows::{
-    GroupError, all_locations, has_rows, has_state_rows, snapshot_install_marker_row,
-};
+use crate::replica::group_rows::{GroupError, RowsMarker, all_locations, has_rows, has_state_rows};
 
 /// Makes the replicas of one driver match the assignments in the system state.
 pub(super) struct ReplicaLifecycle {
@@ -348,7 +346,7 @@ impl ReplicaLifecycle {
     /// Queues the WAL records that delete all rows of a shard's group.
     fn delete_group_rows(&self, host: &mut GroupHost, id: GroupId) {
         let now = self.deps.local.clock.next_timestamp(None);
-        let mut records = vec![WalRecord::Rows(vec![snapshot_install_marker_row(id, now, true)])];
+        let mut records = vec![RowsMarker::Installing.to_wal_record(id, now)];
         records.extend(all_locations(id).map(drop_record));
         host.queue_wal_records(records);
     }

@@ -15,10 +15,10 @@ use coterie_storage::group_log::{GroupLogs, StoredLog};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupRecord, WalRecord};
 
-use crate::raft::group::{ReplicaInitialState, log_start_of, raft_state_from_applied};
+use crate::raft::group::{ReplicaInitialState, raft_state_from_applied};
 use crate::raft::machine::{GroupStateMachine, ShardTables, SystemStateMachine};
 use crate::raft::overlay::RowOverlay;
-use crate::replica::group_rows::{GroupError, is_installing_snapshot, read_applied_state};
+use crate::replica::group_rows::{GroupError, RowsMarker, log_start_of, read_applied_state};
 
 /// Page size for scanning a group's rows.
 const PAGE_BYTES: usize = 256 * 1024;
@@ -54,7 +54,7 @@ fn open_group(
     plant!(ForgetVoteOnRestart, let hard_state =
         HardState { commit: hard_state.commit, ..HardState::default() });
     let applied = read_applied_state(group, store)?;
-    let installing = is_installing_snapshot(group, store)?;
+    let installing = RowsMarker::read(group, store)? == RowsMarker::Installing;
     let mut applied = applied.unwrap_or_else(|| {
         let initial = AppliedState::initial(start.membership.clone());
         // The last chunk of a snapshot drops the applied state before it writes the new one. After
@@ -126,7 +126,7 @@ fn build_replica_initial_state(
     store: &Store,
 ) -> Result<ReplicaInitialState, GroupError> {
     let overlay = RowOverlay::new(applied.revision);
-    let machine = match load_state_machine(id, applied.clone(), store) {
+    let mut machine = match load_state_machine(id, applied.clone(), store) {
         Err(error) if id != GroupId::SYSTEM && error.is_corruption() && has_other_voters => {
             tracing::error!(group = %id, %error,
                 "this node's replica of a Raft group is corrupt; waiting for a snapshot from \
@@ -136,6 +136,11 @@ fn build_replica_initial_state(
         }
         loaded => loaded?,
     };
+    if let GroupStateMachine::Strong(machine) = &mut machine
+        && RowsMarker::read(id, store)? == RowsMarker::Suspect
+    {
+        machine.mark_suspect();
+    }
     let expiry_index = ExpiryIndex::for_stored_rows(machine.applied_state().digest);
     Ok(ReplicaInitialState { id, replica, restored, machine, overlay, expiry_index, installing })
 }
@@ -183,7 +188,7 @@ pub(crate) fn initial_state_for_new_replica(
     initial_membership: Membership,
     store: &Store,
 ) -> Result<ReplicaInitialState, GroupError> {
-    let installing = is_installing_snapshot(group, store)?;
+    let installing = RowsMarker::read(group, store)? == RowsMarker::Installing;
     let stored = if installing { None } else { read_applied_state(group, store)? };
     let applied = stored.unwrap_or_else(|| AppliedState::initial(initial_membership));
     build_replica_initial_state(

@@ -31,7 +31,7 @@ use crate::raft::lifecycle::ReplicaLifecycle;
 use crate::raft::machine::{GroupStateMachine, ShardTables};
 use crate::raft::open;
 use crate::raft::overlay::RowOverlay;
-use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
+use crate::replica::group_rows::{RowsMarker, read_applied_state};
 
 /// Performs the forced recoveries of one driver's groups.
 pub(super) struct ForcedRecovery {
@@ -112,7 +112,9 @@ impl ForcedRecovery {
         // starts from the rows that a previous replica left in the store.
         let Some(group) = host.group_mut(id) else { return true };
         group.raft.force_commit_entire_log();
-        group.machine.applied_state().position.index == group.raft.log().last_index()
+        // Such a replica applies nothing until its loss is accepted, which requires a leader.
+        let is_blocked = group.is_suspect() && group.has_failed_verification();
+        is_blocked || group.machine.applied_state().position.index == group.raft.log().last_index()
     }
 
     /// Performs the final step of a forced recovery: replaces the local replica with a new one that
@@ -209,7 +211,7 @@ impl ForcedRecovery {
         let state = open::load_system_state(store).ok().flatten();
         let replica = state.and_then(|state| state.local_replica(id, local_id, incarnation));
         let applied = read_applied_state(id, store).ok().flatten();
-        let is_complete = is_installing_snapshot(id, store).is_ok_and(|is_marked| !is_marked);
+        let is_complete = matches!(RowsMarker::read(id, store), Ok(RowsMarker::Usable));
         if let Some((replica, applied)) = replica.zip(applied).filter(|_| is_complete)
             && applied.membership == Membership::initial(BTreeMap::from([(replica, local_id)]))
         {

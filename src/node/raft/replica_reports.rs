@@ -91,7 +91,7 @@ impl ReplicaReporter {
             shard: group.id.shard.0.into(),
             replica: group.replica.0,
             term: raft.term().0,
-            needs_snapshot: group.needs_snapshot_to_apply(),
+            needs_snapshot: group.needs_snapshot_to_apply() || group.is_suspect(),
             has_leader: lag.is_some(),
             caught_up: has_rows && is_published && lag.is_some_and(|lag| lag.is_within(max_lag)),
             members: if raft.is_leader() {

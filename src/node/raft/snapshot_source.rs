@@ -25,8 +25,8 @@ use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Row, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 
-use crate::raft::group::{GroupReplica, log_start_of};
-use crate::replica::group_rows::GroupError;
+use crate::raft::group::GroupReplica;
+use crate::replica::group_rows::{GroupError, log_start_of};
 
 /// The maximum number of changed rows that one fetch reads.
 const MAX_FETCHED_KEYS: usize = 2048;

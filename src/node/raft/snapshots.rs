@@ -12,7 +12,6 @@ use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_storage::store::StoreError;
-use coterie_storage::wal::WalRecord;
 
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::gateway::DriverEvent;
@@ -23,7 +22,7 @@ use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
 use crate::raft::outgoing::{OutgoingSnapshot, SnapshotStep};
 use crate::raft::snapshot_source::{FetchedRows, SnapshotLimits, SnapshotSource};
-use crate::replica::group_rows::{GroupError, read_applied_state, snapshot_install_marker_row};
+use crate::replica::group_rows::{GroupError, RowsMarker, read_applied_state};
 
 /// Maximum number of snapshots that a node sends concurrently.
 const MAX_OUTGOING_SNAPSHOTS: usize = 4;
@@ -80,6 +79,7 @@ impl Snapshots {
         // Corrupt rows must not replace those of a voter, which may be the last intact copy. A
         // learner may receive them, so that the group can still move. Its own scan then fails too.
         let is_unfit = replica.installing
+            || replica.is_suspect()
             || (replica.has_failed_verification() && replica.raft.log().membership().is_voter(to));
         if is_full || is_unfit {
             // Report the transfer as failed, so that the Raft core requests the snapshot again when
@@ -418,8 +418,7 @@ impl Snapshots {
     /// inconsistent until a snapshot has been installed.
     pub(super) fn write_install_marker(&self, host: &mut GroupHost, group: GroupId) {
         let now = self.deps.local.clock.next_timestamp(None);
-        let marker = vec![snapshot_install_marker_row(group, now, true)];
-        host.queue_wal_records(vec![WalRecord::Rows(marker)]);
+        host.queue_wal_records(vec![RowsMarker::Installing.to_wal_record(group, now)]);
     }
 
     /// Removes an outgoing snapshot and reports the result to the Raft core. `through` is the last

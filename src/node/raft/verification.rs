@@ -32,6 +32,7 @@ use crate::raft::machine::GroupStateMachine;
 use crate::raft::membership::is_caught_up;
 use crate::raft::pending::GroupResult;
 use crate::raft::snapshots::Snapshots;
+use crate::replica::group_rows::RowsMarker;
 
 /// A request to the driver of a replica that is being verified. If the driver cannot serve the
 /// request, it drops the reply channel.
@@ -59,6 +60,7 @@ pub(crate) struct ReplicaSummary {
     pub(crate) replica: ReplicaId,
     pub(crate) applied: LogIndex,
     pub(crate) condition: RowCondition,
+    pub(crate) is_suspect: bool,
     /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot.
     pub(crate) snapshot_requests: u64,
     /// The generation of the placement, if the replica leads a group that is waiting to shrink.
@@ -158,6 +160,7 @@ impl GroupHost {
             replica: group.replica,
             applied: group.machine.applied_state().position.index,
             condition: group.row_condition(),
+            is_suspect: group.is_suspect(),
             snapshot_requests: group.snapshot_requests,
             unapproved_shrink: group.unapproved_shrink(),
         };
@@ -184,6 +187,8 @@ pub(super) fn on_verify_event(
     id: GroupId,
     event: VerifyEvent,
 ) {
+    let is_suspect = |host: &GroupHost| host.group(id).is_some_and(GroupReplica::is_suspect);
+    let was_suspect = is_suspect(host);
     match event {
         VerifyEvent::Inspect(reply) => {
             if let Some(view) = host.group(id).and_then(GroupReplica::view_for_comparison) {
@@ -202,6 +207,12 @@ pub(super) fn on_verify_event(
                 host.request_full_housekeeping();
             }
         }
+    }
+    if was_suspect && !is_suspect(host) {
+        let now = deps.local.clock.next_timestamp(None);
+        host.queue_wal_records(vec![RowsMarker::Usable.to_wal_record(id, now)]);
+        // Step the group, so that it applies its committed entries.
+        host.group_mut(id);
     }
 }
 

@@ -16,6 +16,7 @@ use coterie_storage::wal::WalError;
 use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
+use crate::replica::group_rows::system_rows_record;
 
 /// The number of rows in the first slice of a flush. A memtable is flushed in slices, each of which
 /// is one blocking task. Later slices grow until they take about [`FLUSH_SLICE_TIME`].
@@ -91,6 +92,36 @@ impl LocalNode {
                 }
             }
         }
+    }
+
+    /// Returns whether the WAL or the storage engine has failed, so that the node must restart.
+    pub fn has_failed(&self) -> bool {
+        if let Some(cause) = self.store.engine_failure() {
+            self.health.mark_failed(cause.to_owned());
+        }
+        self.health.failure_cause().is_some()
+    }
+
+    /// Waits until the node [has failed](Self::has_failed).
+    pub async fn wait_for_failure(&self) {
+        while !self.has_failed() {
+            self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the disk has enough free space for the node to start.
+    pub async fn wait_for_disk_space(&self) {
+        while !self.has_space_for_engine_buffers() {
+            self.refresh_disk_space_state();
+            self.trim_log_archive().await;
+            self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the engine can write what it may have buffered, or open its files.
+    fn has_space_for_engine_buffers(&self) -> bool {
+        let needed = self.store.engine_stats().min_reserve_bytes / 4;
+        !self.files.free_bytes().is_ok_and(|free| free <= needed)
     }
 
     /// Preallocates WAL segments until shutdown.
@@ -250,6 +281,7 @@ impl LocalNode {
         if !self.store.is_dirty()
             || self.health.is_failed()
             || self.store.frozen_memtable_bytes() > 0
+            || !self.has_space_for_engine_buffers()
         {
             *dirty_since = None;
             return;
@@ -370,8 +402,16 @@ impl LocalNode {
             // Persist the clock's latest timestamp as its lower bound (floor) before deleting WAL
             // segments. After a restart, the deleted segments are not replayed, but the clock must
             // still start above their timestamps.
-            identity.update(|stored| stored.clock_floor = stored.clock_floor.max(floor))?;
+            identity.update(|stored| {
+                stored.clock_floor = stored.clock_floor.max(floor);
+                stored.checkpoint_lsn = through;
+            })?;
             let wal = &committer.wal;
+            if wal.lock().last_truncatable_lsn(through).is_none() {
+                return Ok((through, 0));
+            }
+            let system_rows = system_rows_record(&committer.store)?;
+            wal.lock().commit([&system_rows]).map_err(CommitError::Wal)?;
             let group_logs = &committer.group_logs;
             let segments = group_log::truncate_wal_through(wal, group_logs, through)?;
             if segments > 0 {

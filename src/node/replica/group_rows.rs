@@ -3,20 +3,20 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::raft::entry::LogStart;
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{
     GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MAX_SHARDS, PartitionId, Record, Row,
     Timestamp, Version,
 };
-use coterie_storage::group_log::GroupLogs;
 use coterie_storage::store::{Store, StoreError};
-use coterie_storage::wal::{GroupRecord, WalRecord};
+use coterie_storage::wal::WalRecord;
 
 use crate::replica::value_budget::ValueBudgetExceeded;
 
-/// The key of the row that marks a group's rows as inconsistent until a snapshot is installed.
-const INSTALLING_KEY: &str = "installing";
+/// The key of the row that stores a [`RowsMarker`].
+const MARKER_KEY: &str = "installing";
 
 /// An error from opening a Raft group, applying an entry or reading a row. No state was changed.
 #[derive(Debug, thiserror::Error)]
@@ -53,23 +53,50 @@ impl GroupError {
     }
 }
 
-/// Returns the row that sets or clears a Raft group's "installing" marker. While the marker is set,
-/// the group's rows are not a consistent snapshot and must not be served.
-pub(crate) fn snapshot_install_marker_row(
-    group: GroupId,
-    timestamp: Timestamp,
-    installing: bool,
-) -> (PartitionId, Row) {
-    let version = Version { timestamp, incarnation: Incarnation(0) };
-    let value = installing.then(|| bytes::Bytes::from_static(b"1"));
-    let (keyspace, partition) = group.marker_location();
-    let record = Record::new(version, value);
-    (partition, Row { keyspace, key: Key::from(INSTALLING_KEY), record })
+/// Whether a replica's stored rows may be served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RowsMarker {
+    Usable,
+    /// The rows are inconsistent until a snapshot has been installed.
+    Installing,
+    /// The rows were salvaged from corrupt files, and must first pass verification.
+    Suspect,
 }
 
-pub(crate) fn is_installing_snapshot(group: GroupId, store: &Store) -> Result<bool, GroupError> {
-    let marker = store.read_monotonic(group.marker_location(), &Key::from(INSTALLING_KEY))?;
-    Ok(marker.is_some_and(|record| record.value.is_some()))
+impl RowsMarker {
+    pub(crate) fn read(group: GroupId, store: &Store) -> Result<RowsMarker, GroupError> {
+        let marker = store.read_monotonic(group.marker_location(), &Key::from(MARKER_KEY))?;
+        Ok(match marker.and_then(|record| record.value).as_deref() {
+            None => RowsMarker::Usable,
+            Some(b"?") => RowsMarker::Suspect,
+            Some(_) => RowsMarker::Installing,
+        })
+    }
+
+    pub(crate) fn to_row(self, group: GroupId, timestamp: Timestamp) -> (PartitionId, Row) {
+        let value = match self {
+            RowsMarker::Usable => None,
+            RowsMarker::Installing => Some("1".into()),
+            RowsMarker::Suspect => Some("?".into()),
+        };
+        let record = Record::new(Version { timestamp, incarnation: Incarnation(0) }, value);
+        let (keyspace, partition) = group.marker_location();
+        (partition, Row { keyspace, key: Key::from(MARKER_KEY), record })
+    }
+
+    pub(crate) fn to_wal_record(self, group: GroupId, timestamp: Timestamp) -> WalRecord {
+        WalRecord::Rows(vec![self.to_row(group, timestamp)])
+    }
+}
+
+/// Returns the start of a Raft log that has been compacted through the last entry in `applied`:
+/// that entry's position and the membership at that point.
+pub(crate) fn log_start_of(applied: &AppliedState) -> LogStart {
+    LogStart {
+        position: applied.position,
+        membership: applied.membership.clone(),
+        membership_index: applied.membership_index,
+    }
 }
 
 /// Returns a Raft group's applied state, or `None` if the store has none. The applied state records
@@ -132,29 +159,16 @@ pub(crate) fn groups_with_state_rows(store: &Store) -> Result<BTreeSet<GroupId>,
     Ok(groups)
 }
 
-/// The rows that mark Raft groups as needing a snapshot, each with its group's partition.
-type SnapshotInstallMarkerRows = Vec<(PartitionId, Row)>;
-
-/// Builds the WAL records that remove all of this node's Raft replicas after data loss. Also
-/// returns the "installing" marker rows that these records contain.
+/// Returns a WAL record with all rows of the system group.
 ///
-/// The markers keep the replacement replicas inactive until they have installed a snapshot.
-pub(crate) fn build_replica_removal_records(
-    logs: &GroupLogs,
-    store: &Store,
-    timestamp: Timestamp,
-) -> Result<(Vec<WalRecord>, SnapshotInstallMarkerRows), GroupError> {
-    let mut groups = groups_with_state_rows(store)?;
-    groups.extend(logs.groups());
-    let removed = logs.groups().filter_map(|group| {
-        let replica = logs.get(group)?.replica;
-        Some(WalRecord::Group(GroupRecord::for_removed_replica(group, replica)))
-    });
-    let markers: SnapshotInstallMarkerRows =
-        groups.iter().map(|group| snapshot_install_marker_row(*group, timestamp, true)).collect();
-    let mut records: Vec<WalRecord> = removed.collect();
-    if !markers.is_empty() {
-        records.push(WalRecord::Rows(markers.clone()));
+/// The WAL always keeps a copy of them. Without the definitions of the keyspaces, one corrupt row
+/// in the engine would make all others useless.
+pub(crate) fn system_rows_record(store: &Store) -> Result<WalRecord, StoreError> {
+    let mut rows = Vec::new();
+    for location in [GroupId::SYSTEM.state_location(), GroupId::SYSTEM.marker_location()] {
+        let (keyspace, partition) = location;
+        let stored = store.scan(location, None, usize::MAX)?.rows.into_iter();
+        rows.extend(stored.map(|(key, record)| (partition, Row { keyspace, key, record })));
     }
-    Ok((records, markers))
+    Ok(WalRecord::Rows(rows))
 }

@@ -4,23 +4,16 @@
 use std::sync::Arc;
 
 use coterie_core::cluster::membership::MemberSet;
-use coterie_core::cluster::rollback::{RunHistory, RunPosition};
-use coterie_core::cluster::system::settings::ClusterSettings;
-use coterie_core::ring::Ring;
-use coterie_core::types::MAX_ROW_BYTES;
-use coterie_core::types::{
-    Epoch, Incarnation, KeyspaceId, Lsn, Moment, NodeId, PartitionId, Row, Timestamp,
-};
+use coterie_core::cluster::rollback::RunPosition;
+use coterie_core::types::{Incarnation, Lsn, MAX_ROW_BYTES, NodeId, Timestamp};
 use coterie_net::budget::ByteBudget;
-use coterie_storage::encryption::{Cipher, EncryptedEngine};
-use coterie_storage::engine::Engine;
 use coterie_storage::files::Files;
-use coterie_storage::group_log::{self, GroupLogs};
+use coterie_storage::group_log::GroupLogs;
 use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::log_archive::{ArchiveLimits, LogArchive};
-use coterie_storage::store::{Store, StoreError};
-use coterie_storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
+use coterie_storage::partition_set::PartitionSet;
+use coterie_storage::wal::{self, Wal, WalError, WalRecord};
 use parking_lot::Mutex;
 
 use crate::config::live::LiveSettings;
@@ -37,25 +30,13 @@ use crate::context::traces::Tracer;
 use crate::replica::LocalNode;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::committer::{Committer, DotGenerator, Logs};
-use crate::replica::group_rows::build_replica_removal_records;
-use crate::replica::rollback;
+pub use crate::replica::replay::NodeResources;
+use crate::replica::replay::RowReplay;
 use crate::replica::value_budget::ValueBudget;
+use crate::replica::{rollback, salvage};
 use crate::telemetry::Condition;
 
 const HINT_SEGMENT_BYTES: u64 = 8 << 20;
-
-/// The environment and storage that a node runs on. Tests substitute their own implementations.
-pub struct NodeResources {
-    /// Clock, randomness and blocking threads.
-    pub env: Arc<dyn Env>,
-    /// The data directory, except for the engine's files.
-    pub files: Arc<dyn Files>,
-    /// The storage engine.
-    pub engine: Arc<dyn Engine>,
-    /// Set if the engine's previous contents were lost. Describes the cause and where the old files
-    /// were moved.
-    pub engine_lost: Option<String>,
-}
 
 impl LocalNode {
     /// Opens the node's storage and replays the WAL. Blocks on the disk.
@@ -66,55 +47,34 @@ impl LocalNode {
         resources: NodeResources,
         certificate_id: Option<NodeId>,
     ) -> Result<Arc<LocalNode>, StartError> {
-        let NodeResources { env, files, engine, engine_lost } = resources;
-        let health = Arc::new(NodeHealth::default());
-        let mut identity = load_or_create_identity(&*env, &*files, certificate_id)?;
-        let store = open_store(engine, files.cipher())
-            .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
-        let mut recovered = replay_wal(config, &identity, &files, &store, &*env)?;
-        let mut has_lost_data =
-            rollback::apply_declaration(config, &mut identity, &recovered.group_logs.lock());
-        if let Some(lost) = engine_lost.or_else(|| recovered.describe_data_loss(&identity)) {
-            // Remove this node's Raft replicas before persisting the node's new incarnation (the
-            // random ID that changes whenever the node loses data). In the opposite order, a crash
-            // between the two steps would leave a node that looks healthy but runs Raft replicas
-            // with missing rows.
-            recovered.remove_raft_replicas(&identity, &store, &*env)?;
-            store.remove_memtable_rows_up_to(identity.reap_fence, env.now());
-            health.add_operator_notice(Condition::DataLost, lost);
-            has_lost_data = true;
+        let mut identity =
+            load_or_create_identity(&*resources.env, &*resources.files, certificate_id)?;
+        let RecoveredState { replay, mut logs, loss } = recover(config, &resources, &mut identity)?;
+        let NodeResources { env, files, .. } = resources;
+        rollback::apply_declaration(config, &mut identity, logs.group_logs.get_mut(), &*env);
+        let health =
+            Arc::new(NodeHealth::new(identity.incomplete.clone(), identity.has_suspect_rows));
+        if let Some(loss) = loss {
+            health.add_operator_notice(Condition::DataLost, loss);
         }
-        if has_lost_data {
-            // A node that has lost rows starts a new incarnation. It must also rebuild, by copying
-            // its partitions from other replicas, before its reads count toward a quorum. A node
-            // that has not joined a cluster had no rows to lose, so it does not need to rebuild.
-            identity.incarnation = Incarnation(env.random());
-            identity.rebuilding = identity.cluster.is_some();
-            identity.rollback.runs = RunHistory::default();
-        }
-        let start = RunPosition { generation: identity.generation, lsn: recovered.wal.last_lsn() };
+        let start = RunPosition { generation: identity.generation, lsn: logs.wal.last_lsn() };
         identity.rollback.runs.start_run(start);
         health.set_rolled_back(identity.rollback.has_old_rows);
         if let Some(evidence) = &identity.rollback.evidence {
             rollback::stop_serving(&health, evidence);
         }
-        health.set_rebuilding(identity.rebuilding);
-        // Start the clock above every timestamp that was replayed from the WAL or saved at a
-        // checkpoint.
-        let floor = recovered.max_timestamp.max(identity.clock_floor);
         let hint_log = open_hint_log(&files, &health)?;
         let identity = IdentityStore::new(Arc::clone(&files), identity)
             .map_err(|error| StartError::new("cannot persist the node's identity", &error))?;
-        let clock = Clock::new(Arc::clone(&env), floor, MAX_CLOCK_OFFSET);
+        let clock = Clock::new(Arc::clone(&env), replay.max_timestamp, MAX_CLOCK_OFFSET);
         let identity = Arc::new(identity);
         let clock = Arc::new(clock);
         let dot_generator = DotGenerator::new(Arc::clone(&env), Arc::clone(&clock), MAX_ROW_BYTES);
-        let RecoveredState { wal, group_logs, archive, .. } = recovered;
         let committer = Committer::new(
             Arc::clone(&env),
             config.storage,
-            Logs { wal, group_logs, archive },
-            store,
+            logs,
+            replay.store,
             dot_generator,
             health,
         );
@@ -184,7 +144,9 @@ pub(crate) fn load_or_create_identity(
         clock_floor: Timestamp::default(),
         reap_fence: Timestamp::default(),
         rollback: Default::default(),
-        rebuilding: false,
+        checkpoint_lsn: Lsn(0),
+        incomplete: PartitionSet::default(),
+        has_suspect_rows: false,
         encrypted: files.cipher().is_some(),
         certified: false,
         lagging_replicas: Default::default(),
@@ -209,168 +171,105 @@ pub(crate) fn load_or_create_identity(
     Ok(identity)
 }
 
-/// The state recovered from the WAL.
+/// The state recovered from the engine and the WAL.
 struct RecoveredState {
+    replay: RowReplay,
+    logs: Logs,
+    /// Describes the loss of data that recovery has found, if any.
+    loss: Option<String>,
+}
+
+/// Replays the WAL, after salvaging it if it is corrupt.
+fn recover(
+    config: &Config,
+    resources: &NodeResources,
+    identity: &mut NodeIdentity,
+) -> Result<RecoveredState, StartError> {
+    let NodeResources { env, files, .. } = resources;
+    let archive = open_log_archive(config, files, &**env)?;
+    let mut replay = RowReplay::new(resources, identity)?;
+    let mut replayed = replay_wal(config, resources, identity, &mut replay, &archive);
+    let mut loss = None;
+    if let Err(error @ WalError::Corrupt { .. }) = &replayed {
+        drop(replay);
+        salvage::salvage_wal(config, resources, identity, &error.to_string())?;
+        let path = config.data_dir.join(wal::QUARANTINE_DIR);
+        let path = path.display();
+        loss =
+            Some(format!("{error}; its intact records were kept, and its files moved to {path}"));
+        replay = RowReplay::new(resources, identity)?;
+        replayed = replay_wal(config, resources, identity, &mut replay, &archive);
+    }
+    let ReplayedWal { wal, mut group_logs, first_lsn } =
+        replayed.map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
+    if replay.store.applied_lsn() == Lsn(0) && first_lsn > Lsn(1) {
+        let cause = "the files of the storage engine are missing";
+        salvage::record_loss(config, &**files, identity, &PartitionSet::all(), cause)?;
+        loss = Some(cause.to_owned());
+    }
+    if identity.has_suspect_rows {
+        let logs = group_logs.get_mut();
+        salvage::mark_suspect_rows(&mut replay, identity, logs, wal.last_lsn(), env.now())
+            .map_err(|error| StartError::new("cannot store the salvaged rows", &error))?;
+    }
+    Ok(RecoveredState { replay, logs: Logs { wal, group_logs, archive }, loss })
+}
+
+/// An open WAL, and the Raft logs in it.
+struct ReplayedWal {
     wal: Wal,
     group_logs: Mutex<GroupLogs>,
-    archive: LogArchive,
-    recovery: WalRecoveryReport,
-    /// The highest timestamp among the replayed rows.
-    max_timestamp: Timestamp,
-    engine_was_empty: bool,
+    /// The LSN of the oldest record.
+    first_lsn: Lsn,
 }
 
-impl RecoveredState {
-    /// Durably removes this node's Raft replicas after data loss, because their remaining rows are
-    /// not a consistent snapshot. Must run before the node persists its new incarnation ID.
-    fn remove_raft_replicas(
-        &mut self,
-        identity: &NodeIdentity,
-        store: &Store,
-        env: &dyn Env,
-    ) -> Result<(), StartError> {
-        if identity.cluster.is_none() {
-            return Ok(());
-        }
-        let failed = |error: &dyn std::error::Error| {
-            StartError::new("cannot remove the Raft replicas whose rows were lost", error)
-        };
-        let above = Timestamp::from_wall_ms(env.wall_ms()).max(self.max_timestamp);
-        let timestamp = Timestamp(above.0 + 1);
-        let logs = self.group_logs.lock();
-        let (records, markers) = build_replica_removal_records(&logs, store, timestamp)
-            .map_err(|error| failed(&error))?;
-        drop(logs);
-        let last = group_log::commit_and_apply_records(&mut self.wal, &self.group_logs, &records)
-            .map_err(|error| failed(&error))?;
-        store.publish_rows(last, markers.into_iter(), env.now());
-        self.max_timestamp = self.max_timestamp.max(timestamp);
-        Ok(())
-    }
-
-    /// Returns a description of the data loss, or `None` if nothing was lost. Data counts as lost
-    /// if acknowledged writes may be missing from both the WAL and the storage engine.
-    fn describe_data_loss(&self, identity: &NodeIdentity) -> Option<String> {
-        identity.cluster.as_ref()?;
-        // An empty storage engine means data loss only if the WAL has been truncated. Otherwise,
-        // replaying the WAL has restored every row.
-        let is_truncated = self.recovery.first_lsn > Lsn(1);
-        if self.recovery.first_segment == 0 {
-            Some("the write-ahead log was missing; rows may be lost".to_owned())
-        } else if self.engine_was_empty && is_truncated {
-            Some(
-                "the storage engine was missing; rows older than the write-ahead log are lost"
-                    .to_owned(),
-            )
-        } else {
-            None
-        }
-    }
-}
-
-/// Replays the WAL. Rows that the storage engine lacks are added to the store, and Raft records are
-/// added to the logs of their groups.
+/// Opens the WAL, and adds the rows that the storage engine lacks to `replay`.
 fn replay_wal(
     config: &Config,
+    resources: &NodeResources,
     identity: &NodeIdentity,
-    files: &Arc<dyn Files>,
-    store: &Store,
-    env: &dyn Env,
-) -> Result<RecoveredState, StartError> {
-    let ring = identity.cluster.as_ref().map(empty_ring).transpose()?;
-    let segment_bytes = config.storage.wal_segment_bytes;
-    let max_timestamp = Timestamp::default();
-    let group_logs = Mutex::new(GroupLogs::new_for_recovery());
-    let archive = open_log_archive(config, files, env)?;
-    let mut replay = WalReplay { store, ring, now: env.now(), max_timestamp, group_logs };
-    let applied = store.applied_lsn();
-    let now_ms = env.wall_ms();
-    let mut apply = |lsn, record| {
-        archive.append_if_due(&replay.group_logs, now_ms);
-        replay.apply_wal_record(lsn, record)
+    replay: &mut RowReplay,
+    archive: &LogArchive,
+) -> Result<ReplayedWal, WalError> {
+    let files = &resources.files;
+    let missing = |segment| WalError::Corrupt {
+        segment,
+        offset: 0,
+        reason: "a segment file is missing".to_owned(),
     };
-    let (wal, recovery) = Wal::open(Arc::clone(files), segment_bytes, applied, &mut apply)
-        .map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
-    let WalReplay { max_timestamp, mut group_logs, .. } = replay;
-    group_logs.get_mut().finish_recovery().map_err(|error| match recovery.first_segment {
-        0 | 1 => StartError::new("cannot recover the logs of the Raft groups", &error),
-        // Before a WAL segment is deleted, the Raft state in it is copied to a newer segment. Here
-        // the recovered Raft state is incomplete and earlier segments are gone, so one of those
-        // segments must have been lost rather than deleted by the node. Report that the segment
-        // just before the first existing one is missing.
-        first => {
-            let reason = format!("the file is missing: {error}");
-            let lost = WalError::Corrupt { segment: first - 1, offset: 0, reason };
-            StartError::new("cannot recover the logs of the Raft groups", &lost)
-        }
-    })?;
-    tracing::debug!(?recovery, "recovered the write-ahead log");
-    // The WAL may end with records that contain no rows. Advance the store's log sequence number
-    // (LSN) to the end of the WAL, so that the next checkpoint can delete the segments that hold
-    // those records.
-    store.publish_rows(wal.last_lsn(), std::iter::empty::<(_, Row)>(), env.now());
-    let engine_was_empty = applied == Lsn(0);
-    Ok(RecoveredState { wal, group_logs, archive, recovery, max_timestamp, engine_was_empty })
-}
-
-/// Applies WAL records to the store and the Raft logs during recovery.
-struct WalReplay<'a> {
-    store: &'a Store,
-    /// The ring that maps keys to partitions. `None` if the node has not joined a cluster yet, in
-    /// which case it has no rows.
-    ring: Option<Ring>,
-    now: Moment,
-    max_timestamp: Timestamp,
-    group_logs: Mutex<GroupLogs>,
-}
-
-impl WalReplay<'_> {
-    fn apply_wal_record(&mut self, lsn: Lsn, record: WalRecord) -> Result<(), ReplayError> {
+    if identity.cluster.is_some() && wal::list_segments(&**files)?.is_empty() {
+        return Err(missing(1));
+    }
+    let applied = replay.store.applied_lsn();
+    if identity.has_suspect_rows {
+        wal::read_intact_records(&**files, &mut |lsn, record| {
+            if lsn <= applied {
+                replay.apply(lsn, record, &|location| salvage::is_suspect(identity, location));
+            }
+        })?;
+    }
+    let mut group_logs = Mutex::new(GroupLogs::new_for_recovery());
+    let now_ms = resources.env.wall_ms();
+    let mut apply = |lsn, record| {
+        archive.append_if_due(&group_logs, now_ms);
         match record {
-            WalRecord::Row(row) => {
-                let placed = self.ring.as_ref().map(|ring| (ring.partition_of(&row.key), row));
-                self.add_rows_to_store(lsn, placed.as_slice());
-            }
-            WalRecord::Rows(rows) => self.add_rows_to_store(lsn, &rows),
-            WalRecord::Group(record) => self.group_logs.get_mut().apply_record(lsn, &record)?,
-            WalRecord::DropKeyspace(keyspace) => {
-                self.store.drop_keyspace(keyspace, self.now);
-                self.add_rows_to_store(lsn, &[]);
-            }
-            WalRecord::DropPartition(keyspace, partition) => {
-                self.store.drop_partition((keyspace, partition), self.now);
-                self.add_rows_to_store(lsn, &[]);
-            }
+            WalRecord::Group(record) => group_logs.get_mut().apply_record(lsn, &record)?,
+            record => replay.apply(lsn, record, &|_| true),
         }
         Ok(())
+    };
+    let segment_bytes = config.storage.wal_segment_bytes;
+    let (wal, recovery) = Wal::open(Arc::clone(files), segment_bytes, applied, &mut apply)?;
+    // The node deletes a segment only after a checkpoint, and after it has rewritten the Raft state
+    // in it. Otherwise, the segment was lost.
+    let is_truncation_recorded = recovery.first_lsn.0 <= identity.checkpoint_lsn.max(applied).0 + 1;
+    if group_logs.get_mut().finish_recovery().is_err() || !is_truncation_recorded {
+        return Err(missing(recovery.first_segment.saturating_sub(1)));
     }
-
-    fn add_rows_to_store(&mut self, lsn: Lsn, rows: &[(PartitionId, Row)]) {
-        let timestamps = rows.iter().map(|(_, row)| row.record.latest_timestamp());
-        self.max_timestamp = timestamps.fold(self.max_timestamp, Timestamp::max);
-        let rows = rows.iter().map(|(partition, row)| (*partition, row));
-        self.store.publish_rows(lsn, rows, self.now);
-    }
-}
-
-fn open_store(
-    mut engine: Arc<dyn Engine>,
-    cipher: Option<&Arc<Cipher>>,
-) -> Result<Store, StoreError> {
-    if let Some(cipher) = cipher.cloned() {
-        engine = Arc::new(EncryptedEngine { engine, cipher });
-    }
-    let store = Store::new(engine)?;
-    for keyspace in [KeyspaceId::DEFAULT, KeyspaceId::GROUP] {
-        store.create_keyspace(keyspace)?;
-    }
-    Ok(store)
-}
-
-/// Returns a ring without members, which is enough to map keys to partitions.
-fn empty_ring(cluster: &ClusterSettings) -> Result<Ring, StartError> {
-    Ring::new(Epoch(0), cluster.partitions, cluster.replication.factor, &[])
-        .map_err(|error| StartError::new("cannot build a ring from the cluster settings", &error))
+    tracing::debug!(?recovery, "recovered the write-ahead log");
+    // The WAL may end with records that contain no rows. The next checkpoint must cover them too.
+    replay.publish(wal.last_lsn(), &[]);
+    Ok(ReplayedWal { wal, group_logs, first_lsn: recovery.first_lsn })
 }
 
 /// Deletes files of the Raft log archive if the disk is short of space. Call this before opening the

@@ -337,7 +337,7 @@ impl OwnershipCheckedReplica {
                 self.check_sender_is_current(topology, location, list.unverified)
             })
         })?;
-        match self.replica.has_all_data() {
+        match list.partitions.iter().all(|it| self.replica.has_all_rows((keyspace, *it))) {
             true => Ok(()),
             false => Err(RejectReason::Rejected(ReplicaRejection::NotServing)),
         }

@@ -11,18 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::membership::rotation::members_in_round;
-use coterie_core::cluster::rollback::{RunPosition, RunReport};
+use coterie_core::cluster::rollback::{RunHistory, RunPosition, RunReport};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
 use coterie_core::plant;
-use coterie_core::types::{Lsn, NodeId};
+use coterie_core::types::{Incarnation, Lsn, NodeId};
 use coterie_net::transport::Transport;
 use coterie_storage::group_log::GroupLogs;
 use coterie_storage::identity::NodeIdentity;
+use coterie_storage::partition_set::PartitionSet;
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::context::env::run_blocking;
+use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::tasks::NodeTasks;
 use crate::replica::LocalNode;
@@ -35,29 +36,29 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// milliseconds. The generation must exceed those of the runs that the directory has forgotten.
 const DECLARATION_GENERATION_STEP: u64 = 60_000;
 
-/// Applies `--rolled-back` to the identity of a starting node. Returns whether it declares a new
-/// rollback, in which case the caller must start a new incarnation.
+/// Applies `--rolled-back` to the identity of a starting node.
 pub(super) fn apply_declaration(
     config: &Config,
     identity: &mut NodeIdentity,
     logs: &GroupLogs,
-) -> bool {
+    env: &dyn Env,
+) {
     let state = &mut identity.rollback;
     let replicas = || logs.groups().filter_map(|group| Some(logs.get(group)?.replica));
     state.frozen_replicas = replicas().filter(|id| state.frozen_replicas.contains(id)).collect();
     let Some(value) = config.rolled_back.as_deref().filter(|value| !value.is_empty()) else {
-        return false;
+        return;
     };
     let Some(label) = label_for_node(value, &config.name) else {
         let name = &config.name;
         tracing::warn!("--rolled-back {value} does not list this node ({name}) and is ignored");
-        return false;
+        return;
     };
     if !state.labels.insert(label.to_owned()) {
-        return false;
+        return;
     }
     if identity.cluster.is_none() {
-        return false;
+        return;
     }
     tracing::warn!(
         label,
@@ -65,11 +66,18 @@ pub(super) fn apply_declaration(
          and serves again once it has caught up with the other replicas"
     );
     state.evidence = None;
-    state.has_old_rows = true;
     identity.generation += DECLARATION_GENERATION_STEP;
-    plant!(RolledBackVoterVotes, return true);
-    state.frozen_replicas = replicas().collect();
-    true
+    start_new_incarnation(identity, env);
+    plant!(RolledBackVoterVotes, return);
+    identity.rollback.frozen_replicas = replicas().collect();
+}
+
+/// Makes the node rejoin as one that may have forgotten any acknowledgment or vote.
+pub(super) fn start_new_incarnation(identity: &mut NodeIdentity, env: &dyn Env) {
+    identity.incarnation = Incarnation(env.random());
+    identity.incomplete = PartitionSet::all();
+    identity.rollback.has_old_rows = true;
+    identity.rollback.runs = RunHistory::default();
 }
 
 /// Returns the label in a value of `--rolled-back`, if the value applies to the node `name`.

@@ -120,16 +120,10 @@ impl ClusterService {
     /// # Errors
     /// [`RequestError::NotServing`] until the node has stored the change.
     pub fn check_permissions_not_outdated(&self) -> Result<(), RequestError> {
+        if let Some(cause) = self.local.health.failure_cause() {
+            return Err(RequestError::not_serving(cause));
+        }
         self.attached().map_or(Ok(()), |it| it.groups.gateway.check_permissions_not_outdated())
-    }
-
-    /// Rejects a metadata change on a failed node, so that the client tries another node.
-    ///
-    /// A failed node can still forward the change to the leader, but its Raft drivers have exited.
-    /// It would never apply the committed change, and would wait for it until the timeout.
-    pub(super) fn check_can_apply_changes(&self) -> Result<(), RequestError> {
-        let Some(cause) = self.local.health.failure_cause() else { return Ok(()) };
-        Err(RequestError::not_serving(cause))
     }
 
     /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
@@ -158,7 +152,6 @@ impl ClusterService {
         find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
-        self.check_can_apply_changes()?;
         let started = self.local.env.now();
         let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
         let reply = attached.groups.system.propose(command, timeout).await?;
@@ -186,7 +179,6 @@ impl ClusterService {
         describe: impl Fn(&Keyspace, &SystemState, bool) -> T,
     ) -> Result<T, RequestError> {
         let attached = self.require_cluster_components()?;
-        self.check_can_apply_changes()?;
         let env = &self.local.env;
         let started = env.now();
         let deadline = started + timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
@@ -308,8 +300,7 @@ impl ClusterService {
     /// Returns whether the node is ready to serve clients and, if not, why.
     pub fn readiness(&self) -> Serving {
         let health = &self.local.health;
-        let fatal_reason =
-            health.out_of_service_reason().map(str::to_owned).or_else(|| health.failure_cause());
+        let fatal_reason = health.out_of_service_reason().map(str::to_owned);
         let reason = match (fatal_reason, self.attached()) {
             (Some(fatal_reason), _) => fatal_reason,
             (None, None) => self.not_joined_reason.lock().clone(),
@@ -366,6 +357,11 @@ impl ClusterService {
         }
         if self.local.health.is_rolled_back() {
             return Some(rolled_back_reason(attached).to_owned());
+        }
+        if self.local.health.has_suspect_rows() {
+            return Some(
+                "comparing the salvaged rows with other replicas; start all other nodes".to_owned(),
+            );
         }
         if self.local.health.is_rebuilding() {
             let (done, total) = attached.refill.refill_progress();
@@ -436,9 +432,9 @@ fn forming_reason(attached: &ClusterComponents) -> Option<String> {
 /// Returns what a node that was declared as rolled back is waiting for.
 fn rolled_back_reason(attached: &ClusterComponents) -> &'static str {
     match attached.topology.load().is_registered {
-        true => "declared as rolled back, and waiting for other replicas; start all other nodes",
+        true => "rolled back, and waiting for other replicas; start all other nodes",
         false => {
-            "declared as rolled back, and waiting for the system group; start all other nodes, \
+            "rolled back, and waiting for the system group; start all other nodes, \
              and then run `coterie raft recover` if the group has no leader; if that does not \
              help, see docs/how-to/volume-snapshots.md"
         }

@@ -132,7 +132,7 @@ impl RingService {
     /// `allow_fewer_replicas` is not set.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        self.cluster.check_can_apply_changes()?;
+        self.cluster.require_cluster_components()?;
         let intact = if change.force { None } else { self.survey_intact_replicas(change).await };
         let intact = intact.as_ref();
         let state = system_state(attached)?;

@@ -17,7 +17,7 @@ use coterie_core::types::{GroupId, KeyspaceId, Moment, Timestamp};
 use coterie_storage::store::{Store, StoreError, TombstoneSummary};
 
 use crate::context::env::run_blocking;
-use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
+use crate::replica::group_rows::{RowsMarker, read_applied_state};
 use crate::replica::{LocalNode, SWEEP_BATCH_ROWS, SWEEP_BURST};
 
 /// How often to look for tombstones that can be deleted.
@@ -98,7 +98,7 @@ fn find_due_targets(
 /// After a forced recovery it can be higher than the snapshot's, so it must not be used.
 fn stored_watermark(store: &Store, target: SweepTarget) -> Timestamp {
     // The group itself reports the errors of these reads.
-    if !matches!(is_installing_snapshot(target.group, store), Ok(false)) {
+    if !matches!(RowsMarker::read(target.group, store), Ok(RowsMarker::Usable)) {
         return Timestamp::default();
     }
     let applied = read_applied_state(target.group, store).ok().flatten().unwrap_or_default();

@@ -72,7 +72,7 @@ const MIN_CHARGED_BYTES: u64 = 4 << 10;
 /// The reason to check a replica, from the most to the least urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
-    /// The replica has failed verification.
+    /// The replica has failed verification, or does not serve until it has passed.
     Finding,
     /// An operator has requested a repair.
     Repair,
@@ -260,7 +260,9 @@ impl ReplicaVerifier {
             && has_elapsed(live.anti_entropy_interval.get(), schedule.compared_at);
         match summary.condition {
             RowCondition::Corrupt => Some(Reason::Finding),
-            _ if self.findings.contains(summary.group) => Some(Reason::Finding),
+            _ if summary.is_suspect || self.findings.contains(summary.group) => {
+                Some(Reason::Finding)
+            }
             _ if is_in_repair => Some(Reason::Repair),
             RowCondition::Unverified => Some(Reason::FirstScan),
             RowCondition::Intact if schedule.needs_scan => Some(Reason::Rescan),

@@ -103,6 +103,7 @@ fn each_start_adds_a_key_and_keeps_older_keys() {
 #[test]
 fn wrong_or_missing_key_is_distinguished_from_corruption() {
     let (files, _) = encrypted_directory();
+    files.remove("data-keys.copy").unwrap();
     let before = files.file_contents(FILE_NAME);
     let wrong = open_with_key_file(&files, SECOND_KEY).unwrap_err();
     assert!(matches!(wrong, DataKeyError::WrongKey(_)), "{wrong}");
@@ -218,6 +219,7 @@ fn crash_during_key_file_rotation_loses_no_keys() {
 fn deleted_data_keys_are_restored_from_memory() {
     let mut node = KeyRotationFixture::start();
     node.files.remove(FILE_NAME).unwrap();
+    node.files.remove("data-keys.copy").unwrap();
     node.now = node.now + ROTATION_INTERVAL;
     assert_eq!(node.poll_key_rotation(), (2, None));
     node.assert_decrypts_all(&node.files, FIRST_KEY);

@@ -2,9 +2,8 @@
 //!
 //! * A panic in the storage library (such as sled) becomes an error returned from the call that
 //!   triggered it.
-//! * After one write fails, all later writes are rejected.
-//! * Corruption is recorded in a marker file, so that the next startup moves the engine directory
-//!   aside (quarantines it).
+//! * After a write fails or corruption is found, all later writes are rejected.
+//! * Corruption is recorded in a marker file, so that the next start salvages the engine.
 //! * Modifications are counted, to track whether a checkpoint has made all of them durable.
 //! * Point reads are timed to estimate whether reads are blocking on disk I/O.
 
@@ -16,11 +15,11 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use coterie_core::types::Lsn;
+use parking_lot::Mutex;
 
-use super::markers::EngineMarkerFiles;
-use super::{EngineError, QuarantinedEngineDir};
-use crate::disk::sync_parent_dir;
+use super::EngineError;
+use super::markers::{self, Checkpoint};
+use crate::files::is_bad_block;
 
 /// A point read that takes longer than this has most likely blocked on disk I/O.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(150);
@@ -37,10 +36,12 @@ const MAX_SLOW_SCORE: u64 = 128;
 /// Wraps a storage engine's reads and writes with failure handling: it catches panics, records
 /// corruption, and rejects writes after one has failed. It also tracks read latency and whether any
 /// changes are not durable yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EngineGuard {
-    markers: EngineMarkerFiles,
-    /// The error message of the first failed write, if any. Once it is set, all further writes are
+    dir: PathBuf,
+    /// Held during a checkpoint, so that markers are stored in order.
+    checkpoint_lock: Mutex<()>,
+    /// The error message of the first failure, if any. Once it is set, all further writes are
     /// rejected, because the engine's files may be inconsistent.
     failure: OnceLock<String>,
     /// A counter that is incremented both when a modification of the engine starts and when it
@@ -60,54 +61,28 @@ impl EngineGuard {
     /// # Errors
     /// Returns [`EngineError::Corrupt`] if the directory has a corruption marker.
     pub(crate) fn new(dir: &Path) -> Result<Self, EngineError> {
-        let markers = EngineMarkerFiles::in_dir(dir);
-        if let Some(recorded) = markers
-            .read_corruption_marker()
-            .with_operation_context("reading the corruption marker")?
-        {
-            return Err(EngineError::Corrupt {
-                detail: format!("the corruption was detected during a previous run: {recorded}"),
-            });
+        match markers::recorded_corruption(dir) {
+            Some(detail) => Err(EngineError::Corrupt { detail }),
+            None => Ok(EngineGuard { dir: dir.to_owned(), ..EngineGuard::default() }),
         }
-        let (changes, checkpointed_changes, checkpoints, slow_score, failure) = Default::default();
-        Ok(EngineGuard { markers, failure, changes, checkpointed_changes, checkpoints, slow_score })
     }
 
-    /// Fails if the engine has lost data. That is the case if `applied`, the LSN with which the
-    /// engine opened, is below the LSN of its last checkpoint.
-    pub(crate) fn check_no_data_loss(&self, applied: Lsn) -> Result<(), EngineError> {
-        let durable = self
-            .markers
-            .read_checkpoint_lsn()
-            .with_operation_context("reading the checkpoint marker")?;
-        let applied_lsn = applied.0;
-        let durable = durable.unwrap_or_default().0;
-        if applied_lsn >= durable {
-            return Ok(());
-        }
-        let detail = format!(
-            "the engine has lost data: it contains changes up to LSN {applied_lsn}, but its last \
-             checkpoint covered LSN {durable}"
-        );
-        Err(EngineError::Corrupt { detail })
+    /// Returns the last checkpoint that was completed in the engine's directory.
+    pub(crate) fn last_checkpoint(&self) -> Result<Checkpoint, EngineError> {
+        let loaded = Checkpoint::load(&self.dir);
+        Ok(loaded.with_operation_context("reading the checkpoint marker")?.unwrap_or_default())
     }
 
-    /// Writes the checkpoint marker file, which records that all changes up to `lsn` are durable in
-    /// the engine.
-    pub(crate) fn record_durable_lsn(&self, lsn: Lsn) -> Result<(), EngineError> {
-        self.markers.record_checkpoint(lsn).with_operation_context("writing the checkpoint marker")
-    }
-
-    /// Runs a read-only operation, converting a panic into an error. If it finds corruption, writes
-    /// the corruption marker file, so that the engine is quarantined at the next startup.
+    /// Runs a read-only operation, converting a panic into an error. Records any corruption.
     pub(crate) fn run_read_operation<T>(
         &self,
         during: &'static str,
         operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         let result = catch_panic(during, operation);
-        if let Err(EngineError::Corrupt { detail }) = &result {
-            self.markers.record_corruption(detail);
+        if let Err(error @ EngineError::Corrupt { detail }) = &result {
+            markers::record_corruption(&self.dir, detail);
+            self.failure.get_or_init(|| error.to_string());
         }
         result
     }
@@ -152,7 +127,7 @@ impl EngineGuard {
         operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         if let Some(failure) = self.failure.get() {
-            let detail = format!("an earlier write or checkpoint failed: {failure}");
+            let detail = format!("an earlier operation failed: {failure}");
             return Err(EngineError::Failed { during, detail });
         }
         let result = self.run_read_operation(during, operation);
@@ -178,23 +153,22 @@ impl EngineGuard {
         result
     }
 
-    /// Performs a checkpoint. `flush` must make all earlier changes durable, up to the LSN
-    /// `covered`.
+    /// Performs a checkpoint. `flush` must make all earlier changes durable, and describe them.
     pub(crate) fn checkpoint(
         &self,
-        covered: Lsn,
-        flush: impl FnOnce() -> Result<(), EngineError>,
+        flush: impl FnOnce() -> Result<Checkpoint, EngineError>,
     ) -> Result<(), EngineError> {
+        let _exclusive = self.checkpoint_lock.lock();
         // Read the counter before flushing, so that changes made during the flush leave the engine
         // dirty.
         let changes = self.changes.load(Ordering::Acquire);
         self.run_write_operation("writing a checkpoint", || {
-            flush()?;
+            let checkpoint = flush()?;
             self.checkpointed_changes.store(changes, Ordering::Release);
             // Write the checkpoint marker file only after the data is durable. If the marker came
             // first, a crash between the two steps would be mistaken for data loss at the next
             // startup.
-            self.record_durable_lsn(covered)?;
+            checkpoint.store(&self.dir).with_operation_context("writing the checkpoint marker")?;
             self.checkpoints.fetch_add(1, Ordering::Relaxed);
             Ok(())
         })
@@ -205,45 +179,15 @@ impl EngineGuard {
         self.checkpointed_changes.load(Ordering::Acquire) != self.changes.load(Ordering::Acquire)
     }
 
-    /// Returns whether a write has failed.
-    pub(crate) fn is_failed(&self) -> bool {
-        self.failure.get().is_some()
+    /// Returns the error of the first failed write, or of the first call that found corruption.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
     }
 
     /// Returns the number of checkpoints since the engine was opened.
     pub(crate) fn checkpoint_count(&self) -> u64 {
         self.checkpoints.load(Ordering::Relaxed)
     }
-}
-
-/// Opens an engine with `open`. If it is corrupt, quarantines the directory and opens an empty
-/// engine.
-pub(crate) fn open_or_quarantine<E>(
-    dir: &Path,
-    open: impl Fn() -> Result<E, EngineError>,
-) -> Result<(E, Option<QuarantinedEngineDir>), EngineError> {
-    let reason = match open() {
-        Err(EngineError::Corrupt { detail }) => detail,
-        opened => return Ok((opened?, None)),
-    };
-    let path = quarantine_dir(dir).with_operation_context("quarantining the corrupt directory")?;
-    tracing::error!(
-        dir = %dir.display(), quarantine = %path.display(), reason,
-        "storage engine is corrupt and was quarantined; starting with an empty engine",
-    );
-    Ok((open()?, Some(QuarantinedEngineDir { path, reason })))
-}
-
-/// Renames `dir` to `<dir>.quarantined-<n>`, using the lowest unused number.
-fn quarantine_dir(dir: &Path) -> io::Result<PathBuf> {
-    let quarantine_path = |number: u32| dir.with_extension(format!("quarantined-{number}"));
-    let mut number = 1;
-    while quarantine_path(number).exists() {
-        number += 1;
-    }
-    std::fs::rename(dir, quarantine_path(number))?;
-    sync_parent_dir(dir)?;
-    Ok(quarantine_path(number))
 }
 
 /// Runs `operation` and converts a panic into [`EngineError::Corrupt`], because the storage engine
@@ -279,15 +223,24 @@ impl<T> ErrorContext<T> for io::Result<T> {
     }
 }
 
-/// Returns whether an I/O error indicates corruption.
+/// Returns whether the error of a read indicates corruption.
 ///
-/// Missing, truncated and invalid files do. A lock held by another process, a full disk or missing
-/// permissions do not.
+/// Missing, truncated, unreadable and invalid files do. A lock held by another process, a lack of
+/// file descriptors or missing permissions do not.
 pub(crate) fn is_corruption(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound
-    )
+    is_bad_block(error)
+        || matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound
+        )
+}
+
+/// Converts the error of a read, during the given operation.
+pub(crate) fn classify_read_error(during: &'static str, error: &io::Error) -> EngineError {
+    match is_corruption(error) {
+        true => EngineError::Corrupt { detail: format!("error while {during}: {error}") },
+        false => EngineError::Failed { during, detail: error.to_string() },
+    }
 }
 
 #[cfg(test)]
@@ -309,7 +262,7 @@ mod tests {
         let full =
             || Err::<(), _>(io::Error::other("disk full")).with_operation_context("compacting");
         assert!(guard.run_write_operation("compacting", full).is_err());
-        let error = guard.checkpoint(Lsn(1), || Ok(())).unwrap_err().to_string();
+        let error = guard.checkpoint(|| Ok(Checkpoint::default())).unwrap_err().to_string();
         assert!(error.contains("compacting: disk full"), "{error}");
     }
 

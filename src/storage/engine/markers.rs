@@ -1,157 +1,130 @@
-//! Marker files in the engine directory, which let the next startup detect that the engine has lost
-//! data or is corrupt. Such an engine is quarantined: its directory is moved aside, and the node
-//! copies its data back from other replicas.
+//! Marker files in the engine directory, which record what the engine's own files must contain.
 //!
-//! **The checkpoint marker** holds the LSN of the last durable checkpoint. It is needed because
-//! sled treats corruption in its log as the end of the log, and silently discards what follows. The
-//! engine writes its applied LSN after the rows, so discarding rows also rolls back the applied
-//! LSN. An engine that opens with a lower LSN than the marker has therefore lost data. The marker
-//! fits in one sector and is overwritten in place after each checkpoint. A torn or corrupt marker
-//! only causes a warning, because it does not mean that the engine is corrupt.
+//! **The checkpoint marker** describes the last durable checkpoint. An engine that opens with less
+//! than that has lost data. The marker is overwritten in place, so that a checkpoint needs no free
+//! space. It has two copies, of which a crash can tear only one.
 //!
-//! **The corruption marker** records corruption that was found while the node was running. Opening
-//! a large engine reads only a small part of its files, so without the marker a restarted node
-//! could appear healthy until it read the corrupt data again.
+//! **The corruption marker** records corruption that was found while the node was running. It makes
+//! the next start salvage the engine.
 
-use std::fs::{File, OpenOptions};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use coterie_core::types::Lsn;
+use coterie_core::codec::{Format, Reader, codec_structs};
+use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn};
 
+use super::guard::is_corruption;
 use crate::disk::sync_dir;
+use crate::files::copy_names;
 
 const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
 
-/// The marker files in an engine's directory. They record the engine's last checkpoint and any
-/// detected corruption.
-#[derive(Debug)]
-pub(super) struct EngineMarkerFiles {
-    dir: PathBuf,
+const FORMAT: Format = Format { name: "the checkpoint marker", version: 2 };
+
+/// The contents of the checkpoint marker. The default describes an empty engine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    /// The engine has all changes up to this WAL position.
+    pub(crate) lsn: Lsn,
+    /// sled only: increases with each checkpoint.
+    pub(crate) number: u64,
+    /// sled only: the digest of each partition that has rows.
+    pub(crate) digests: BTreeMap<KeyspacePartition, u64>,
+    /// LSM only: the key prefix of each keyspace.
+    pub(crate) prefixes: BTreeMap<KeyspaceId, u64>,
 }
 
-impl EngineMarkerFiles {
-    pub(super) fn in_dir(dir: &Path) -> Self {
-        EngineMarkerFiles { dir: dir.to_owned() }
-    }
+codec_structs! { Checkpoint { lsn, number, digests, prefixes } }
 
-    /// Returns the LSN of the last checkpoint, or `None` if the marker is missing or unreadable.
-    pub(super) fn read_checkpoint_lsn(&self) -> io::Result<Option<Lsn>> {
-        let path = self.dir.join(CHECKPOINT_MARKER_FILE);
-        let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
-        let lsn = decode_checkpoint_marker(&bytes);
-        if lsn.is_none() {
-            tracing::warn!(path = %path.display(),
-                "ignoring an unreadable checkpoint marker; this startup cannot check whether the \
-                 storage engine has lost data"
-            );
+impl Checkpoint {
+    /// Reads the first intact copy of the marker in `dir`, if there is one.
+    pub(crate) fn load(dir: &Path) -> io::Result<Option<Checkpoint>> {
+        for name in copy_names(CHECKPOINT_MARKER_FILE) {
+            match fs::read(dir.join(name)).map(|bytes| Checkpoint::decode(&bytes)) {
+                Ok(Some(checkpoint)) => return Ok(Some(checkpoint)),
+                Err(error) if !is_corruption(&error) => return Err(error),
+                _ => {}
+            }
         }
-        Ok(lsn)
+        Ok(None)
     }
 
-    /// Writes and syncs the checkpoint marker file, which records that the engine has durably
-    /// stored all changes up to `lsn`.
-    pub(super) fn record_checkpoint(&self, lsn: Lsn) -> io::Result<()> {
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(false);
-        let mut file = options.open(self.dir.join(CHECKPOINT_MARKER_FILE))?;
-        file.write_all(&encode_checkpoint_marker(lsn))?;
-        file.sync_data()
-    }
-
-    /// Returns the description stored in the corruption marker file, or `None` if no corruption has
-    /// been recorded.
-    pub(super) fn read_corruption_marker(&self) -> io::Result<Option<String>> {
-        let contents = read_if_exists(&self.dir.join(CORRUPTION_MARKER_FILE))?;
-        Ok(contents.map(|contents| String::from_utf8_lossy(&contents).into_owned()))
-    }
-
-    /// Writes and syncs a marker file that describes the corruption, so that the engine is
-    /// quarantined at the next startup. An existing marker is kept.
-    ///
-    /// A failure to write the marker is only logged, because the caller receives the corruption
-    /// error anyway.
-    pub(super) fn record_corruption(&self, detail: &str) {
-        let write = || {
-            let mut file = File::create_new(self.dir.join(CORRUPTION_MARKER_FILE))?;
-            file.write_all(detail.as_bytes())?;
-            file.sync_all()?;
-            sync_dir(&self.dir)
-        };
-        match write() {
-            Ok(()) => tracing::error!(
-                dir = %self.dir.display(), detail,
-                "storage engine is corrupt and will be quarantined at the next startup; restart \
-                 the node so that it refills from its replicas"
-            ),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => tracing::error!(%error, detail,
-                "storage engine is corrupt, but the marker file that records this could not be \
-                 written; the engine may not be quarantined at the next startup"
-            ),
+    /// Writes and syncs both copies of the marker. The data that it describes must be durable.
+    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
+        let mut bytes = FORMAT.encode(self).to_vec();
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        for name in copy_names(CHECKPOINT_MARKER_FILE) {
+            let path = dir.join(name);
+            let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+            file.write_all(&bytes)?;
+            file.set_len(bytes.len() as u64)?;
+            file.sync_data()?;
         }
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Checkpoint> {
+        let (body, checksum) = bytes.split_last_chunk()?;
+        let is_intact = crc32c::crc32c(body) == u32::from_be_bytes(*checksum);
+        is_intact.then(|| FORMAT.decode(Reader::new(body)).ok())?
     }
 }
 
-fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some),
+/// Returns the description in the corruption marker, or `None` if there is no marker.
+pub(crate) fn recorded_corruption(dir: &Path) -> Option<String> {
+    let path = dir.join(CORRUPTION_MARKER_FILE);
+    path.exists().then(|| fs::read_to_string(path).unwrap_or_default())
+}
+
+/// Writes the corruption marker, unless it exists. A failure is only logged, because the corruption
+/// will be found again.
+pub(super) fn record_corruption(dir: &Path, detail: &str) {
+    let write = || {
+        let mut file = File::create_new(dir.join(CORRUPTION_MARKER_FILE))?;
+        file.write_all(detail.as_bytes())?;
+        file.sync_all()?;
+        sync_dir(dir)
+    };
+    if let Err(error) = write()
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        tracing::error!(%error, detail, "cannot record that the storage engine is corrupt");
     }
-}
-
-/// The start of a checkpoint marker: the magic number and the format version.
-const HEADER: &[u8] = b"COTR-CKP\x01";
-
-/// Encodes a checkpoint marker: the header, the LSN and a CRC32C.
-fn encode_checkpoint_marker(lsn: Lsn) -> Vec<u8> {
-    let mut bytes = [HEADER, &lsn.0.to_be_bytes()].concat();
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    bytes
-}
-
-fn decode_checkpoint_marker(bytes: &[u8]) -> Option<Lsn> {
-    let lsn = Lsn(u64::from_be_bytes(*bytes.strip_prefix(HEADER)?.first_chunk()?));
-    (bytes == encode_checkpoint_marker(lsn)).then_some(lsn)
 }
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::PartitionId;
+
     use super::*;
 
     #[test]
-    fn checkpoint_marker_is_read_back_and_replaced() {
+    fn checkpoint_survives_the_corruption_of_one_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let markers = EngineMarkerFiles::in_dir(dir.path());
-        assert_eq!(markers.read_checkpoint_lsn().unwrap(), None);
-        for lsn in [Lsn(3), Lsn(u64::MAX)] {
-            markers.record_checkpoint(lsn).unwrap();
-            assert_eq!(markers.read_checkpoint_lsn().unwrap(), Some(lsn));
-        }
-    }
-
-    #[test]
-    fn corrupt_checkpoint_marker_is_ignored() {
-        let valid = encode_checkpoint_marker(Lsn(77));
-        for bit in 0..valid.len() * 8 {
-            let mut corrupt = valid.clone();
+        assert_eq!(Checkpoint::load(dir.path()).unwrap(), None);
+        let digests = [((KeyspaceId(1), PartitionId(2)), u64::MAX)].into();
+        Checkpoint { digests, ..Checkpoint::default() }.store(dir.path()).unwrap();
+        let shorter = Checkpoint { lsn: Lsn(77), ..Checkpoint::default() };
+        shorter.store(dir.path()).unwrap();
+        let path = dir.path().join(CHECKPOINT_MARKER_FILE);
+        let intact = fs::read(&path).unwrap();
+        for bit in 0..intact.len() * 8 {
+            let mut corrupt = intact.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode_checkpoint_marker(&corrupt), None, "bit {bit}");
+            fs::write(&path, corrupt).unwrap();
+            assert_eq!(Checkpoint::load(dir.path()).unwrap().as_ref(), Some(&shorter), "bit {bit}");
         }
-        assert_eq!(decode_checkpoint_marker(&valid[..valid.len() - 1]), None);
     }
 
     #[test]
     fn first_recorded_corruption_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let markers = EngineMarkerFiles::in_dir(dir.path());
-        assert_eq!(markers.read_corruption_marker().unwrap(), None);
-        markers.record_corruption("a page is gone");
-        markers.record_corruption("another is too");
-        assert_eq!(
-            EngineMarkerFiles::in_dir(dir.path()).read_corruption_marker().unwrap().unwrap(),
-            "a page is gone"
-        );
+        assert_eq!(recorded_corruption(dir.path()), None);
+        record_corruption(dir.path(), "a page is gone");
+        record_corruption(dir.path(), "another is too");
+        assert_eq!(recorded_corruption(dir.path()).unwrap(), "a page is gone");
     }
 }

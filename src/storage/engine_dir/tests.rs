@@ -5,7 +5,6 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::EngineKind::{Lsm, Sled};
-use crate::engine::RowChange;
 use crate::engine::conformance::{copy_dir, random_value};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX);
@@ -27,7 +26,7 @@ fn sample_rows() -> Vec<RowChange> {
 
 fn dir_with_sample_rows(kind: EngineKind) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let (engine, _) = engine_dir(&dir, Some(kind)).open().unwrap();
+    let engine = engine_dir(&dir, Some(kind)).open().unwrap();
     engine.create_keyspace(KEYSPACE).unwrap();
     engine.apply(&sample_rows(), Lsn(77)).unwrap();
     engine.checkpoint().unwrap();
@@ -36,11 +35,8 @@ fn dir_with_sample_rows(kind: EngineKind) -> TempDir {
 
 fn assert_contains_sample_rows(dir: &TempDir, kind: EngineKind) {
     let engine_dir = engine_dir(dir, None);
-    let (engine, quarantine) = engine_dir.open().unwrap();
-    assert_eq!(
-        (engine_dir.detect_engine_kind(), quarantine, engine.applied_lsn()),
-        (Some(kind), None, Lsn(77))
-    );
+    let engine = engine_dir.open().unwrap();
+    assert_eq!((engine_dir.detect_engine_kind(), engine.applied_lsn()), (Some(kind), Lsn(77)));
     for RowChange { keyspace, partition, key, value } in sample_rows() {
         assert!(engine.get((keyspace, partition), &key).unwrap() == value, "{key}");
     }
@@ -49,7 +45,7 @@ fn assert_contains_sample_rows(dir: &TempDir, kind: EngineKind) {
 
 /// Opens the engine as a starting node does, and returns why a rewrite was abandoned.
 fn rewrite(engine_dir: &EngineDir) -> Option<RewriteError> {
-    engine_dir.rewrite_if_needed(engine_dir.open().unwrap().0).unwrap().1
+    engine_dir.rewrite_if_needed(engine_dir.open().unwrap()).unwrap().1
 }
 
 #[test]
@@ -67,7 +63,7 @@ fn rewrite_is_skipped_once_after_repeated_interruptions() {
     let dir = dir_with_sample_rows(Sled);
     for _ in 0..MAX_ATTEMPTS {
         let interrupted = engine_dir(&dir, Some(Lsm));
-        interrupted.write_copy(&*interrupted.open().unwrap().0, Lsm).unwrap();
+        interrupted.write_copy(&*interrupted.open().unwrap(), Lsm).unwrap();
     }
     assert!(matches!(rewrite(&engine_dir(&dir, Some(Lsm))), Some(RewriteError::Interrupted)));
     assert_contains_sample_rows(&dir, Sled);
@@ -100,7 +96,7 @@ fn space_estimate_allows_for_the_overhead_of_sled() {
     let dir = dir_with_sample_rows(Lsm);
     let mut engine_dir = engine_dir(&dir, Some(Sled));
     engine_dir.options.disk_reserve_bytes = RESERVE_BYTES;
-    let old_bytes = engine_dir.open().unwrap().0.stats().disk_bytes;
+    let old_bytes = engine_dir.open().unwrap().stats().disk_bytes;
     let Some(RewriteError::NoSpace { needed_bytes, .. }) = rewrite(&engine_dir) else {
         panic!("the copy must not fit");
     };
@@ -140,7 +136,7 @@ fn corrupt_engine_is_not_converted() {
     bytes[300_000] ^= 1;
     fs::write(table.path(), bytes).unwrap();
     let error = rewrite(&engine_dir(&dir, Some(Sled))).unwrap();
-    assert!(matches!(error, RewriteError::SourceCorrupt(_)), "{error}");
+    assert!(matches!(error, RewriteError::Engine(EngineError::Corrupt { .. })), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the partial copy was not removed");
     assert_eq!(engine_dir(&dir, None).detect_engine_kind(), Some(Lsm));
 }

@@ -72,7 +72,8 @@ impl LoadedSegment<'_> {
     fn load(files: &dyn Files, id: SegmentId) -> Result<LoadedSegment<'_>, HintLogError> {
         let io = || HintLogError::map_io_error("read", id.file_name());
         let file = files.open(&id.path()).map_err(io())?;
-        let bytes = file.read_all().map_err(io())?;
+        let length = file.size_bytes().map_err(io())?;
+        let bytes = file.read_around_bad_blocks(0, length as usize).map_err(io())?;
         Ok(LoadedSegment { id, file, bytes, cipher: files.cipher() })
     }
 

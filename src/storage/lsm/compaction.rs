@@ -168,10 +168,7 @@ impl Compactor {
                 Ok(false) => drop(self.changed.wait_for(&mut state, POLL_INTERVAL)),
                 Err(_) if is_closing() => return,
                 Err(error) => {
-                    return tracing::error!(%error,
-                        "LSM compaction failed; no further compactions will run until the node is \
-                         restarted"
-                    );
+                    return tracing::error!(%error, "LSM compaction failed");
                 }
             }
         }

@@ -65,6 +65,28 @@ pub(super) fn chunk_key(row_key: &[u8], index: usize) -> Vec<u8> {
     key
 }
 
+pub(super) fn is_chunk_key(key: &[u8]) -> bool {
+    key.get(size_of::<KeyspacePrefix>()) == Some(&CHUNK_TAG)
+}
+
+/// Returns the inclusive ranges of a keyspace's partitions that can have rows or chunks between two
+/// LSM keys.
+pub(super) fn partitions_between(
+    area: KeyspacePrefix,
+    first: &[u8],
+    last: &[u8],
+) -> impl Iterator<Item = (PartitionId, PartitionId)> {
+    [ROW_TAG, CHUNK_TAG].into_iter().filter_map(move |tag| {
+        let prefix = [&area.to_be_bytes()[..], &[tag]].concat();
+        let partition_of = |key: &[u8]| {
+            key.strip_prefix(&prefix[..])?.first_chunk().copied().map(u16::from_be_bytes)
+        };
+        let from = partition_of(first).or((first < &prefix[..]).then_some(0))?;
+        let through = partition_of(last).or((last > &prefix[..]).then_some(u16::MAX))?;
+        Some((PartitionId(from), PartitionId(through)))
+    })
+}
+
 pub(super) fn parse_keyspace_prefix(key: &[u8]) -> Option<KeyspacePrefix> {
     key.first_chunk().copied().map(KeyspacePrefix::from_be_bytes)
 }

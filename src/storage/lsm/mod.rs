@@ -8,11 +8,13 @@
 //! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
 //! flushes the tree, and `view` serves the point reads that miss the row cache. `compaction` limits
 //! the number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
-//! writes from delaying WAL commits. See decision record 0033 for the rationale.
+//! writes from delaying WAL commits. `salvage` reads a corrupt tree. See decision record 0033.
 
 mod compaction;
 mod garbage;
 mod layout;
+mod manifest;
+mod salvage;
 mod tree;
 mod view;
 mod writeback;
@@ -31,6 +33,7 @@ use parking_lot::Mutex;
 
 use self::compaction::Compactor;
 use self::layout::{KeyspacePrefix, PREFIX_BYTES};
+pub(crate) use self::salvage::salvage;
 use self::tree::LsmTree;
 use crate::engine::guard::ErrorContext;
 use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange, partition_at};
@@ -91,7 +94,7 @@ impl LsmEngine {
 
     /// Returns whether `dir` contains files of this engine.
     pub(crate) fn exists_in(dir: &Path) -> bool {
-        [tree::CURRENT_FILE, tree::TABLES_DIR].iter().any(|name| dir.join(name).exists())
+        [manifest::CURRENT_FILE, manifest::TABLES_DIR].iter().any(|name| dir.join(name).exists())
     }
 
     fn keyspace_prefix(&self, keyspace: KeyspaceId) -> Option<KeyspacePrefix> {
@@ -272,7 +275,14 @@ impl Engine for LsmEngine {
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
-        self.tree.guard.checkpoint(self.applied_lsn(), || self.flush())
+        self.tree.guard.checkpoint(|| {
+            let checkpoint = self.tree.describe_checkpoint(self.applied_lsn());
+            self.flush().map(|()| checkpoint)
+        })
+    }
+
+    fn failure(&self) -> Option<&str> {
+        self.tree.guard.failure()
     }
 
     fn stats(&self) -> EngineStats {

@@ -407,7 +407,7 @@ fn missing_manifest_is_corruption_and_keeps_tables() {
     harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1000));
     harness.engine = None;
     let before = harness.bytes_on_disk();
-    fs::remove_file(harness.path().join(tree::CURRENT_FILE)).unwrap();
+    fs::remove_file(harness.path().join(manifest::CURRENT_FILE)).unwrap();
     for _ in 0..2 {
         assert!(matches!(harness.reopen(), Err(EngineError::Corrupt { .. })));
     }
@@ -421,6 +421,7 @@ fn rolled_back_files_are_reported_as_corruption() {
     let earlier = tempfile::tempdir().unwrap();
     copy_dir(&harness.path(), earlier.path());
     fs::remove_file(earlier.path().join("checkpoint-mark")).unwrap();
+    fs::remove_file(earlier.path().join("checkpoint-mark.copy")).unwrap();
     harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(1));
     harness.engine = None;
     copy_dir(earlier.path(), &harness.path());

@@ -22,17 +22,14 @@ use rlimit::Resource;
 use super::LATEST_SEQNO;
 use super::garbage::GarbageEstimate;
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
+use super::manifest::{self, TABLES_DIR};
 use super::view::ReadView;
 use super::writeback::WritebackPacer;
-use crate::disk::sync_parent_dir;
+use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::EngineError;
 use crate::engine::cache::RowCache;
-use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, is_corruption};
-
-/// The file that holds the number and checksum of the current manifest (the list of tables).
-pub(super) const CURRENT_FILE: &str = "current";
-
-pub(super) const TABLES_DIR: &str = "tables";
+use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, classify_read_error};
+use crate::engine::markers::Checkpoint;
 
 /// An upper bound on the bytes that a row takes in a table in addition to its key and value.
 pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
@@ -83,7 +80,8 @@ impl LsmTree {
     /// corrupt.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
         let guard = EngineGuard::new(dir)?;
-        verify_manifest(dir)?;
+        manifest::read_table_ids(dir)?;
+        let durable = guard.last_checkpoint()?.lsn;
         // Split the cache memory evenly between the row cache and the block cache. The block cache
         // also holds the index blocks, which take about 1% of the data size.
         let row_cache = RowCache::new(cache_bytes / 2);
@@ -126,16 +124,31 @@ impl LsmTree {
                 has_chunks: AtomicBool::default(),
             };
             let applied = Lsn(tree.get_meta(layout::APPLIED_KEY)?.unwrap_or(0));
-            tree.guard.check_no_data_loss(applied)?;
+            if applied < durable {
+                return Err(corruption_error(&format!(
+                    "the engine has lost data: it contains changes up to LSN {}, but its last \
+                     checkpoint covered LSN {}",
+                    applied.0, durable.0
+                )));
+            }
             tree.check_format()?;
             let has_chunks = tree.get_meta(layout::HAS_CHUNKS_KEY)?.is_some();
             tree.has_chunks.store(has_chunks, Ordering::Relaxed);
             *tree.garbage.lock() =
                 GarbageEstimate::new(tree.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0));
             *tree.shared.areas.write() = tree.read_keyspace_prefixes()?;
-            sync_parent_dir(dir).with_operation_context("syncing the engine directory")?;
+            sync_dir(dir)
+                .and_then(|()| tree.describe_checkpoint(applied).store(dir))
+                .and_then(|()| sync_dir(dir))
+                .and_then(|()| sync_parent_dir(dir))
+                .with_operation_context("syncing the engine directory")?;
             Ok((tree, applied))
         })
+    }
+
+    /// Returns the marker for a checkpoint that covers the WAL up to `lsn`.
+    pub(super) fn describe_checkpoint(&self, lsn: Lsn) -> Checkpoint {
+        Checkpoint { lsn, prefixes: self.shared.areas.read().clone(), ..Checkpoint::default() }
     }
 
     fn check_format(&self) -> Result<(), EngineError> {
@@ -311,10 +324,13 @@ impl LsmTree {
         let new_garbage = garbage.take_unflushed_garbage_bytes();
         let sealed = self.lsm.rotate_memtable();
         self.replace_read_view(garbage, sealed.clone());
-        sealed
-            .map(|sealed| self.write_tables(&sealed))
-            .transpose()
-            .with_operation_context("flushing")?;
+        // A flush reads no existing table, so its failure is no sign of corruption.
+        match sealed.map_or(Ok(()), |sealed| self.write_tables(&sealed)) {
+            Err(lsm_tree::Error::Io(error)) => {
+                return Err(error).with_operation_context("flushing");
+            }
+            written => written.with_operation_context("flushing")?,
+        }
         // The flushed rows are now in table files. Add the bytes that they made obsolete to the
         // garbage estimate, and remove the sealed memtable from the read view.
         let mut garbage = self.garbage.lock();
@@ -381,36 +397,6 @@ fn max_open_tables() -> usize {
     (spare / 8).clamp(128, 8192) as usize
 }
 
-/// Verifies the checksum of the manifest, the file that lists the tree's tables.
-///
-/// The `lsm-tree` crate stores the checksum but does not check it. Given a corrupt manifest, the
-/// crate would delete every table that is missing from it.
-fn verify_manifest(dir: &Path) -> Result<(), EngineError> {
-    const OPERATION: &str = "reading the manifest";
-    let current = match std::fs::read(dir.join(CURRENT_FILE)) {
-        // A missing `current` file is corruption if table files exist. Without this check, the
-        // `lsm-tree` crate would start with an empty manifest and delete those tables.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let tables = std::fs::read_dir(dir.join(TABLES_DIR));
-            let has_tables = tables.is_ok_and(|mut tables| tables.next().is_some());
-            return if has_tables {
-                Err(corruption_error("the manifest is missing"))
-            } else {
-                Ok(())
-            };
-        }
-        current => current.with_operation_context(OPERATION)?,
-    };
-    let truncated =
-        || corruption_error("the file `current`, which names the manifest, is truncated");
-    let (number, rest) = current.split_first_chunk().ok_or_else(truncated)?;
-    let checksum = u128::from_le_bytes(*rest.first_chunk().ok_or_else(truncated)?);
-    let manifest = std::fs::read(dir.join(format!("v{}", u64::from_le_bytes(*number))));
-    let manifest = manifest.map_err(lsm_tree::Error::Io).with_operation_context(OPERATION)?;
-    let is_valid = xxhash_rust::xxh3::xxh3_128(&manifest) == checksum;
-    is_valid.then_some(()).ok_or_else(|| corruption_error("manifest checksum mismatch"))
-}
-
 fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {
     let bytes = stored[..]
         .try_into()
@@ -425,8 +411,8 @@ fn corruption_error(detail: &str) -> EngineError {
 impl<T> ErrorContext<T> for lsm_tree::Result<T> {
     fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {
         self.map_err(|error| match error {
-            lsm_tree::Error::Io(error) if !is_corruption(&error) && !is_invalid_seek(&error) => {
-                EngineError::Failed { during, detail: error.to_string() }
+            lsm_tree::Error::Io(error) if !is_invalid_seek(&error) => {
+                classify_read_error(during, &error)
             }
             error => EngineError::Corrupt { detail: format!("lsm: error while {during}: {error}") },
         })

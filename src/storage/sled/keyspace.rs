@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ::sled::{IVec, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::types::PartitionId;
+use coterie_core::types::{KeyspacePartition, PartitionId};
 use smallvec::SmallVec;
 
+use super::digests::Digests;
 use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};
 use crate::engine::cache::RowCache;
 use crate::engine::guard::ErrorContext;
@@ -54,16 +55,42 @@ impl KeyspaceTrees {
         cache_key
     }
 
+    /// Applies changes to distinct rows of one partition, and updates its digest.
+    pub(super) fn write_rows(
+        &self,
+        changes: &[&RowChange],
+        digests: &mut Digests,
+        next_generation: &AtomicU64,
+    ) -> Result<(), EngineError> {
+        let Some(first) = changes.first() else { return Ok(()) };
+        let mut hashes = Vec::with_capacity(changes.len());
+        for RowChange { keyspace, partition, key, value } in changes {
+            let row_key = layout::row_key(*partition, key);
+            let old =
+                read_from_tree(&self.rows, &row_key).with_operation_context("reading a row")?;
+            let new = value.as_ref().map(|value| layout::row_hash(*keyspace, &row_key, value));
+            hashes.push((old.as_deref().map_or(0, layout::stored_hash), new.unwrap_or(0)));
+        }
+        let location = (first.keyspace, first.partition);
+        digests.prepare_writes(location, hashes.iter().map(|(old, new)| old ^ new))?;
+        for (change, (_, hash)) in changes.iter().zip(hashes) {
+            self.write_row(change, hash, next_generation)?;
+        }
+        Ok(())
+    }
+
     /// Writes or removes one row, splitting a large value into chunks.
-    pub(super) fn write_row(
+    fn write_row(
         &self,
         change: &RowChange,
+        hash: u64,
         next_generation: &AtomicU64,
     ) -> Result<(), EngineError> {
         let row_key = layout::row_key(change.partition, &change.key);
         let Some(value) = &change.value else { return self.replace_row(&row_key, None, None) };
         if value.len() <= MAX_INLINE_BYTES {
-            return self.replace_row(&row_key, Some(&layout::encode_inline_value(value)), None);
+            let stored = layout::encode_inline_value(hash, value);
+            return self.replace_row(&row_key, Some(&stored), None);
         }
         // Write the chunks under a new generation number, which is part of their keys. The old
         // value's chunks are thus not overwritten, and stay readable until the row points to the
@@ -76,7 +103,7 @@ impl KeyspaceTrees {
                 .with_operation_context("writing a chunk")?;
         }
         let manifest = ChunkManifest { generation, len: value.len() as u64 };
-        self.replace_row(&row_key, Some(&manifest.encode()), Some(generation))
+        self.replace_row(&row_key, Some(&manifest.encode(hash)), Some(generation))
     }
 
     /// Reads a row from sled, bypassing the row cache.
@@ -89,7 +116,10 @@ impl KeyspaceTrees {
                 StoredValue::Inline(value) => return Ok(Some(value)),
                 StoredValue::Chunked(manifest) => manifest,
             };
-            if let Some(value) = self.assemble_chunks(row_key, manifest)? {
+            let read_chunk = |key: &[u8]| {
+                read_from_tree(&self.chunks, key).with_operation_context("reading a chunk")
+            };
+            if let Some(value) = manifest.assemble(row_key, read_chunk)? {
                 return Ok(Some(value));
             }
             // A chunk is missing, possibly because the value was overwritten concurrently, so read
@@ -127,7 +157,7 @@ impl KeyspaceTrees {
             let (row_key, stored) = row.with_operation_context("scanning a partition")?;
             accelerate_eviction(&self.rows, &row_key, stored.len())
                 .with_operation_context("scanning a partition")?;
-            let value = match layout::decode_stored_value(stored, &row_key)? {
+            let value = match layout::decode_stored_value(Bytes::from_owner(stored), &row_key)? {
                 StoredValue::Inline(value) => Some(value),
                 StoredValue::Chunked(_) => self.get(&row_key)?,
             };
@@ -139,17 +169,28 @@ impl KeyspaceTrees {
         Ok(page)
     }
 
-    /// Removes up to `max_rows` rows of a partition. Once no rows remain, also removes up to
-    /// `max_rows` chunks that no row refers to. Returns `true` if the partition has no rows or
-    /// chunks left.
-    pub(super) fn delete_partition(
+    /// Returns the changes that remove the first `max_rows` rows of a partition.
+    pub(super) fn removals_of_first_rows(
+        &self,
+        (keyspace, partition): KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<Vec<RowChange>, EngineError> {
+        let row_keys = self.rows.range(layout::partition_key_range(partition)).keys();
+        let removals = row_keys.take(max_rows).map(|row_key| {
+            let row_key = row_key.with_operation_context("scanning a partition")?;
+            let key = layout::user_key_from_row_key(&row_key);
+            Ok(RowChange { keyspace, partition, key, value: None })
+        });
+        removals.collect()
+    }
+
+    /// If a partition has no rows, removes up to `max_rows` of its chunks. Returns `true` if it has
+    /// no rows or chunks left.
+    pub(super) fn remove_orphaned_chunks(
         &self,
         partition: PartitionId,
         max_rows: usize,
     ) -> Result<bool, EngineError> {
-        for row in self.rows.range(layout::partition_key_range(partition)).keys().take(max_rows) {
-            self.replace_row(&row.with_operation_context("scanning a partition")?, None, None)?;
-        }
         if !self.is_partition_empty(&self.rows, partition)? {
             return Ok(false);
         }
@@ -216,34 +257,12 @@ impl KeyspaceTrees {
         }
         Ok(())
     }
-
-    /// Reassembles a chunked value. Returns `None` if a chunk is missing.
-    fn assemble_chunks(
-        &self,
-        row_key: &[u8],
-        manifest: ChunkManifest,
-    ) -> Result<Option<Bytes>, EngineError> {
-        let prefix = layout::chunk_prefix(row_key);
-        let mut value = Vec::<u8>::new();
-        let mut index = 0;
-        while (value.len() as u64) < manifest.len {
-            let key = layout::chunk_key(&prefix, manifest.generation, index);
-            match read_from_tree(&self.chunks, &key).with_operation_context("reading a chunk")? {
-                Some(chunk) if !chunk.is_empty() => value.extend_from_slice(&chunk),
-                _ => return Ok(None),
-            }
-            index += 1;
-        }
-        // Release the spare capacity, because the row cache counts only the length of a value.
-        value.shrink_to_fit();
-        Ok((value.len() as u64 == manifest.len).then(|| Bytes::from(value)))
-    }
 }
 
-fn read_from_tree(tree: &Tree, key: &[u8]) -> ::sled::Result<Option<IVec>> {
+fn read_from_tree(tree: &Tree, key: &[u8]) -> ::sled::Result<Option<Bytes>> {
     let value = tree.get(key)?;
     accelerate_eviction(tree, key, value.as_deref().map_or(0, <[u8]>::len))?;
-    Ok(value)
+    Ok(value.map(Bytes::from_owner))
 }
 
 /// Keeps sled's cache close to its configured size after a large value is read or written.

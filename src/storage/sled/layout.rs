@@ -1,31 +1,42 @@
 //! The layout of rows in sled: tree names, keys and value tags.
 //!
 //! A row key is `partition (u16, big-endian) ‖ user key`, so each partition is a contiguous range.
-//! A stored value starts with a tag. Tag 0 is followed by the value itself, and tag 1 by a
-//! [`ChunkManifest`] that refers to chunks in the chunk tree.
+//! A stored value starts with the [hash of the row](row_hash) and a tag. Tag 0 is followed by the
+//! value itself, and tag 1 by a [`ChunkManifest`] that refers to chunks in the chunk tree.
 //!
 //! A chunk key is `partition ‖ user key length (u32) ‖ user key ‖ generation (u64) ‖ index (u32)`,
 //! all big-endian. The length prefix keeps the chunks of different keys in disjoint ranges.
 
 use std::ops::Bound;
 
-use ::sled::IVec;
 use bytes::Bytes;
 use coterie_core::listing::KeyRange;
 use coterie_core::types::{Key, KeyspaceId, PartitionId};
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::engine::EngineError;
+
+/// The file in which sled stores all trees.
+pub(super) const DATA_FILE: &str = "db";
+
+/// The size of the segments into which sled divides its data file.
+///
+/// The size is large because sled stores any B-tree leaf that exceeds a quarter of a segment in a
+/// separate file, which it never syncs.
+///
+/// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in a 24-bit field.
+/// When a write fills a 16 MiB segment exactly, that field overflows into the adjacent count of
+/// writers. The segment is then never written, and every flush hangs.
+pub(super) const SEGMENT_BYTES: usize = 8 << 20;
 
 /// The tree that holds engine-wide metadata.
 pub(super) const META_TREE: &str = "meta";
 /// The metadata key for the format version (u16).
 pub(super) const FORMAT_KEY: &str = "format";
-/// The metadata key for the highest applied LSN (u64).
-pub(super) const APPLIED_KEY: &str = "applied";
 /// The metadata key for the number of times the engine has been opened (u64).
 pub(super) const OPEN_COUNT_KEY: &str = "open-count";
-pub(super) const FORMAT: u16 = 1;
+pub(super) const FORMAT: u16 = 2;
 
 /// Returns the metadata key for the total size of a keyspace's keys and values (u64).
 pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
@@ -78,7 +89,7 @@ pub(super) fn row_key(partition: PartitionId, key: &Key) -> SmallVec<[u8; 64]> {
     row_key
 }
 
-pub(super) fn user_key_from_row_key(row_key: &IVec) -> Key {
+pub(super) fn user_key_from_row_key(row_key: &[u8]) -> Key {
     Key::new(row_key.get(PARTITION_BYTES..).unwrap_or_default())
 }
 
@@ -117,17 +128,27 @@ pub(super) fn generation_from_chunk_key(prefix: &[u8], chunk_key: &[u8]) -> Opti
     read_u64(chunk_key.get(prefix.len()..)?)
 }
 
+/// Returns the hash of a row, which is its contribution to the digest of its partition.
+pub(super) fn row_hash(keyspace: KeyspaceId, row_key: &[u8], value: &[u8]) -> u64 {
+    xxh3_64_with_seed(value, xxh3_64_with_seed(row_key, keyspace.0.into()))
+}
+
+/// Returns the hash with which a stored value starts.
+pub(super) fn stored_hash(stored: &[u8]) -> u64 {
+    read_u64(stored).unwrap_or(0)
+}
+
 /// Encodes a value that is stored without chunking.
-pub(super) fn encode_inline_value(value: &[u8]) -> Vec<u8> {
-    [&[TAG_INLINE][..], value].concat()
+pub(super) fn encode_inline_value(hash: u64, value: &[u8]) -> Vec<u8> {
+    [&hash.to_be_bytes()[..], &[TAG_INLINE], value].concat()
 }
 
 pub(super) fn decode_stored_value(
-    stored: IVec,
+    stored: Bytes,
     row_key: &[u8],
 ) -> Result<StoredValue, EngineError> {
-    if stored.first() == Some(&TAG_INLINE) {
-        return Ok(StoredValue::Inline(Bytes::from_owner(stored).slice(1..)));
+    if stored.get(HASH_BYTES) == Some(&TAG_INLINE) {
+        return Ok(StoredValue::Inline(stored.slice(HASH_BYTES + 1..)));
     }
     ChunkManifest::decode(&stored).map(StoredValue::Chunked).ok_or_else(|| EngineError::Corrupt {
         detail: format!(
@@ -138,17 +159,39 @@ pub(super) fn decode_stored_value(
 }
 
 impl ChunkManifest {
-    pub(super) fn encode(self) -> Vec<u8> {
+    pub(super) fn encode(self, hash: u64) -> Vec<u8> {
         let generation = self.generation.to_be_bytes();
         let len = self.len.to_be_bytes();
-        [&[TAG_CHUNKED][..], &generation, &len].concat()
+        [&hash.to_be_bytes()[..], &[TAG_CHUNKED], &generation, &len].concat()
     }
 
     pub(super) fn decode(stored: &[u8]) -> Option<Self> {
-        let (&tag, rest) = stored.split_first()?;
+        let (&tag, rest) = stored.get(HASH_BYTES..)?.split_first()?;
         let generation = read_u64(rest)?;
         let len = read_u64(rest.get(8..)?)?;
         (tag == TAG_CHUNKED && rest.len() == 16).then_some(ChunkManifest { generation, len })
+    }
+
+    /// Reassembles the value from the chunks that `read_chunk` returns for their keys. Returns
+    /// `None` if a chunk is missing.
+    pub(super) fn assemble(
+        self,
+        row_key: &[u8],
+        read_chunk: impl Fn(&[u8]) -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let prefix = chunk_prefix(row_key);
+        let mut value = Vec::<u8>::new();
+        let mut index = 0;
+        while (value.len() as u64) < self.len {
+            match read_chunk(&chunk_key(&prefix, self.generation, index))? {
+                Some(chunk) if !chunk.is_empty() => value.extend_from_slice(&chunk),
+                _ => return Ok(None),
+            }
+            index += 1;
+        }
+        // Release the spare capacity, because the row cache counts only the length of a value.
+        value.shrink_to_fit();
+        Ok((value.len() as u64 == self.len).then(|| Bytes::from(value)))
     }
 }
 
@@ -157,6 +200,7 @@ pub(super) fn read_u64(bytes: &[u8]) -> Option<u64> {
 }
 
 const PARTITION_BYTES: usize = 2;
+const HASH_BYTES: usize = 8;
 const TAG_INLINE: u8 = 0;
 const TAG_CHUNKED: u8 = 1;
 
@@ -192,9 +236,9 @@ mod tests {
     #[test]
     fn chunk_manifest_round_trips_and_rejects_invalid_bytes() {
         let manifest = ChunkManifest { generation: 1 << 40, len: 1 << 20 };
-        assert_eq!(ChunkManifest::decode(&manifest.encode()), Some(manifest));
-        assert_eq!(ChunkManifest::decode(&encode_inline_value(&manifest.encode()[1..])), None);
-        assert_eq!(ChunkManifest::decode(&manifest.encode()[..16]), None);
+        assert_eq!(ChunkManifest::decode(&manifest.encode(7)), Some(manifest));
+        assert_eq!(ChunkManifest::decode(&encode_inline_value(7, &manifest.encode(7)[9..])), None);
+        assert_eq!(ChunkManifest::decode(&manifest.encode(7)[..24]), None);
     }
 
     #[test]

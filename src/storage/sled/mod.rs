@@ -8,8 +8,9 @@
 //! * `watchdog` detects calls that never return.
 //! * `garbage` limits the memory that readers use while a call is stalled.
 //! * `keyspace` splits large values into chunks.
-//! * `crate::engine::guard` converts panics into errors, and detects rows that were lost
-//!   because sled truncated its own log.
+//! * `verify` compares the rows with their `digests` before sled opens its file, and salvages a
+//!   corrupt one. It reads the file through `log` and `pages`.
+//! * `crate::engine::guard` converts panics into errors.
 //! * `crate::record_codec` uses a checksum to detect any remaining corrupt row.
 //!
 //! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
@@ -17,19 +18,22 @@
 //! Unsorted inserts take 14 µs, and sled's own batches take 18–21 µs and block all readers.
 //! Decision record 0117 compares this layout with others.
 //!
-//! The applied LSN, which records how much of the WAL the engine contains, is written after the
-//! rows that it covers. After a crash, sled recovers a prefix of its writes, so the recovered LSN
-//! is never too high. If it is too low, some rows are merely applied again.
+//! The applied LSN, which records how much of the WAL the engine contains, is stored in the
+//! checkpoint marker. After a crash, the rows since that checkpoint are merely applied again.
 //!
 //! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
 //! after later checkpoints.
 
+mod digests;
 mod durability;
 mod failure;
 mod garbage;
 mod keyspace;
 mod layout;
+mod log;
 mod open;
+mod pages;
+mod verify;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,10 +46,12 @@ use ::sled::{Db, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
+use self::digests::{Digests, MAX_INTENT_ROWS};
 use self::garbage::{GarbageLimit, GarbageMarker};
 use self::keyspace::KeyspaceTrees;
+pub(crate) use self::verify::salvage;
 use self::watchdog::Watchdog;
 use crate::EngineKind;
 use crate::engine::cache::RowCache;
@@ -59,6 +65,7 @@ pub struct SledEngine {
     keyspaces: RwLock<BTreeMap<KeyspaceId, KeyspaceTrees>>,
     row_cache: Arc<RowCache>,
     applied: AtomicU64,
+    digests: Mutex<Digests>,
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
     guard: EngineGuard,
@@ -105,7 +112,9 @@ impl Engine for SledEngine {
             return Ok(());
         }
         drop(removed);
+        let mut digests = self.digests.lock();
         self.guard.write_and_mark_dirty("dropping a keyspace", || {
+            digests.prepare_drop(keyspace)?;
             for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
                 let tree = layout::tree_name(prefix, keyspace);
                 let dropped = self.garbage_limit.suspend_during(|| self.db.drop_tree(tree));
@@ -119,15 +128,16 @@ impl Engine for SledEngine {
     }
 
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        let mut digests = self.digests.lock();
         let keyspaces = self.keyspaces.read();
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("applying a batch", || {
-            // Write the rows before the LSN, so that a recovered LSN never covers missing rows.
-            self.write_rows(&keyspaces, batch)?;
+            self.write_rows(&keyspaces, &mut digests, batch)?;
             // Each thread keeps up to 64 replaced pages until it has enough to free them together.
             // Batches run on many threads, so hand this thread's pages over for collection now.
             ::sled::pin().flush();
-            self.store_applied_lsn(last_lsn)
+            self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
+            Ok(())
         })
     }
 
@@ -214,20 +224,29 @@ impl Engine for SledEngine {
         location: KeyspacePartition,
         max_rows: usize,
     ) -> Result<bool, EngineError> {
+        let mut digests = self.digests.lock();
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(true) };
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("deleting a partition", || {
-            trees.delete_partition(location.1, max_rows)
+            let removals = trees.removals_of_first_rows(location, max_rows)?;
+            self.write_rows(&keyspaces, &mut digests, &removals)?;
+            trees.remove_orphaned_chunks(location.1, max_rows)
         })
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
-        // Read the applied LSN before flushing, because batches that are applied during the flush
-        // may not be made durable by it.
-        let covered = self.applied_lsn();
-        let _call = self.watchdog.track_call();
-        self.guard.checkpoint(covered, || {
+        self.guard.checkpoint(|| {
+            // Capture the state before flushing, because batches that are applied during the flush
+            // may not be made durable by it.
+            let mut digests = self.digests.lock();
+            let _call = self.watchdog.track_call();
+            // A batch that has failed in the meantime has left the digests ahead of the rows.
+            self.guard.run_write_operation("writing a checkpoint", || {
+                digests.forget_empty_partitions()
+            })?;
+            let checkpoint = digests.start_checkpoint(self.applied_lsn());
+            drop(digests);
             // Persist the size counters in the same flush as the rows.
             for (keyspace, trees) in &*self.keyspaces.read() {
                 let size_bytes = trees.stored_bytes().to_be_bytes();
@@ -237,8 +256,12 @@ impl Engine for SledEngine {
             self.db.flush().with_operation_context("flushing")?;
             collect_garbage();
             self.disk_bytes.store(self.db.size_on_disk().unwrap_or(0), Ordering::Relaxed);
-            Ok(())
+            Ok(checkpoint)
         })
+    }
+
+    fn failure(&self) -> Option<&str> {
+        self.guard.failure()
     }
 
     fn stats(&self) -> EngineStats {
@@ -261,7 +284,7 @@ impl Engine for SledEngine {
 
 impl Drop for SledEngine {
     fn drop(&mut self) {
-        if self.guard.is_failed() {
+        if self.guard.failure().is_some() {
             // Dropping the sled database flushes it, which may hang or panic after the engine has
             // failed. Leak a reference so that it is never dropped. The process is about to exit
             // anyway.
@@ -274,34 +297,24 @@ impl SledEngine {
     /// Writes a batch of row changes in key order. If a key changes more than once, only its last
     /// change is written.
     ///
-    /// The sort is stable, which keeps the changes to one key in their original order. It costs
+    /// The sort is stable, so the last change to a key stays ahead of the earlier ones. It costs
     /// almost nothing for the batches of a memtable flush, which are already sorted.
     fn write_rows(
         &self,
         keyspaces: &BTreeMap<KeyspaceId, KeyspaceTrees>,
+        digests: &mut Digests,
         batch: &[RowChange],
     ) -> Result<(), EngineError> {
-        let mut changes: Vec<&RowChange> = batch.iter().collect();
+        let mut changes: Vec<&RowChange> = batch.iter().rev().collect();
         changes.sort_by(|a, b| row_change_sort_key(a).cmp(&row_change_sort_key(b)));
-        for (index, change) in changes.iter().enumerate() {
-            if changes
-                .get(index + 1)
-                .is_none_or(|next| row_change_sort_key(next) != row_change_sort_key(change))
-            {
-                let keyspace = change.keyspace;
-                let trees = keyspaces.get(&keyspace);
-                let trees = trees.ok_or(EngineError::UnknownKeyspace { keyspace })?;
-                trees.write_row(change, &self.next_generation)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn store_applied_lsn(&self, last_lsn: Lsn) -> Result<(), EngineError> {
-        if last_lsn > self.applied_lsn() {
-            let stored = self.meta.insert(layout::APPLIED_KEY, &last_lsn.0.to_be_bytes());
-            stored.with_operation_context("writing the applied LSN")?;
-            self.applied.store(last_lsn.0, Ordering::Release);
+        changes.dedup_by(|a, b| row_change_sort_key(a) == row_change_sort_key(b));
+        let partitions =
+            changes.chunk_by(|a, b| (a.keyspace, a.partition) == (b.keyspace, b.partition));
+        for group in partitions.flat_map(|changes| changes.chunks(MAX_INTENT_ROWS)) {
+            let keyspace = group[0].keyspace;
+            let trees =
+                keyspaces.get(&keyspace).ok_or(EngineError::UnknownKeyspace { keyspace })?;
+            trees.write_rows(group, digests, &self.next_generation)?;
         }
         Ok(())
     }
@@ -315,7 +328,7 @@ const MAX_GC_TIME: Duration = Duration::from_millis(250);
 
 /// The space in sled's file that is never reusable: the segment that is being written, and the two
 /// before it. sled frees a segment only when its log has moved two segments past the last change.
-const LOG_TAIL_BYTES: u64 = 3 * open::SEGMENT_BYTES as u64;
+const LOG_TAIL_BYTES: u64 = 3 * layout::SEGMENT_BYTES as u64;
 
 /// The upper bound on the estimated size of segments that are empty but not yet reusable, excluding
 /// [`LOG_TAIL_BYTES`].

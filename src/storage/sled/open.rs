@@ -1,27 +1,31 @@
 //! Opens a sled directory. Verifies that the directory is intact and that flushes are durable.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
-use coterie_core::types::{KeyspaceId, Lsn};
-use parking_lot::RwLock;
+use coterie_core::types::{KeyspaceId, KeyspacePartition};
+use parking_lot::{Mutex, RwLock};
 
-use super::failure::classify_open_error;
+use super::digests::{Digests, INTENTS_TREE, PartitionState};
 use super::garbage::GarbageLimit;
 use super::keyspace::KeyspaceTrees;
 use super::layout::{
-    self, APPLIED_KEY, CHUNKS_PREFIX, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
+    self, CHUNKS_PREFIX, DATA_FILE, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
+    SEGMENT_BYTES,
 };
+use super::verify::verify;
 use super::watchdog::{Watchdog, WatchdogConfig};
 use super::{SledEngine, abort_on_stall, durability};
 use crate::engine::EngineError;
 use crate::engine::cache::RowCache;
-use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic};
+use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, classify_read_error};
+use crate::engine::markers::Checkpoint;
 
 #[cfg(not(test))]
 const WATCHDOG_CONFIG: WatchdogConfig = WatchdogConfig::DEFAULT;
@@ -34,6 +38,11 @@ const WATCHDOG_CONFIG: WatchdogConfig = super::tests::WATCHDOG_CONFIG;
 /// The high bits hold the number of times the engine has been opened, so no generation is reused
 /// after a restart. At a million large values per second, a 40-bit counter lasts twelve days.
 const GENERATION_COUNTER_BITS: u32 = 40;
+
+/// The name of a snapshot of sled's page table, before the log position in hexadecimal.
+const SNAPSHOT_PREFIX: &str = "snap.";
+
+const SETTINGS_FILE: &str = "conf";
 
 /// The next value of [`KeyspaceTrees::cache_prefix`].
 static NEXT_CACHE_PREFIX: AtomicU64 = AtomicU64::new(0);
@@ -48,28 +57,41 @@ impl SledEngine {
     /// missing permissions, a full disk or a newer format.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let guard = EngineGuard::new(dir)?;
-        remove_unfinished_snapshots(dir)
-            .with_operation_context("removing an unfinished snapshot")?;
+        let checkpoint = guard.last_checkpoint()?;
         // The page cache gets most of the memory, because writes depend on it too.
         let row_cache_bytes = cache_bytes / 4;
         let row_cache = Arc::new(RowCache::new(row_cache_bytes));
-        let db = catch_panic("opening the database", || {
-            open_with_lock_retry(&sled_config(dir, cache_bytes - row_cache_bytes))
+        let config = sled_config(dir, cache_bytes - row_cache_bytes);
+        let open = || {
+            catch_panic("opening the database", || {
+                config.open().with_operation_context("opening the database")
+            })
+        };
+        let mut partitions = verify_data_file(dir, &checkpoint)?;
+        let db = open().or_else(|error| {
+            tracing::warn!(%error, "rebuilding the files that sled derives from its data file");
+            remove_files(dir, |name| name.starts_with(SNAPSHOT_PREFIX) || name == SETTINGS_FILE)?;
+            partitions = verify_data_file(dir, &checkpoint)?;
+            open()
         })?;
         // Verifying the trees may panic. Keep `db` outside the closure so that a panic does not
         // drop it. Dropping `db` triggers a flush, which must not happen during unwinding.
         catch_panic("verifying its trees", || {
             let meta =
                 db.open_tree(META_TREE).with_operation_context("opening the metadata tree")?;
-            let applied = Lsn(read_metadata_u64(&meta, APPLIED_KEY)?.unwrap_or(0));
-            guard.check_no_data_loss(applied)?;
-            check_format(&meta, applied)?;
-            probe_trees_for_corruption(&db)?;
+            check_format(&meta)?;
+            let intents =
+                db.open_tree(INTENTS_TREE).with_operation_context("opening the digests")?;
+            // A checkpoint may have started after the last one that was completed.
+            let started = partitions.values().map(|state| state.changed_after);
+            let started = started.fold(checkpoint.number, u64::max);
+            let mut digests = Digests { intents, checkpoint: started, partitions };
             let keyspaces = RwLock::new(open_all_keyspaces(&db, &meta, &row_cache)?);
             let open_count = verify_durable_flush(&db, &meta)?;
             // The flush in `verify_durable_flush` synced the whole file, so the state that sled
             // recovered is now durable too.
-            guard.record_durable_lsn(applied)?;
+            let recovered = digests.start_checkpoint(checkpoint.lsn);
+            recovered.store(dir).with_operation_context("writing the checkpoint marker")?;
             durability::sync_dir_and_entries(dir)
                 .with_operation_context("syncing the engine directory")?;
             // The watchdog unblocks a stalled call by flushing. The flush runs into the same I/O
@@ -87,7 +109,8 @@ impl SledEngine {
                 meta,
                 keyspaces,
                 row_cache,
-                applied: AtomicU64::new(applied.0),
+                applied: AtomicU64::new(checkpoint.lsn.0),
+                digests: Mutex::new(digests),
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
                 garbage_limit: GarbageLimit::default(),
@@ -124,37 +147,43 @@ pub(super) fn open_keyspace(
     Ok(KeyspaceTrees { rows, chunks, stored_bytes, row_cache: Arc::clone(row_cache), cache_prefix })
 }
 
-/// Removes sled snapshot files that a crash left unfinished.
-///
-/// On open, sled writes a snapshot of its page table to a temporary file and renames the file once
-/// it is durable. sled's own cleanup of temporary files checks for the wrong suffix, so it leaves
-/// an unfinished file in place. sled then mistakes that file for the newest snapshot and reports
-/// the whole directory as corrupt.
-fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with("snap.") && name.ends_with(".generating") {
-            std::fs::remove_file(entry.path())?;
+/// Verifies the data file, and returns the digests of its partitions.
+#[allow(clippy::disallowed_methods, reason = "opening a real engine is not simulated")]
+fn verify_data_file(
+    dir: &Path,
+    checkpoint: &Checkpoint,
+) -> Result<BTreeMap<KeyspacePartition, PartitionState>, EngineError> {
+    let started = Instant::now();
+    let file = match File::options().read(true).write(true).open(dir.join(DATA_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && checkpoint.digests.is_empty() => {
+            return Ok(BTreeMap::new());
         }
+        file => file.map_err(|error| classify_read_error("opening the data file", &error))?,
+    };
+    wait_until_unlocked(&file).with_operation_context("locking the data file")?;
+    // sled would mistake a snapshot that a crash left unfinished for the newest one.
+    remove_files(dir, |name| name.ends_with(".generating"))?;
+    let position =
+        |name: &String| u64::from_str_radix(name.strip_prefix(SNAPSHOT_PREFIX)?, 16).ok();
+    let snapshot_position = list_files(dir)?.iter().filter_map(position).max().unwrap_or(0);
+    let partitions = verify(&file, snapshot_position, checkpoint)?;
+    let elapsed_ms = started.elapsed().as_millis() as u64;
+    tracing::info!(elapsed_ms, "verified the rows of the storage engine");
+    Ok(partitions)
+}
+
+fn list_files(dir: &Path) -> Result<Vec<String>, EngineError> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().display().to_string());
+    let names = fs::read_dir(dir).and_then(|entries| entries.map(name).collect());
+    names.with_operation_context("listing the engine directory")
+}
+
+fn remove_files(dir: &Path, is_selected: fn(&str) -> bool) -> Result<(), EngineError> {
+    for name in list_files(dir)?.iter().filter(|name| is_selected(name)) {
+        fs::remove_file(dir.join(name)).with_operation_context("removing a derived file")?;
     }
     Ok(())
 }
-
-/// The size of the segments into which sled divides its data file.
-///
-/// The size is large because sled stores any B-tree leaf that exceeds a quarter of a segment in a
-/// separate file, which it never syncs.
-///
-/// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in a 24-bit field.
-/// When a write fills a 16 MiB segment exactly, that field overflows into the adjacent count of
-/// writers. The segment is then never written, and every flush hangs.
-pub(super) const SEGMENT_BYTES: usize = 8 << 20;
 
 /// How long to wait for the lock on sled's data file when opening the engine. The lock may still
 /// belong to a recently dropped engine, or to a previous process that is shutting down. In both
@@ -166,22 +195,18 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
     clippy::disallowed_methods,
     reason = "a file lock cannot be awaited, and opening blocks anyway"
 )]
-fn open_with_lock_retry(config: &::sled::Config) -> Result<Db, EngineError> {
+fn wait_until_unlocked(file: &File) -> io::Result<()> {
     let mut waited = Duration::ZERO;
     loop {
-        match config.open() {
-            Err(::sled::Error::Io(error)) if is_lock_conflict(&error) && waited < LOCK_TIMEOUT => {
+        match file.try_lock() {
+            Ok(()) => return file.unlock(),
+            Err(TryLockError::WouldBlock) if waited < LOCK_TIMEOUT => {
                 std::thread::sleep(LOCK_POLL_INTERVAL);
                 waited += LOCK_POLL_INTERVAL;
             }
-            result => return result.with_operation_context("opening the database"),
+            Err(error) => return Err(error.into()),
         }
     }
-}
-
-/// Returns whether `error` is a lock conflict. sled reports that only in the message text.
-fn is_lock_conflict(error: &io::Error) -> bool {
-    error.to_string().starts_with("could not acquire lock")
 }
 
 fn sled_config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
@@ -191,10 +216,10 @@ fn sled_config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
     config.segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes)
 }
 
-fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {
+fn check_format(meta: &Tree) -> Result<(), EngineError> {
     let stored = meta.get(FORMAT_KEY).with_operation_context("checking the format version")?;
     match stored.as_deref().map(|bytes| bytes.first_chunk().copied().map(u16::from_be_bytes)) {
-        None if applied == Lsn(0) => meta
+        None => meta
             .insert(FORMAT_KEY, &FORMAT.to_be_bytes())
             .with_operation_context("writing the format version")
             .map(drop),
@@ -206,7 +231,7 @@ fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {
                  {FORMAT}); run the version that wrote it, or a newer one"
             ),
         }),
-        None | Some(None) => Err(EngineError::Corrupt {
+        Some(None) => Err(EngineError::Corrupt {
             detail: "the format version is missing from the engine's metadata".to_owned(),
         }),
     }
@@ -221,17 +246,6 @@ fn read_metadata_u64(meta: &Tree, key: &str) -> Result<Option<u64>, EngineError>
         detail: format!("metadata value {key:?} is not a 64-bit integer"),
     };
     number.ok_or_else(corrupt).map(Some)
-}
-
-/// Reads the first and last row of every tree, because sled detects most corruption only when it
-/// loads a page.
-fn probe_trees_for_corruption(db: &Db) -> Result<(), EngineError> {
-    for name in db.tree_names() {
-        let tree = db.open_tree(name).map_err(classify_open_error("opening a tree"))?;
-        tree.first().map_err(classify_open_error("reading the first row of a tree"))?;
-        tree.last().map_err(classify_open_error("reading the last row of a tree"))?;
-    }
-    Ok(())
 }
 
 /// Opens all keyspaces and drops chunk trees that have no row tree.

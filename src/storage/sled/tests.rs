@@ -10,9 +10,7 @@ use tempfile::TempDir;
 
 use super::watchdog::WatchdogConfig;
 use super::*;
-use crate::engine::QuarantinedEngineDir;
 use crate::engine::conformance::{Harness, conformance_tests, copy_dir, random_value};
-use crate::engine::guard::open_or_quarantine;
 
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// Sizes of test values that are split into two and three chunks. In both, the last chunk is only
@@ -46,21 +44,16 @@ impl SledHarness {
         self.engine = None;
     }
 
-    fn open(&mut self) -> Option<QuarantinedEngineDir> {
-        let (engine, quarantine) = open_engine(&self.path()).unwrap();
-        self.engine = Some(engine);
-        quarantine
+    fn open(&mut self) -> Result<(), EngineError> {
+        self.engine = Some(SledEngine::open(&self.path(), CACHE_BYTES)?);
+        Ok(())
     }
-}
-
-fn open_engine(dir: &Path) -> Result<(SledEngine, Option<QuarantinedEngineDir>), EngineError> {
-    open_or_quarantine(dir, || SledEngine::open(dir, CACHE_BYTES))
 }
 
 impl Harness for SledHarness {
     fn start() -> Self {
         let mut harness = SledHarness { dir: tempfile::tempdir().unwrap(), engine: None };
-        assert_eq!(harness.open(), None);
+        harness.open().unwrap();
         harness
     }
 
@@ -74,7 +67,7 @@ impl Harness for SledHarness {
         copy_dir(&self.path(), &copy.path().join("engine"));
         self.engine = None;
         self.dir = copy;
-        assert_eq!(self.open(), None);
+        self.open().unwrap();
     }
 }
 
@@ -104,8 +97,8 @@ fn clean_shutdown_loses_nothing() {
     harness.sled().apply(&[put_row_change("later", random_value(1, 10))], Lsn(501)).unwrap();
     for _ in 0..3 {
         harness.stop();
-        assert_eq!(harness.open(), None);
-        assert_eq!(harness.sled().applied_lsn(), Lsn(501));
+        harness.open().unwrap();
+        assert_eq!(harness.sled().applied_lsn(), Lsn(500));
         let stored = harness.sled().get((KEYSPACE, PARTITION), &Key::from("later")).unwrap();
         assert_eq!(stored, Some(random_value(1, 10)));
     }
@@ -129,33 +122,25 @@ fn cached_read_does_not_block_while_engine_is_dirty() {
 }
 
 #[test]
-fn runtime_corruption_causes_quarantine_at_next_open() {
+fn runtime_corruption_is_reported_at_next_open() {
     let mut harness = start_with_rows();
     let failed = EngineError::Failed { during: "flushing", detail: "disk full".to_owned() };
     assert!(harness.sled().guard.run_read_operation::<()>("reading", || Err(failed)).is_err());
     harness.stop();
-    assert_eq!(harness.open(), None, "an I/O failure must not cause a quarantine");
+    harness.open().expect("an I/O failure is not corruption");
     let corrupt = EngineError::Corrupt { detail: "page 7 is gone".to_owned() };
     assert!(harness.sled().guard.run_read_operation::<()>("reading", || Err(corrupt)).is_err());
     harness.stop();
-    let quarantine = harness.open().expect("the directory must be quarantined");
-    assert!(quarantine.reason.contains("page 7 is gone"), "{}", quarantine.reason);
-    assert_eq!(harness.sled().applied_lsn(), Lsn(0));
-    harness.stop();
-    assert_eq!(harness.open(), None, "the new directory must be healthy");
+    let error = harness.open().unwrap_err().to_string();
+    assert!(error.contains("page 7 is gone"), "{error}");
 }
 
 #[test]
-fn opening_a_locked_directory_fails_without_quarantine() {
+fn opening_a_locked_directory_fails_but_not_as_corrupt() {
     let harness = start_with_rows();
-    let error = open_engine(&harness.path()).err().unwrap();
+    let error = SledEngine::open(&harness.path(), CACHE_BYTES).err().unwrap();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
     assert!(harness.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap().is_some());
-    assert_eq!(
-        fs::read_dir(harness.dir.path()).unwrap().count(),
-        1,
-        "the directory was quarantined"
-    );
 }
 
 #[test]
@@ -168,33 +153,50 @@ fn checkpoint_calls_fdatasync() {
     assert!(harness.sled().stats().disk_bytes > 0);
 }
 
+/// A crash can leave any prefix of the writes since the last checkpoint, but no shorter one.
 #[test]
-fn engine_behind_its_checkpoint_is_quarantined() {
+fn only_a_log_that_ends_before_the_checkpoint_is_corrupt() {
     let mut harness = start_with_rows();
+    let path = harness.path().join(layout::DATA_FILE);
+    let checkpointed_bytes = path.metadata().unwrap().len();
+    let engine = harness.sled();
+    let rows = (0..40).map(|n| put_row_change(&format!("{n:02}"), random_value(n, 50)));
+    engine.apply(&Vec::from_iter(rows), Lsn(501)).unwrap();
+    engine.delete_partition((KEYSPACE, PARTITION), 100).unwrap();
+    engine.drop_keyspace(KEYSPACE).unwrap();
+    let checkpoint = engine.guard.last_checkpoint().unwrap();
     harness.stop();
-    EngineGuard::new(&harness.path()).unwrap().record_durable_lsn(Lsn(501)).unwrap();
-    let quarantine = harness.open().unwrap();
-    assert!(quarantine.reason.contains("checkpoint covered LSN 501"), "{}", quarantine.reason);
-    assert_eq!(quarantine.path, harness.dir.path().join("engine.quarantined-1"));
-    assert!(quarantine.path.join("db").exists());
-    assert_eq!(harness.sled().applied_lsn(), Lsn(0));
-    harness.stop();
-    EngineGuard::new(&harness.path()).unwrap().record_durable_lsn(Lsn(1)).unwrap();
-    let second = harness.open().unwrap();
-    assert_eq!(second.path, harness.dir.path().join("engine.quarantined-2"));
+    let file = fs::File::options().read(true).write(true).open(&path).unwrap();
+    for length in (checkpointed_bytes..=file.metadata().unwrap().len()).rev().step_by(211) {
+        file.set_len(length).unwrap();
+        assert!(verify::verify(&file, 0, &checkpoint).is_ok(), "{length} bytes");
+    }
+    file.set_len(checkpointed_bytes / 2).unwrap();
+    assert!(matches!(harness.open(), Err(EngineError::Corrupt { .. })));
 }
 
 #[test]
-fn emptied_or_deleted_file_causes_quarantine() {
+fn derived_files_are_rebuilt() {
+    let mut harness = start_with_rows();
+    for prefix in ["conf", "snap."] {
+        harness.stop();
+        let mut entries = fs::read_dir(harness.path()).unwrap().map(Result::unwrap);
+        let file = entries.find(|it| it.file_name().to_string_lossy().starts_with(prefix));
+        fs::write(file.unwrap().path(), "not what sled has written").unwrap();
+        harness.open().unwrap();
+        assert!(harness.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap().is_some());
+    }
+}
+
+#[test]
+fn emptied_or_deleted_file_is_corrupt() {
     for corrupt in
         [|db: &Path| fs::write(db, b"").unwrap(), |db: &Path| fs::remove_file(db).unwrap()]
     {
         let mut harness = start_with_rows();
         harness.stop();
         corrupt(&harness.path().join("db"));
-        assert!(harness.open().is_some());
-        harness.sled().create_keyspace(KEYSPACE).unwrap();
-        assert_eq!(harness.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap(), None);
+        assert!(matches!(harness.open(), Err(EngineError::Corrupt { .. })));
     }
 }
 
@@ -207,25 +209,20 @@ fn unfinished_snapshot_loses_no_rows() {
         harness.stop();
         let path = harness.path().join("snap.00000000FFFFFFFF.generating");
         fs::write(&path, leftover).unwrap();
-        assert_eq!(harness.open(), None);
+        harness.open().unwrap();
         assert!(harness.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap().is_some());
         assert!(!path.exists());
     }
 }
 
 #[test]
-fn newer_format_is_rejected_without_quarantine() {
+fn newer_format_is_rejected_but_not_as_corrupt() {
     let mut harness = start_with_rows();
     let later = (layout::FORMAT + 1).to_be_bytes();
     harness.sled().meta.insert(layout::FORMAT_KEY, &later).unwrap();
     harness.stop();
-    let error = open_engine(&harness.path()).err().unwrap();
-    assert!(error.to_string().contains("unsupported format 2"), "{error}");
-    assert_eq!(
-        fs::read_dir(harness.dir.path()).unwrap().count(),
-        1,
-        "the directory was quarantined"
-    );
+    let error = SledEngine::open(&harness.path(), CACHE_BYTES).err().unwrap();
+    assert!(error.to_string().contains("unsupported format 3"), "{error}");
 }
 
 #[test]
@@ -413,7 +410,7 @@ fn keyspace_size_is_tracked_and_survives_restart() {
         .unwrap();
     harness.sled().checkpoint().unwrap();
     harness.stop();
-    assert_eq!(harness.open(), None);
+    harness.open().unwrap();
     assert_eq!(stored(&harness), before);
 }
 

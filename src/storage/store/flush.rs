@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{
     Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
@@ -23,7 +24,7 @@ use coterie_core::version::lww::supersedes;
 
 use super::reap::ReapSchedule;
 use super::{Store, StoreError};
-use crate::engine::{Engine, EngineError, RowChange};
+use crate::engine::{Engine, EngineError, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
 
@@ -132,6 +133,18 @@ impl Store {
 }
 
 impl Store {
+    /// Flushes the active memtable and makes its rows durable. No memtable may be frozen. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the engine does.
+    pub fn flush_and_checkpoint(&self) -> Result<Lsn, StoreError> {
+        const BATCH_ROWS: usize = 1024;
+        self.freeze_memtable();
+        while !self.flush_batch(BATCH_ROWS)?.done {}
+        self.checkpoint()
+    }
+
     /// Applies unflushed keyspace drops to the engine, without writing any rows. Returns whether
     /// any keyspace was dropped. Blocks on disk I/O.
     ///
@@ -307,17 +320,24 @@ pub(super) fn load_watermark(engine: &dyn Engine) -> Result<Timestamp, EngineErr
         None if engine.applied_lsn() == Lsn(0) => return Ok(Timestamp(0)),
         None => None,
     };
-    // Without the watermark (the upper bound on the engine's row timestamps), no row can be assumed
-    // to be newer than the engine's version. Return the maximum timestamp, so that every write is
-    // compared with the engine from now on. That is slow but correct.
-    let Some(record) = decoded else {
-        tracing::warn!(
-            "writes will be slower: the storage engine's record of its newest timestamp is missing \
-             or corrupt, so every write must first read the stored version of its key"
-        );
-        return Ok(Timestamp(u64::MAX));
-    };
-    Ok(record.version.timestamp)
+    if let Some(record) = decoded {
+        return Ok(record.version.timestamp);
+    }
+    let mut watermark = Timestamp(0);
+    for_each_row(engine, &mut |row| {
+        if let Ok(record) = record_codec::decode(&row.key, &row.value.unwrap_or_default()) {
+            watermark = watermark.max(record.latest_timestamp());
+        }
+        Ok(())
+    })?;
+    store_watermark(engine, watermark)?;
+    Ok(watermark)
+}
+
+/// Returns an invalid watermark row, which makes the next store compute the watermark from all rows.
+pub(crate) fn unknown_watermark_row() -> RowChange {
+    let (keyspace, partition) = WATERMARK_ROW.0;
+    RowChange { keyspace, partition, key: Key::from(WATERMARK_ROW.1), value: Some(Bytes::new()) }
 }
 
 /// Records that rows with timestamps up to `watermark` are about to be flushed.

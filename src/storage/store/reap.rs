@@ -19,9 +19,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coterie_core::cluster::reaping::ReapFloor;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::plant;
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, Record, Timestamp,
+    Key, KeyspaceId, KeyspacePartition, ROW_OVERHEAD_BYTES, Record, Timestamp,
 };
 
 use super::{Store, StoreError};
@@ -292,14 +293,54 @@ impl Store {
         Ok(ReapProgress { rows, kept_rows: scanned_rows - rows, read_bytes, after: page.reached })
     }
 
-    /// Removes the rows with a timestamp at or below `cutoff` from the active memtable.
+    /// Returns whether a partition has a row with a timestamp at or below `cutoff`. Blocks on disk
+    /// I/O.
     ///
-    /// Call this after replaying the WAL when the engine's previous contents have been lost.
-    /// Suppose that an old version of a key arrived after a newer one. The WAL may still contain
-    /// the old version, while the newer one was only in the lost engine. Unless it is removed, the
-    /// old version would become the key's value again.
-    pub fn remove_memtable_rows_up_to(&self, cutoff: Timestamp, now: Moment) {
-        self.tables.read().active.remove_rows_up_to(cutoff, now);
+    /// # Errors
+    /// Fails if the engine does.
+    pub fn has_row_up_to(
+        &self,
+        location: KeyspacePartition,
+        cutoff: Timestamp,
+    ) -> Result<bool, StoreError> {
+        for row in self.intact_rows(location, None) {
+            if row?.1.version.timestamp <= cutoff {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes the rows in the range `keys` that `is_stale` selects, without leaving tombstones. The
+    /// memtables must have no rows of the partition. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the engine does.
+    pub fn remove_stale_rows(
+        &self,
+        location: KeyspacePartition,
+        mut keys: KeyRange,
+        is_stale: &dyn Fn(&Key, &Record) -> bool,
+    ) -> Result<(), StoreError> {
+        const PAGE_ROWS: usize = 256;
+        let (keyspace, partition) = location;
+        loop {
+            let _flush_guard = self.flush_state.lock();
+            let mut page =
+                self.engine.scan_range(location, &keys, Direction::Forward, PAGE_ROWS)?;
+            page.rows.retain(|(key, bytes)| {
+                record_codec::decode(key, bytes).is_ok_and(|record| is_stale(key, &record))
+            });
+            if !page.rows.is_empty() {
+                let removal = |(key, _)| RowChange { keyspace, partition, key, value: None };
+                let removals = Vec::from_iter(page.rows.into_iter().map(removal));
+                self.engine.apply(&removals, self.engine.applied_lsn())?;
+                self.trees.invalidate(location);
+                self.runs.remove_partitions(|cached| cached == location);
+            }
+            let Some(reached) = page.reached else { return Ok(()) };
+            keys = keys.after(&reached, Direction::Forward);
+        }
     }
 }
 
@@ -308,7 +349,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use coterie_core::types::{Epoch, Expiry, Incarnation, Lsn, PartitionId, Row, Version};
+    use coterie_core::types::{Epoch, Expiry, Incarnation, Lsn, Moment, PartitionId, Row, Version};
 
     use super::*;
     use crate::engine::Engine;

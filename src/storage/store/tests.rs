@@ -149,10 +149,15 @@ fn timestamp_watermark_survives_restart() {
 }
 
 #[test]
-fn missing_timestamp_watermark_loads_as_maximum_timestamp() {
+fn missing_timestamp_watermark_is_computed_from_the_rows() {
     let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
-    engine.apply(&[], Lsn(7)).unwrap();
-    assert_eq!(flush::load_watermark(&*engine).unwrap(), Timestamp(u64::MAX));
+    let key = Key::from("k");
+    let value = Some(record_codec::encode(&key, &record(8, 1, Some("v"))));
+    let row =
+        crate::engine::RowChange { keyspace: KEYSPACE, partition: PartitionId(3), key, value };
+    engine.create_keyspace(KEYSPACE).unwrap();
+    engine.apply(&[row], Lsn(7)).unwrap();
+    assert_eq!(flush::load_watermark(&*engine).unwrap(), Timestamp(8));
     flush::store_watermark(&*engine, Timestamp(9)).unwrap();
     assert_eq!(flush::load_watermark(&*engine).unwrap(), Timestamp(9));
     assert_eq!(engine.applied_lsn(), Lsn(7));

@@ -21,16 +21,13 @@ pub enum WalError {
     )]
     TooManyOpenFiles,
     /// An earlier write or sync failed, so the state on disk is unknown.
-    #[error("the WAL rejects writes after an earlier failure: {cause}; restart the node")]
+    #[error("the WAL rejects writes after an earlier failure: {cause}")]
     Poisoned {
         /// The error message of the earlier failure.
         cause: String,
     },
     /// The WAL failed an integrity check and cannot be recovered safely.
-    #[error(
-        "the WAL is corrupt: {reason} (WAL segment {segment:016x}, offset {offset}); restore the \
-         data directory, or move it away so that the node refills from its replicas"
-    )]
+    #[error("the WAL is corrupt: {reason} (WAL segment {segment:016x}, offset {offset})")]
     Corrupt {
         /// The segment number, which appears in hexadecimal in its file name.
         segment: u64,

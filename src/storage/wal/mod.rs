@@ -40,6 +40,7 @@ mod group_record;
 mod preparer;
 pub(crate) mod record;
 mod recovery;
+mod salvage;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -52,6 +53,7 @@ pub use preparer::SegmentPreparer;
 pub use record::{WalRecord, WalRecordRef};
 use recovery::RecoveryScan;
 pub use recovery::WalRecoveryReport;
+pub use salvage::{QUARANTINE_DIR, list_segments, read_intact_records};
 pub use segment::WAL_DIR;
 use segment::{
     ActiveSegment, SealedSegment, active_or_sealed_segment_path, max_payload_bytes,
@@ -113,29 +115,17 @@ impl Wal {
         replay_above: Lsn,
         replay: &mut dyn FnMut(Lsn, WalRecord) -> Result<(), ReplayError>,
     ) -> Result<(Wal, WalRecoveryReport), WalError> {
-        let capacity = segment_bytes.clamp(SEGMENT_BYTES_RANGE.0, SEGMENT_BYTES_RANGE.1);
         let RecoveryScan { sealed, active, next_lsn, closed, mut report, .. } =
             recovery::recover(files.as_ref(), replay_above, replay)?;
         let last = active.as_ref().map_or(0, |active| active.header.segment);
-        let preparer = Arc::new(SegmentPreparer::new(Arc::clone(&files), capacity, last + 1));
+        let preparer = new_preparer(&files, segment_bytes, last + 1);
         // Continue writing to the unsealed segment that recovery found. Only a new WAL has no such
         // segment and must start one.
         let active = match active {
             Some(active) => active,
             None => preparer.take_segment()?.activate(files.as_ref(), next_lsn)?,
         };
-        let mut wal = Wal {
-            files,
-            preparer,
-            sealed,
-            active,
-            next_lsn,
-            closed,
-            poison: None,
-            buffer: Vec::new(),
-            commits: 0,
-            syncs: 0,
-        };
+        let mut wal = Wal { sealed, closed, ..Wal::new(files, preparer, active, next_lsn) };
         // A segment is either entirely encrypted or entirely plaintext. If encryption has just been
         // enabled, start a new segment for the encrypted frames.
         if wal.files.cipher().is_some() && !wal.active.header.encrypted {
@@ -143,6 +133,47 @@ impl Wal {
         }
         report.segments = wal.sealed.len() + 1;
         Ok((wal, report))
+    }
+
+    /// Replaces a corrupt WAL with one that holds only `records`, starting at `first_lsn`. The old
+    /// segments move to [`QUARANTINE_DIR`].
+    ///
+    /// The new WAL skips a segment number, so it is reported as corrupt again if the process stops
+    /// while any old segment remains.
+    ///
+    /// # Errors
+    /// Fails like [`Wal::commit`].
+    pub fn replace(
+        files: &Arc<dyn Files>,
+        segment_bytes: u64,
+        first_lsn: Lsn,
+        records: &[WalRecord],
+    ) -> Result<(), WalError> {
+        let old = list_segments(files.as_ref())?;
+        let preparer = new_preparer(files, segment_bytes, old.last().map_or(1, |last| last + 2));
+        let active = preparer.take_segment()?.activate(files.as_ref(), first_lsn)?;
+        Wal::new(Arc::clone(files), preparer, active, first_lsn).commit(records)?;
+        salvage::quarantine_segments(files.as_ref(), &old)
+    }
+
+    fn new(
+        files: Arc<dyn Files>,
+        preparer: Arc<SegmentPreparer>,
+        active: ActiveSegment,
+        next_lsn: Lsn,
+    ) -> Wal {
+        Wal {
+            files,
+            preparer,
+            sealed: VecDeque::new(),
+            active,
+            next_lsn,
+            closed: false,
+            poison: None,
+            buffer: Vec::new(),
+            commits: 0,
+            syncs: 0,
+        }
     }
 
     /// Appends `records`, makes them durable and returns the LSN of the last one.
@@ -198,7 +229,7 @@ impl Wal {
 
     /// Returns the last LSN that `truncate_through(lsn)` would delete, or `None` if it would delete
     /// no segment.
-    pub(crate) fn last_truncatable_lsn(&self, lsn: Lsn) -> Option<Lsn> {
+    pub fn last_truncatable_lsn(&self, lsn: Lsn) -> Option<Lsn> {
         self.sealed.iter().map(|sealed| sealed.last_lsn).take_while(|last| *last <= lsn).last()
     }
 
@@ -258,6 +289,11 @@ impl Wal {
             syncs: self.syncs,
         }
     }
+}
+
+fn new_preparer(files: &Arc<dyn Files>, segment_bytes: u64, next: u64) -> Arc<SegmentPreparer> {
+    let capacity = segment_bytes.clamp(SEGMENT_BYTES_RANGE.0, SEGMENT_BYTES_RANGE.1);
+    Arc::new(SegmentPreparer::new(Arc::clone(files), capacity, next))
 }
 
 /// Consecutive records of a batch that will be written as one frame.
@@ -381,10 +417,6 @@ impl Wal {
     /// `result` unchanged.
     fn poison_on_error<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(error) = &result {
-            tracing::error!(%error,
-                "a WAL operation failed, so the node can no longer acknowledge writes; check the \
-                 disk and restart the node"
-            );
             self.poison = Some(error.to_string());
         }
         result

@@ -21,12 +21,13 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use coterie_core::codec::Reader;
 use coterie_core::types::Lsn;
 use tracing::warn;
 
-use crate::files::{FileHandle, Files};
+use crate::files::{FileHandle, Files, is_bad_block};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::wal::error::{ReplayError, WalError};
 use crate::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
@@ -137,7 +138,9 @@ impl RecoveryScan<'_> {
             return self.remove_unused_segment(unsealed, loaded);
         }
         self.check_first_lsn(&loaded)?;
-        let (end, torn_bytes) = self.replay_frames(&loaded)?;
+        let (last_frame, torn_bytes) = self.replay_frames(&loaded)?;
+        let end = last_frame.end;
+        loaded.rewrite_last_frame(last_frame)?;
         let active = ActiveSegment { header: loaded.header, file: loaded.file, end: end as u64 };
         // A sealed segment (`torn_bytes` is `None`) receives no more writes. An unsealed segment
         // becomes the active one, to which the WAL continues to append.
@@ -201,15 +204,16 @@ impl RecoveryScan<'_> {
         Ok(())
     }
 
-    /// Replays the frames of a segment and returns two values. The first is the offset at which the
-    /// valid frames end. The second is `None` for a sealed segment. For an unsealed segment, it is
+    /// Replays the frames of a segment and returns two values. The first is the byte range of the
+    /// last valid frame. The second is `None` for a sealed segment. For an unsealed segment, it is
     /// the size of the partially written last frame, and may be 0.
     fn replay_frames(
         &mut self,
         loaded: &LoadedSegment,
-    ) -> Result<(usize, Option<usize>), WalError> {
+    ) -> Result<(Range<usize>, Option<usize>), WalError> {
         let segment = loaded.header.segment;
         let mut position = SEGMENT_HEADER_BYTES;
+        let mut last_frame = position..position;
         while let Some(frame) = Frame::parse(&loaded.bytes[position..], segment) {
             // A frame with a valid checksum but the wrong LSN was misplaced or duplicated.
             if frame.first_lsn != self.next_lsn {
@@ -221,16 +225,17 @@ impl RecoveryScan<'_> {
                 );
                 return Err(corruption_error(segment, position, reason));
             }
+            last_frame = position..position + frame.encoded_len();
             match frame.kind {
                 FrameKind::Data => self.replay_records(&loaded.header, position, &frame)?,
                 FrameKind::Closed => self.closed = true,
-                FrameKind::Sealed => return Ok((position + frame.encoded_len(), None)),
+                FrameKind::Sealed => return Ok((last_frame, None)),
             }
-            position += frame.encoded_len();
+            position = last_frame.end;
         }
         // The segment is not sealed, so the bytes after the last valid frame must be zeros or a
         // single partially written frame.
-        Ok((position, Some(loaded.check_tail(position, self.next_lsn)?)))
+        Ok((last_frame, Some(loaded.check_tail(position, self.next_lsn)?)))
     }
 
     /// Decodes and replays the records of a data frame.
@@ -367,20 +372,23 @@ struct LoadedSegment {
 impl LoadedSegment {
     /// Reads a segment and validates its header and length.
     fn load(files: &dyn Files, segment: u64) -> Result<LoadedSegment, WalError> {
-        let io = || WalError::map_io_error("read", segment);
-        let file = files.open(&active_or_sealed_segment_path(segment)).map_err(io())?;
+        let io = |error| match is_bad_block(&error) {
+            true => corruption_error(segment, 0, format!("the file is unreadable: {error}")),
+            false => WalError::map_io_error("read", segment)(error),
+        };
+        let file = files.open(&active_or_sealed_segment_path(segment)).map_err(io)?;
         // Validate the length before reading everything, because a corrupt file may not fit in
         // memory.
-        let len = file.size_bytes().map_err(io())?;
+        let len = file.size_bytes().map_err(io)?;
         let mut header = [0; SEGMENT_HEADER_BYTES];
-        let read = file.read_at(0, &mut header).map_err(io())?;
+        let read = file.read_at(0, &mut header).map_err(io)?;
         let header = SegmentHeader::decode(&header[..read], segment)?;
         let capacity = header.capacity;
         if len != capacity {
             let reason = format!("the file has {len} bytes, but its header specifies {capacity}");
             return Err(corruption_error(segment, SEGMENT_HEADER_BYTES, reason));
         }
-        let bytes = file.read_all().map_err(io())?;
+        let bytes = file.read_all().map_err(io)?;
         if (bytes.len() as u64) < len {
             return Err(corruption_error(
                 segment,
@@ -388,10 +396,18 @@ impl LoadedSegment {
                 "reading the file returned fewer bytes than the size that the file system reports",
             ));
         }
-        // Sync the segment, because a killed process may have left writes that are readable but not
-        // durable. The node acts on the records read here, so they must survive a power loss.
-        file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
         Ok(LoadedSegment { header, file, bytes })
+    }
+
+    /// Writes the segment's last valid frame again, and syncs it.
+    ///
+    /// That frame may be readable but not durable. After a failed sync, Linux even marks its pages
+    /// as clean, so another sync alone would skip them (Rebello et al., "Can Applications Recover
+    /// from fsync Failures?", ATC 2020). Later commits would then follow a hole.
+    fn rewrite_last_frame(&self, frame: Range<usize>) -> Result<(), WalError> {
+        let written = self.file.write_at(frame.start as u64, &self.bytes[frame]);
+        let synced = written.and_then(|()| self.file.sync_data());
+        synced.map_err(WalError::map_io_error("sync", self.header.segment))
     }
 
     /// Classifies the bytes after the last valid frame, which ends at `position`.
@@ -433,7 +449,7 @@ impl LoadedSegment {
 }
 
 /// Returns the length of `rest` without its trailing zeros.
-fn len_without_trailing_zeros(rest: &[u8]) -> usize {
+pub(super) fn len_without_trailing_zeros(rest: &[u8]) -> usize {
     // Most of a segment may be zeros, so check a whole chunk at a time. The compiler can vectorize
     // the bitwise OR over a chunk.
     const CHUNK_BYTES: usize = 4096;

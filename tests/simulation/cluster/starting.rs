@@ -38,6 +38,8 @@ impl Cluster {
         }
         config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
         config.audit = self.audit.lock().clone();
+        // The invariants allow for the loss of a partition that has only one replica.
+        config.salvage = true;
         config.rolled_back = self.rollback_label(machine);
         if *self.hosts[machine].manual_join.lock() {
             config.join = Trigger::Manual;
@@ -107,7 +109,6 @@ impl Cluster {
                 |cipher_rng| host.disk.mount_encrypted(cipher_rng),
             ),
             engine: Arc::new(MemoryEngine::open(host.engine_disk.clone())),
-            engine_lost: None,
         }
     }
 

@@ -10,11 +10,12 @@ use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, MergeStrategy};
+use coterie_core::types::{Key, KeyspaceId, MergeStrategy, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::listing::ListRequest;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_proto::v1::BackupRequest;
+use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -331,6 +332,37 @@ fn crdt_update_does_not_spread_values_from_an_old_image() {
     };
     let scenario = async || deleted_keys_stay_deleted(update).await;
     assert_detects_planted_bug(PlantedBug::RolledBackSenderTrusted, scenario);
+}
+
+#[test]
+fn keys_that_corruption_has_brought_back_are_neither_served_nor_spread() {
+    assert_detects_planted_bug(PlantedBug::SuspectRowsKept, async || {
+        let fixture = Fixture::start(SPEC).await;
+        let cluster = &fixture.cluster;
+        fixture.wait_for_floors().await;
+        let before = MemoryDisk::new();
+        before.copy_from(cluster.engine_disk(STALE));
+        fixture.write_all_keys(KEYSPACES[0], Operation::Delete).await;
+        // By then the tombstones have left the WAL too.
+        fixture.wait_for_floors().await;
+        fixture.wait_for_floors().await;
+        fixture.stop_stale_node().await;
+        for partition in 0..SPEC.partitions as u16 {
+            let location = (KeyspaceId::DEFAULT, PartitionId(partition));
+            for key in keys() {
+                let old = before.record(location, &key);
+                cluster.engine_disk(STALE).set_record(location, &key, old.as_ref());
+            }
+        }
+        cluster.record_salvage(STALE);
+        cluster.start_node(STALE);
+        let was_seen = fixture.lists_original(STALE, Level::One).await == Some(true);
+        fixture.wait_for_floors().await;
+        let is_deleted = fixture.lists_original(0, Level::All).await == Some(false);
+        assert!(keys().all(|key| fixture.stores_original(STALE, SETS, &key)));
+        cluster.shut_down();
+        !was_seen && is_deleted
+    });
 }
 
 /// Starts the stale node with links to only two of the other four, one of which leads the system

@@ -201,6 +201,30 @@ impl Fixture {
 }
 
 #[test]
+fn lost_row_is_not_reported_as_absent_until_the_loss_is_accepted() {
+    assert_detects_planted_bug(PlantedBug::SuspectReplicaServes, async || {
+        let fixture = Fixture::start(3).await;
+        // Push the row out of the WAL, from which it would be restored.
+        for _ in 0..200 {
+            fixture.write(0, "new").await;
+        }
+        fixture.wait_for_checkpoints().await;
+        fixture.restart_with(&[0, 1, 2], |machine, disk| {
+            fixture.lose_row(disk, 7);
+            fixture.cluster.record_salvage(machine);
+        });
+        assert!(fixture.warns_of_unrepairable_replica(&[0, 1, 2]).await);
+        fixture.wait_for_checkpoints().await;
+        let was_served = fixture.node(0).get(key(7), strong_options()).await.is_ok();
+        fixture.repair(true).await;
+        let kept = fixture.node(0).get(key(8), strong_options()).await;
+        assert!(kept.expect("the loss is accepted").value.is_some());
+        fixture.cluster.shut_down();
+        !was_served
+    });
+}
+
+#[test]
 fn lost_row_is_restored() {
     assert_detects_planted_bug(PlantedBug::ScanMismatchIgnored, async || {
         let fixture = Fixture::start(3).await;

@@ -107,13 +107,11 @@ pub(super) fn stalled_disk(incident: &mut Incident) -> Result<()> {
     incident.break_disk("stall", "on")
 }
 
-/// Fails the syncs of the WAL. That is final for the process, so the node is then restarted.
+/// Fails the syncs of the WAL. The node must restart itself.
 pub(super) fn failed_disk(incident: &mut Incident) -> Result<()> {
     // A node that is still starting would exit, as it should.
     if incident.cluster.request(incident.victim, "GET", "/readyz").is_ok() {
         incident.break_disk("eio", "sync wal/")?;
     }
-    incident.victim.kill()?;
-    incident.victim.start();
     Ok(())
 }

@@ -4,6 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use coterie_test_support::damage::{flip_bit, random_used_offset, zero_block};
+use coterie_test_support::disk::list_files;
 
 use crate::cluster::elements;
 use crate::machine::Machine;
@@ -69,6 +71,29 @@ pub(super) fn lose_engine(operator: &mut Operator) -> Result<()> {
     machine.kill()?;
     fs::remove_dir_all(machine.disk.data.join("engine"))?;
     machine.start();
+    wait_for_refill(operator, machine)
+}
+
+/// Flips bits and zeroes blocks in the WAL or the engine of one node, which must repair itself.
+pub(super) fn damage_disk(operator: &mut Operator) -> Result<()> {
+    const FAULTS: usize = 10;
+    let machine = operator.pick_member();
+    machine.kill()?;
+    let directory = machine.disk.data.join(operator.rng.pick(&["engine", "engine", "wal"]));
+    let files = list_files(&directory).into_iter().map(|file| directory.join(file));
+    let files = files.filter(|file| file.extension().is_none_or(|it| it != "new"));
+    let largest = files.max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
+    let file = largest.unwrap_or(directory);
+    for damage in [flip_bit, zero_block].repeat(FAULTS / 2) {
+        damage(&file, random_used_offset(&file, &mut operator.rng)?)?;
+    }
+    machine.start();
+    // The LSM engine finds corruption only when it reads the block, and then restarts the node.
+    operator.run("repair")?;
+    wait_for_refill(operator, machine)
+}
+
+fn wait_for_refill(operator: &mut Operator, machine: &Machine) -> Result<()> {
     operator
         .wait_for("the node has refilled", || operator.cluster.check_ok(machine, &["data_lost"]))?;
     // Only a restart clears the warning.

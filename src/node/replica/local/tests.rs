@@ -71,7 +71,6 @@ impl LocalStorageFixture {
             env,
             files: Arc::new(files.clone()),
             engine: Arc::new(MemoryEngine::open(Arc::clone(&disk))),
-            engine_lost: None,
         };
         let replica = LocalNode::open(&config, resources, None).unwrap();
         LocalStorageFixture { files, disk, replica, tasks: NodeTasks::new() }

@@ -1,5 +1,4 @@
-//! Tests that a store on corrupt engine files either returns correct data or reports the
-//! corruption.
+//! Tests that corrupt engine files cost only the rows that were hit, and that every loss is reported.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -11,45 +10,37 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::EngineKind;
 use crate::StorageOptions;
-use crate::engine::QuarantinedEngineDir;
-use crate::engine::conformance::{copy_dir, random_value, test_seed, try_scan_all};
+use crate::engine::conformance::{copy_dir, random_value, test_seed};
+use crate::engine::for_each_row;
 use crate::engine_dir::EngineDir;
+use crate::partition_set::PartitionSet;
 
 const ROWS: u64 = 3000;
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Returns a mix of large and small records whose total size exceeds one sled segment. This tests
-/// both ways in which sled can find corruption: it reads the last segment when it opens, and the
-/// others only on demand.
+/// Returns a mix of large and small records whose total size exceeds one sled segment.
 fn sample_records() -> Vec<Record> {
     let row = |n: u64| {
-        let len = if n.is_multiple_of(30) { 200_000 } else { 100 };
+        let len = if n.is_multiple_of(30) { 300_000 } else { 100 };
         let version = Version { timestamp: Timestamp(n + 1), incarnation: Incarnation(1) };
         Record::new(version, Some(random_value(n, len)))
     };
     (0..ROWS).map(row).collect()
 }
 
-fn open_test_engine(
-    dir: &Path,
-    kind: EngineKind,
-) -> (Arc<dyn Engine>, Option<QuarantinedEngineDir>) {
+fn engine_dir(dir: &Path, kind: EngineKind) -> EngineDir {
     let engine = Some(kind);
     let engine_cache_bytes = CACHE_BYTES;
     let options = StorageOptions { engine, engine_cache_bytes, ..StorageOptions::default() };
-    EngineDir::new(dir, options).unwrap().open().unwrap()
+    EngineDir::new(dir, options).unwrap()
 }
 
 /// Writes `rows` to an engine in two parts. The engine is opened for each part, and checkpointed
 /// after it.
-///
-/// The second part is smaller than one sled segment. This avoids a known sled defect, described in
-/// decision 0003 in `docs/decisions`: if more than a segment was written since sled was last
-/// opened, sled may silently skip corrupt data when it next opens.
 fn populate_engine(dir: &Path, kind: EngineKind, rows: &[Record]) {
     let mut lsn = 0;
-    for part in rows.chunks(rows.len() / 20 * 19) {
-        let (engine, _) = open_test_engine(dir, kind);
+    for part in rows.chunks(rows.len() / 2) {
+        let engine = engine_dir(dir, kind).open().unwrap();
         let store = Store::new(engine).unwrap();
         store.create_keyspace(KEYSPACE).unwrap();
         for record in part {
@@ -128,57 +119,40 @@ fn flip_bit(file: &mut fs::File, offset: u64, bit: u8) {
     overwrite_bytes_at(file, offset, &[byte[0] ^ 1 << bit]);
 }
 
-/// The result of opening and reading a corrupt directory.
-#[derive(Clone, Copy, Debug, Default)]
-struct CorruptionOutcome {
-    quarantined: bool,
-    /// The number of rows whose read reported corruption.
-    reported: u64,
-    /// The number of rows that were silently lost.
-    lost: u64,
+/// Opens the engine as a node does, and salvages it if a scan finds corruption.
+fn open_or_salvage(dir: &EngineDir) -> (Arc<dyn Engine>, PartitionSet) {
+    match dir.open().and_then(|engine| for_each_row(&*engine, &mut |_| Ok(())).map(|()| engine)) {
+        Err(EngineError::Corrupt { .. }) => {
+            let salvaged = dir.salvage().unwrap();
+            let lost = salvaged.lost.clone();
+            salvaged.install().unwrap();
+            (dir.open().unwrap(), lost)
+        }
+        opened => (opened.unwrap(), PartitionSet::default()),
+    }
 }
 
-fn open_engine_and_verify_rows(
-    dir: &Path,
-    kind: EngineKind,
-    rows: &[Record],
-    description: &str,
-) -> CorruptionOutcome {
-    let (engine, quarantine) = open_test_engine(dir, kind);
-    let mut outcome =
-        CorruptionOutcome { quarantined: quarantine.is_some(), ..CorruptionOutcome::default() };
-    if outcome.quarantined {
-        return outcome;
-    }
-    let store = match Store::new(Arc::clone(&engine)) {
-        Err(StoreError::Engine(EngineError::Corrupt { .. })) => {
-            return CorruptionOutcome { reported: 1, ..outcome };
-        }
-        store => store.unwrap(),
-    };
+/// Returns the number of missing rows, each of which must be in a partition that is reported.
+fn count_lost_rows(dir: &EngineDir, rows: &[Record], description: &str) -> usize {
+    let (engine, lost) = open_or_salvage(dir);
+    let store = Store::new(engine).unwrap();
+    assert_eq!(store.applied_lsn(), Lsn(ROWS), "{description}");
+    let mut count = 0;
     for (n, expected) in rows.iter().enumerate() {
         let key = n.to_string();
-        match store.read((KEYSPACE, partition_of(&key)), &Key::from(key.as_str())) {
+        let location = (KEYSPACE, partition_of(&key));
+        match store.read(location, &Key::from(key.as_str())) {
             Ok(Some(record)) => assert!(record == *expected, "{description}: row {n} is wrong"),
-            Ok(None) => outcome.lost += 1,
-            Err(StoreError::Corrupt { .. } | StoreError::Engine(EngineError::Corrupt { .. })) => {
-                outcome.reported += 1;
+            Ok(None) if lost.contains(location) => count += 1,
+            // Only point reads use the filters of an LSM table.
+            Err(_) if dir.has_found_corruption() => {
+                drop(store);
+                return count_lost_rows(dir, rows, description);
             }
-            Err(error) => panic!("{description}: {error}"),
+            other => panic!("{description}: row {n} was lost silently: {other:?}"),
         }
     }
-    if outcome.reported == 0 {
-        outcome.lost += count_rows_missing_from_scans(&*engine, rows.len());
-    }
-    outcome
-}
-
-/// Returns the number of rows that scans of all partitions silently omit.
-fn count_rows_missing_from_scans(engine: &dyn Engine, rows: usize) -> u64 {
-    let partitions: BTreeSet<_> = (0..rows).map(|n| partition_of(&n.to_string())).collect();
-    let scan = |partition| try_scan_all(engine, (KEYSPACE, partition)).map(|rows| rows.len());
-    let listed: Result<usize, _> = partitions.into_iter().map(scan).sum();
-    listed.map_or(0, |listed| rows.abs_diff(listed) as u64)
+    count
 }
 
 #[test]
@@ -204,10 +178,10 @@ fn check_random_corruption(kind: EngineKind) {
         let dir = copy.path().join("engine");
         copy_dir(&intact.path().join("engine"), &dir);
         let description = corrupt_random_file(&dir, &mut rng);
-        let outcome = open_engine_and_verify_rows(copy.path(), kind, &rows, &description);
-        println!("{description}: {outcome:?}");
-        assert_eq!(outcome.lost, 0, "{description}: rows were silently lost");
-        detected += u64::from(outcome.quarantined || outcome.reported > 0);
+        let lost = count_lost_rows(&engine_dir(copy.path(), kind), &rows, &description);
+        println!("{description}: {lost} rows were lost");
+        assert!(lost < rows.len() / 30 || description.starts_with("cut"), "{description}: {lost}");
+        detected += lost;
     }
     assert!(detected > 0, "no corruption was ever detected");
 }

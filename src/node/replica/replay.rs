@@ -1,0 +1,97 @@
+//! Applies the records of the WAL to a new store at startup.
+
+use std::sync::Arc;
+
+use coterie_core::ring::Ring;
+use coterie_core::types::{
+    Epoch, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, Timestamp,
+};
+use coterie_storage::encryption::EncryptedEngine;
+use coterie_storage::engine::Engine;
+use coterie_storage::files::Files;
+use coterie_storage::identity::NodeIdentity;
+use coterie_storage::store::{Store, StoreError};
+use coterie_storage::wal::WalRecord;
+
+use crate::context::env::Env;
+use crate::context::start_error::StartError;
+
+/// The environment and storage that a node runs on. Tests substitute their own implementations.
+pub struct NodeResources {
+    /// Clock, randomness and blocking threads.
+    pub env: Arc<dyn Env>,
+    /// The data directory, except for the engine's files.
+    pub files: Arc<dyn Files>,
+    /// The storage engine.
+    pub engine: Arc<dyn Engine>,
+}
+
+/// A store that is receiving the rows in the WAL.
+pub(super) struct RowReplay {
+    pub(super) store: Store,
+    /// The highest timestamp that was replayed, or saved at a checkpoint.
+    pub(super) max_timestamp: Timestamp,
+    /// Maps keys to partitions. `None` if the node has not joined a cluster, and so has no rows.
+    ring: Option<Ring>,
+    now: Moment,
+}
+
+impl RowReplay {
+    pub(super) fn new(
+        resources: &NodeResources,
+        identity: &NodeIdentity,
+    ) -> Result<RowReplay, StartError> {
+        let store = open_store(resources)
+            .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
+        let ring = (identity.cluster.as_ref())
+            .map(|cluster| Ring::new(Epoch(0), cluster.partitions, cluster.replication.factor, &[]))
+            .transpose()
+            .map_err(|error| {
+                StartError::new("cannot build a ring from the cluster settings", &error)
+            })?;
+        Ok(RowReplay { store, max_timestamp: identity.clock_floor, ring, now: resources.env.now() })
+    }
+
+    /// Applies a record's changes to the partitions that `is_wanted` selects.
+    pub(super) fn apply(
+        &mut self,
+        lsn: Lsn,
+        record: WalRecord,
+        is_wanted: &dyn Fn(KeyspacePartition) -> bool,
+    ) {
+        let mut rows = Vec::new();
+        match record {
+            WalRecord::Row(row) => {
+                rows.extend(self.ring.as_ref().map(|ring| (ring.partition_of(&row.key), row)));
+            }
+            WalRecord::Rows(all) => rows = all,
+            WalRecord::DropKeyspace(keyspace) => self.store.drop_keyspace(keyspace, self.now),
+            WalRecord::DropPartition(keyspace, partition) if is_wanted((keyspace, partition)) => {
+                self.store.drop_partition((keyspace, partition), self.now);
+            }
+            WalRecord::DropPartition(..) | WalRecord::Group(_) => {}
+        }
+        rows.retain(|(partition, row)| is_wanted((row.keyspace, *partition)));
+        self.publish(lsn, &rows);
+    }
+
+    /// Adds `rows`, and records that the store has everything in the WAL up to `lsn`.
+    pub(super) fn publish(&mut self, lsn: Lsn, rows: &[(PartitionId, Row)]) {
+        let timestamps = rows.iter().map(|(_, row)| row.record.latest_timestamp());
+        self.max_timestamp = timestamps.fold(self.max_timestamp, Timestamp::max);
+        let rows = rows.iter().map(|(partition, row)| (*partition, row));
+        self.store.publish_rows(lsn, rows, self.now);
+    }
+}
+
+fn open_store(resources: &NodeResources) -> Result<Store, StoreError> {
+    let mut engine = Arc::clone(&resources.engine);
+    if let Some(cipher) = resources.files.cipher().cloned() {
+        engine = Arc::new(EncryptedEngine { engine, cipher });
+    }
+    let store = Store::new(engine)?;
+    for keyspace in [KeyspaceId::DEFAULT, KeyspaceId::GROUP] {
+        store.create_keyspace(keyspace)?;
+    }
+    Ok(store)
+}
