@@ -94,7 +94,8 @@ pub(crate) async fn run(
         if cursor.is_none() {
             let verb = if args.dry_run { "would delete" } else { "deleted" };
             let text = || format!("{verb} {}", format_count(deleted, "key"));
-            return out.print_result(|| json!({ "deleted": deleted }), text);
+            return out
+                .print_result(|| json!({ "deleted": deleted, "dry_run": args.dry_run }), text);
         }
     }
 }

@@ -138,10 +138,22 @@ fn status_reports_future_group_time_until_it_is_reset() {
 
 #[test]
 fn ttls_are_correct_immediately_after_a_suspend() {
+    check_ttls_after_all_clocks_jump(true);
+}
+
+#[test]
+fn new_ttls_are_correct_immediately_after_all_wall_clocks_step() {
+    check_ttls_after_all_clocks_jump(false);
+}
+
+/// In a suspend, the time since boot jumps together with the wall clock.
+fn check_ttls_after_all_clocks_jump(is_suspend: bool) {
     const HOUR_MS: u64 = 3_600_000;
     let (mut cluster, resumed) = prepare_cluster_with_clock_jump(3, 14 * 3600);
     for node in &mut cluster.nodes {
-        node.spec.environment.extend([("SICK_SUSPEND".to_owned(), "1".to_owned())]);
+        node.spec
+            .environment
+            .extend(is_suspend.then(|| ("SICK_SUSPEND".to_owned(), "1".to_owned())));
         node.start();
     }
     cluster.wait_until_formed();
@@ -155,7 +167,11 @@ fn ttls_are_correct_immediately_after_a_suspend() {
     let later_ms = put("new") - old_expiry_ms;
     assert_eq!((later_ms + HOUR_MS / 2) / HOUR_MS, 14, "the TTL starts after the suspend");
     for node in &cluster.nodes {
-        node.get("/kv/old").expect_status(404);
+        let timeout = if is_suspend { std::time::Duration::ZERO } else { WAIT_TIMEOUT };
+        wait_until("the old value has expired", timeout, || {
+            let reply = node.get("/kv/old");
+            if reply.status == 404 { Ok(()) } else { Err(reply.text()) }
+        });
         node.get("/kv/new").expect_status(200);
     }
 }

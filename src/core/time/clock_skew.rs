@@ -85,6 +85,8 @@ pub struct ClockReading {
 /// Estimates of the peers' wall clocks.
 #[derive(Clone, Debug)]
 pub struct PeerClocks {
+    /// The offset of the local wall clock in the last rounds of readings, newest first.
+    local_offsets_ms: [Option<i64>; 3],
     max_offset_ms: i64,
     peers: BTreeMap<NodeId, PeerClockBounds>,
     median: Option<MedianClocks>,
@@ -155,7 +157,12 @@ impl PeerClocks {
     /// it is within `max_offset` of the peers' clocks.
     pub fn new(max_offset: Duration) -> Self {
         let max_offset_ms = i64::try_from(max_offset.as_millis()).unwrap_or(i64::MAX);
-        PeerClocks { max_offset_ms, peers: BTreeMap::new(), median: None }
+        PeerClocks {
+            local_offsets_ms: [None; 3],
+            max_offset_ms,
+            peers: BTreeMap::new(),
+            median: None,
+        }
     }
 
     /// Returns the reading to send to a peer.
@@ -202,11 +209,29 @@ impl PeerClocks {
             clock.upper_ms = [upper_ms[0], clock.upper_ms[0]];
             clock.window_start = now;
         }
+        // Network delay only lowers a reading, so the peer's clock has stepped forward.
+        if rtt.is_some() && lower_ms[0] > clock.upper_bound_ms().saturating_add(self.max_offset_ms)
+        {
+            clock.upper_ms = upper_ms;
+        }
         clock.lower_ms[0] = clock.lower_ms[0].max(lower_ms[0]);
         clock.upper_ms[0] = clock.upper_ms[0].min(upper_ms[0]);
         clock.last = Some((reading.sent_at, now));
         self.peers.retain(|_, clock| now.since(clock.window_start) < MAX_AGE);
         self.median = self.median_peer_clocks();
+    }
+
+    /// Samples the local wall clock. Must be called once per round of readings.
+    pub fn sample_local_clock(&mut self, wall_ms: u64, now: Moment) {
+        self.local_offsets_ms.rotate_right(1);
+        self.local_offsets_ms[0] = Some(offset_from_monotonic_ms(wall_ms, now));
+    }
+
+    /// Returns whether the local clock has stepped forward so recently that the peers' readings may
+    /// predate a step of their own clocks.
+    pub fn has_just_stepped(&self, wall_ms: u64, now: Moment) -> bool {
+        let local = offset_from_monotonic_ms(wall_ms, now).saturating_sub(self.max_offset_ms);
+        self.local_offsets_ms.iter().flatten().any(|earlier| local > *earlier)
     }
 
     /// Returns the shortest of the recent round-trip times to a peer, if any has been measured.
@@ -301,6 +326,11 @@ impl PeerClocks {
         let required = early.len().min(members / 2 + 1);
         early.sort_unstable();
         late.sort_unstable();
+        // If all clocks have stepped, a TTL would start in the past according to the old readings.
+        let is_ahead = local > late[required - 1].saturating_add(self.max_offset_ms);
+        if is_ahead && self.has_just_stepped(wall_ms, now) {
+            return None;
+        }
         let to_wall_ms = |offset: i64| wall_ms.saturating_add_signed(offset.saturating_sub(local));
         Some(ConfirmedTime {
             reached_ms: to_wall_ms(early[early.len() - required]),

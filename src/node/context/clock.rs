@@ -117,7 +117,13 @@ impl Clock {
     /// Returns the Unix time in milliseconds from which a new TTL counts. This is for requests that
     /// must also succeed without a confirmed time, and then uses the corrected wall clock.
     pub(crate) fn ttl_start_ms(&self) -> u64 {
-        self.confirmed_time().map_or_else(|| self.corrected_wall_ms(), |time| time.ttl_start_ms)
+        if let Some(time) = self.confirmed_time() {
+            return time.ttl_start_ms;
+        }
+        // Until the peers have confirmed or contradicted a step, a TTL must not be too short.
+        let wall_ms = self.env.wall_ms();
+        let has_stepped = self.peers.read().has_just_stepped(wall_ms, self.env.boot_time());
+        self.corrected_wall_ms().max(if has_stepped { wall_ms } else { 0 })
     }
 
     /// Returns the Unix time in milliseconds with which expiry times are compared. Like
@@ -185,6 +191,7 @@ impl Clock {
     ) {
         let mut skewed_checks = 0;
         for round in 0.. {
+            self.peers.write().sample_local_clock(self.env.wall_ms(), self.env.boot_time());
             for peer in members_in_round(&live_peers(), round) {
                 self.send_clock_reading(&*transport, *peer);
             }

@@ -163,6 +163,12 @@ impl LeaderBalancer {
             let is_healthy = healthy.contains(node) && !unresponsive.contains(node);
             self.stability.entry(*node).or_default().observe(is_healthy, host.now);
         }
+        // If no peer responds, the fault is probably local.
+        if healthy.len() > 2
+            && healthy.difference(&unresponsive).all(|it| *it == self.deps.local_id)
+        {
+            self.stability.clear();
+        }
         let is_stalled = topology.stalled.contains(&self.deps.local_id);
         let is_drained = topology.drained.contains(&self.deps.local_id);
         if is_stalled || (faulty.contains(&self.deps.local_id) && !is_drained) {
