@@ -58,7 +58,7 @@ pub(crate) async fn run(
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
     let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
     let mut request = request.w(args.w).dry_run(args.dry_run);
-    // An empty bound was omitted, because the command line parser rejects empty arguments.
+    // The parser rejects empty arguments, so a bound is empty only if its flag is absent.
     if !prefix.as_bytes().is_empty() {
         request = request.prefix(prefix.as_bytes());
     }

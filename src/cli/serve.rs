@@ -89,8 +89,10 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     let socket = bind_client_socket(config.listen)?;
     let address = config.listen;
     let procedures = config.procedures.clone().with(ProcedureId::REDIS, RedisProcedure);
-    let config = Config { procedures, ..config };
     let restarter = Restarter::new();
+    // The operator has accepted only the loss that was known when the process was started.
+    let salvage = config.salvage && !restarter.is_restart();
+    let config = Config { procedures, salvage, ..config };
     let launched = tokio::select! { biased;
         // A stop signal abandons the startup. This is safe at any point, because storage recovery
         // tolerates crashes.

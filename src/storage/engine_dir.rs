@@ -39,6 +39,9 @@ const PARTIAL_DIR: &str = "engine.partial";
 /// A verified copy, which supersedes the engine.
 const COMPLETE_DIR: &str = "engine.complete";
 
+/// Like [`COMPLETE_DIR`], for a copy that lacks user data. The old engine is quarantined.
+const SALVAGED_DIR: &str = "engine.salvaged";
+
 /// A file whose length is the number of consecutive rewrites that started and never ended.
 const ATTEMPTS_FILE: &str = "engine.attempts";
 
@@ -147,7 +150,7 @@ impl EngineDir {
             Checkpoint::default()
         });
         let kind = self.engine_kind();
-        let partial = self.path.with_file_name(PARTIAL_DIR);
+        let partial = self.create_partial_dir()?;
         let mut copy = EngineCopy::create(&partial, kind, self.options, MIN_FREE_BYTES)?;
         let watermark = unknown_watermark_row();
         let mut add_row = |row: RowChange| match row.keyspace == watermark.keyspace {
@@ -218,14 +221,19 @@ impl EngineDir {
         stats.kind
     }
 
-    /// Writes a durable and verified copy of `source` to [`PARTIAL_DIR`].
-    fn write_copy(&self, source: &dyn Engine, kind: EngineKind) -> Result<(), RewriteError> {
+    fn create_partial_dir(&self) -> Result<PathBuf, RewriteError> {
         let partial = self.path.with_file_name(PARTIAL_DIR);
         fs::create_dir(&partial)?;
         let current = self.path.symlink_metadata()?;
         if current.is_symlink() || current.dev() != partial.metadata()?.dev() {
             return Err(RewriteError::NotReplaceable);
         }
+        Ok(partial)
+    }
+
+    /// Writes a durable and verified copy of `source` to [`PARTIAL_DIR`].
+    fn write_copy(&self, source: &dyn Engine, kind: EngineKind) -> Result<(), RewriteError> {
+        let partial = self.create_partial_dir()?;
         let min_free_bytes = plan_space(&source.stats(), &partial, kind, &self.options)?;
         self.count_attempt()?;
         tracing::info!(%kind, "rewriting the storage engine; the node starts when this is done");
@@ -258,15 +266,26 @@ impl EngineDir {
 
     /// Replaces the engine with the verified copy if there is one, and removes any unfinished copy.
     fn finish_rewrite(&self) -> io::Result<()> {
-        let complete = self.path.with_file_name(COMPLETE_DIR);
-        if complete.try_exists()? {
+        for name in [COMPLETE_DIR, SALVAGED_DIR] {
+            let copy = self.path.with_file_name(name);
+            if !copy.try_exists()? {
+                continue;
+            }
             // The commit must be durable before the first file of the old engine is removed.
-            sync_parent_dir(&complete)?;
+            sync_parent_dir(&copy)?;
+            if name == SALVAGED_DIR && self.path.try_exists()? {
+                fs::rename(&self.path, self.next_quarantine_path())?;
+            }
             remove_dir_if_present(&self.path)?;
-            fs::rename(complete, &self.path)?;
+            fs::rename(copy, &self.path)?;
             sync_parent_dir(&self.path)?;
         }
         self.discard_copy()
+    }
+
+    fn next_quarantine_path(&self) -> PathBuf {
+        let mut paths = (1_u64..).map(|n| self.path.with_extension(format!("quarantined-{n}")));
+        paths.find(|path| !path.exists()).expect("invariant: the sequence is endless")
     }
 
     fn discard_copy(&self) -> io::Result<()> {
@@ -294,13 +313,9 @@ impl SalvagedEngine<'_> {
     /// Fails if a directory cannot be renamed or removed.
     pub fn install(self) -> io::Result<Option<PathBuf>> {
         let path = &self.dir.path;
-        fs::rename(path.with_file_name(PARTIAL_DIR), path.with_file_name(COMPLETE_DIR))?;
-        sync_parent_dir(path)?;
-        let mut names = (1_u32..).map(|n| path.with_extension(format!("quarantined-{n}")));
-        let quarantine = names.find(|name| !name.exists()).filter(|_| self.lost.has_user_data());
-        if let Some(quarantine) = &quarantine {
-            fs::rename(path, quarantine)?;
-        }
+        let quarantine = self.lost.has_user_data().then(|| self.dir.next_quarantine_path());
+        let name = if quarantine.is_some() { SALVAGED_DIR } else { COMPLETE_DIR };
+        fs::rename(path.with_file_name(PARTIAL_DIR), path.with_file_name(name))?;
         self.dir.finish_rewrite()?;
         Ok(quarantine)
     }

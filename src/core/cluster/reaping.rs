@@ -234,12 +234,6 @@ impl ReapState {
         self.partitions.get(&partition).map(|entry| entry.floor).unwrap_or_default()
     }
 
-    /// Returns how far a partition's floor can rise without another report from its owner `node`.
-    pub fn highest_possible_floor(&self, partition: PartitionId, node: NodeId) -> Timestamp {
-        let reported = self.partitions.get(&partition).and_then(|entry| entry.reported.get(&node));
-        self.partition_reap_floor(partition).at.max(reported.copied().unwrap_or_default())
-    }
-
     /// Returns whether `floor` was committed before `keyspace` was created.
     ///
     /// A new keyspace gets its owners without a transfer, even if they are down. Their reap fences
@@ -302,6 +296,14 @@ impl ReapState {
             let entry = self.partitions.entry(*partition).or_default();
             entry.reported.clear();
             entry.since = epoch;
+        }
+    }
+
+    /// Discards the sync reports of `node`, so that no floor of its partitions rises before it
+    /// reports again.
+    pub(crate) fn discard_sync_reports_of(&mut self, node: NodeId) {
+        for entry in self.partitions.values_mut() {
+            entry.reported.remove(&node);
         }
     }
 

@@ -24,8 +24,9 @@ const MAX_WAL_SEGMENT_BYTES: u64 = 1 << 30;
 /// siblings, because each of three replicas can accept a different concurrent write to the same
 /// key.
 const MAX_VALUE_BYTES: usize = 16 << 20;
-/// The upper bound of `max-key-size`.
-const MAX_KEY_BYTES: usize = 32 << 10;
+/// The upper bound of `max-key-size`. With much longer keys, sled would move index pages to
+/// separate files, which it never syncs.
+const MAX_KEY_BYTES: usize = 4 << 10;
 /// The minimum size of the memtable and of the engine cache.
 const MIN_BUFFER_BYTES: u64 = 1 << 20;
 /// The upper bound of `drain-delay`. A drain must finish before `coterie node drain` times out. The

@@ -161,7 +161,7 @@ fn describe_loss(topology: &Topology, locations: &[KeyspacePartition]) -> String
 }
 
 /// Removes the local rows that differ from those of the intact `owner`, if a tombstone that
-/// superseded them may be reaped before the refill copies it.
+/// superseded them may have been reaped.
 async fn remove_deleted_rows(
     copier: &PartitionCopier,
     topology: &Topology,
@@ -170,7 +170,8 @@ async fn remove_deleted_rows(
 ) -> Result<(), ReplicaRejection> {
     plant!(SuspectRowsKept, return Ok(()));
     let ownership = &copier.ownership;
-    let floor = topology.state.reap_state().highest_possible_floor(location.1, ownership.local_id);
+    // The floor cannot rise between this run's registration and the end of the refill.
+    let floor = topology.reap_floor(location.1).at;
     let store_error = |error| ownership.replica.rejection_for_store_error(&error);
     // After the loss of the whole engine, this saves reading the owner's rows twice.
     let store = Arc::clone(&ownership.replica.store);

@@ -143,6 +143,9 @@ pub(crate) struct GroupReplica {
     /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot
     /// from this one.
     pub(super) snapshot_requests: u64,
+    /// Whether a forced recovery is about to discard the log, which even a suspect replica must
+    /// apply first.
+    pub(super) is_being_recovered: bool,
     pub(super) shrink: Option<PendingShrink>,
     /// The term in which this replica last proposed feed settings, and their generation.
     pub(super) proposed_feed: Option<(Term, u64)>,
@@ -203,6 +206,7 @@ impl GroupReplica {
             is_apply_blocked: false,
             finishing_snapshot: false,
             snapshot_requests: 0,
+            is_being_recovered: false,
             shrink: None,
             proposed_feed: None,
             in_flight_estimate: InFlightEstimate::default(),
@@ -452,7 +456,7 @@ impl GroupReplica {
         if std::mem::replace(&mut self.previous_leader, leader) != leader {
             effects.leaders_changed.push(self.id);
         }
-        if self.installing || self.is_suspect() {
+        if self.installing || (self.is_suspect() && !self.is_being_recovered) {
             return Ok(());
         }
         self.apply_committed_entries(store, effects)?;

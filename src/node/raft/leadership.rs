@@ -243,7 +243,7 @@ impl LeaderBalancer {
         }
     }
 
-    /// Transfers leadership away from local replicas that cannot apply entries without a snapshot.
+    /// Transfers leadership away from local replicas that need a snapshot or a scan to apply entries.
     ///
     /// Such a replica can win an election, but it cannot serve requests. The transfer discards no
     /// rows, so it does not wait until another replica has been verified.
@@ -252,8 +252,10 @@ impl LeaderBalancer {
         host: &mut GroupHost,
         snapshots: &Snapshots,
     ) {
-        let is_stuck =
-            |group: &GroupReplica| group.raft.is_leader() && group.needs_snapshot_to_apply();
+        let is_stuck = |group: &GroupReplica| {
+            let awaits_scan = group.is_suspect() && !group.has_failed_verification();
+            group.raft.is_leader() && (group.needs_snapshot_to_apply() || awaits_scan)
+        };
         for group in host.group_ids_matching(is_stuck) {
             if self.transfer_leadership_to_any_voter(host, snapshots, group) {
                 tracing::info!(%group, "transferring leadership because the local replica is incomplete");

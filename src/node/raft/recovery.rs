@@ -112,9 +112,8 @@ impl ForcedRecovery {
         // starts from the rows that a previous replica left in the store.
         let Some(group) = host.group_mut(id) else { return true };
         group.raft.force_commit_entire_log();
-        // Such a replica applies nothing until its loss is accepted, which requires a leader.
-        let is_blocked = group.is_suspect() && group.has_failed_verification();
-        is_blocked || group.machine.applied_state().position.index == group.raft.log().last_index()
+        group.is_being_recovered = true;
+        group.machine.applied_state().position.index == group.raft.log().last_index()
     }
 
     /// Performs the final step of a forced recovery: replaces the local replica with a new one that

@@ -73,6 +73,12 @@ impl RowsMarker {
         })
     }
 
+    /// Returns the timestamp that a new marker must exceed to replace the stored one.
+    pub(crate) fn stored_at(group: GroupId, store: &Store) -> Result<Timestamp, GroupError> {
+        let marker = store.read_monotonic(group.marker_location(), &Key::from(MARKER_KEY))?;
+        Ok(marker.map(|record| record.version.timestamp).unwrap_or_default())
+    }
+
     pub(crate) fn to_row(self, group: GroupId, timestamp: Timestamp) -> (PartitionId, Row) {
         let value = match self {
             RowsMarker::Usable => None,

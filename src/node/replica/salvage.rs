@@ -123,7 +123,8 @@ pub(super) fn mark_suspect_rows(
         if all_locations(group).into_iter().any(|location| is_suspect(identity, location))
             && RowsMarker::read(group, &replay.store)? == RowsMarker::Usable
         {
-            markers.push(RowsMarker::Suspect.to_row(group, Timestamp(replay.max_timestamp.0 + 1)));
+            let newest = RowsMarker::stored_at(group, &replay.store)?.max(replay.max_timestamp);
+            markers.push(RowsMarker::Suspect.to_row(group, Timestamp(newest.0 + 1)));
         }
     }
     replay.publish(last_lsn, &markers);
@@ -213,11 +214,18 @@ impl WalSalvage {
     fn add_log_record(&mut self, lsn: Lsn, record: &GroupRecord) {
         self.groups.insert(record.group);
         if let Some(resumed) = &mut self.resumed_logs {
-            // The gap may have overwritten entries, unless the log continues in the same term.
-            let GroupChange::Entries(entries) = &record.change else { return };
             let last = self.logs.get(record.group).map(StoredLog::last_position);
-            let Some((last, next)) = last.zip(entries.first()) else { return };
-            if next.term == last.term && next.index == last.index.next() {
+            let is_resumed = match &record.change {
+                GroupChange::Base { .. } | GroupChange::Removed => true,
+                // The gap may have overwritten entries, unless the log continues in the same term.
+                GroupChange::Entries(entries) => {
+                    last.zip(entries.first()).is_some_and(|(last, next)| {
+                        next.term == last.term && next.index == last.index.next()
+                    })
+                }
+                _ => false,
+            };
+            if is_resumed {
                 resumed.insert(record.group);
             }
             if !resumed.contains(&record.group) {

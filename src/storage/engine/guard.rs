@@ -2,7 +2,7 @@
 //!
 //! * A panic in the storage library (such as sled) becomes an error returned from the call that
 //!   triggered it.
-//! * After a write fails or corruption is found, all later writes are rejected.
+//! * After an operation fails, all later writes are rejected.
 //! * Corruption is recorded in a marker file, so that the next start salvages the engine.
 //! * Modifications are counted, to track whether a checkpoint has made all of them durable.
 //! * Point reads are timed to estimate whether reads are blocking on disk I/O.
@@ -73,16 +73,20 @@ impl EngineGuard {
         Ok(loaded.with_operation_context("reading the checkpoint marker")?.unwrap_or_default())
     }
 
-    /// Runs a read-only operation, converting a panic into an error. Records any corruption.
+    /// Runs a read-only operation, converting a panic into an error. Records any failure.
     pub(crate) fn run_read_operation<T>(
         &self,
         during: &'static str,
         operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         let result = catch_panic(during, operation);
-        if let Err(error @ EngineError::Corrupt { detail }) = &result {
+        if let Err(EngineError::Corrupt { detail }) = &result {
             markers::record_corruption(&self.dir, detail);
-            self.failure.get_or_init(|| error.to_string());
+        }
+        match &result {
+            // An unknown keyspace is the caller's mistake, and says nothing about the files.
+            Ok(_) | Err(EngineError::UnknownKeyspace { .. }) => {}
+            Err(error) => drop(self.failure.set(error.to_string())),
         }
         result
     }
@@ -130,14 +134,7 @@ impl EngineGuard {
             let detail = format!("an earlier operation failed: {failure}");
             return Err(EngineError::Failed { during, detail });
         }
-        let result = self.run_read_operation(during, operation);
-        // An unknown keyspace is the caller's mistake and leaves the files intact. Any other error
-        // is recorded, so that all later writes are rejected.
-        match &result {
-            Ok(_) | Err(EngineError::UnknownKeyspace { .. }) => {}
-            Err(error) => drop(self.failure.set(error.to_string())),
-        }
-        result
+        self.run_read_operation(during, operation)
     }
 
     /// Like [`EngineGuard::run_write_operation`], for a change that becomes durable only at the
@@ -179,7 +176,7 @@ impl EngineGuard {
         self.checkpointed_changes.load(Ordering::Acquire) != self.changes.load(Ordering::Acquire)
     }
 
-    /// Returns the error of the first failed write, or of the first call that found corruption.
+    /// Returns the error of the first operation that failed.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }

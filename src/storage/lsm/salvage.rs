@@ -86,6 +86,14 @@ fn list_tables(dir: &Path) -> Result<(Vec<PathBuf>, bool), EngineError> {
     Ok((tables, is_complete))
 }
 
+/// Returns a property of a table, unless its metadata block is unreadable.
+fn read_metadata(table: &Path, name: &str) -> Option<Slice> {
+    let archive = sfa::Reader::new(table).ok()?;
+    let mut section = archive.toc().section(b"meta")?.buf_reader(table).ok()?;
+    let block = Block::from_reader(&mut section, CompressionType::None).ok()?;
+    Some(DataBlock::new(block).point_read(name.as_bytes(), SeqNo::MAX)?.value)
+}
+
 /// The position of the newest version of a chunk.
 struct ChunkLocation<'a> {
     seqno: SeqNo,
@@ -107,7 +115,7 @@ struct Survey<'a> {
 impl<'a> Survey<'a> {
     fn add_table(&mut self, table: &'a Path) -> lsm_tree::Result<()> {
         let mut reader = TableReader::new(table, 0);
-        let mut previous_key = Slice::empty();
+        let mut previous_key = read_metadata(table, "key#min").unwrap_or_else(Slice::empty);
         while let Some(entry) = reader.next().transpose()? {
             let key = entry.key.user_key;
             let seqno = entry.key.seqno;
@@ -126,14 +134,15 @@ impl<'a> Survey<'a> {
             previous_key = key;
         }
         if reader.has_skipped_data {
-            self.add_gap(&previous_key, &MAX_KEY);
+            let last_key = read_metadata(table, "key#max");
+            self.add_gap(&previous_key, last_key.as_deref().unwrap_or(&MAX_KEY));
         }
         Ok(())
     }
 
-    /// Records that entries between two keys are lost.
+    /// Records that entries between two keys, inclusive, may be lost.
     fn add_gap(&mut self, after: &[u8], before: &[u8]) {
-        self.has_lost_metadata |= after < layout::APPLIED_KEY;
+        self.has_lost_metadata |= after <= layout::APPLIED_KEY;
         for (prefix, keyspace) in &self.keyspaces {
             for (first, last) in layout::partitions_between(*prefix, after, before) {
                 self.lost.insert_range((*keyspace, first), (*keyspace, last));

@@ -155,7 +155,7 @@ fn verify_data_file(
 ) -> Result<BTreeMap<KeyspacePartition, PartitionState>, EngineError> {
     let started = Instant::now();
     let file = match File::options().read(true).write(true).open(dir.join(DATA_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && checkpoint.digests.is_empty() => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && checkpoint.lsn.0 == 0 => {
             return Ok(BTreeMap::new());
         }
         file => file.map_err(|error| classify_read_error("opening the data file", &error))?,

@@ -195,6 +195,8 @@ impl SystemState {
         member: Member,
     ) -> Result<(), SystemRejection> {
         self.set_incarnation(index, node, member.incarnation);
+        // The node has restarted, and may have found that it lost rows.
+        self.reap_state_mut().discard_sync_reports_of(node);
         let entry = self.members_mut().get_mut(&node);
         entry.expect("invariant: only existing members are updated").member = member;
         self.check_keyspaces_keep_a_node(None)?;
