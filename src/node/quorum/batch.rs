@@ -11,34 +11,21 @@
 
 use std::time::Duration;
 
-use coterie_core::kv::{
-    BatchWrite, Operation, Outcome, Receipt, Reply, RequestError, RequestOptions,
-};
+use coterie_core::kv::{BatchWrite, Operation, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
 use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
-use coterie_core::quorum::write::{WriteParams, WriteSuccess};
+use coterie_core::quorum::write::WriteParams;
 use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, NodeId, Record, ReplicaList, Row, Timestamp, Version, WriteRows,
+    Key, KeyspaceId, Record, ReplicaList, Row, Timestamp, Version, WriteRows,
 };
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::quorum::crdt_write::Applied;
 use crate::quorum::read::MAX_CONCURRENT_READS;
-use crate::quorum::write::{RecordOrigin, staying_owners, with_unknown_outcome};
+use crate::quorum::write::{WriteOrigin, WritePlan, staying_owners};
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::topology::Topology;
-
-/// The origin of the rows of a batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BatchOrigin {
-    /// A client's batch in a last-write-wins keyspace. No node has stored it yet.
-    Client,
-    /// An owner that keeps the partition has applied the batch in this ring epoch.
-    Owner(Epoch),
-    /// A range delete, which does not promise atomicity.
-    RangeDelete,
-}
 
 impl Coordinator {
     /// Executes a batch that has passed [`coterie_core::kv::batch::check_batch`], and waits for its
@@ -81,8 +68,9 @@ impl Coordinator {
             record: tombstone.clone(),
         }))?;
         let options = RequestOptions { causal_token: None, ..options.clone() };
-        let key_request = self.new_key_request(keyspace, &rows.first.key, &options, timeout);
-        self.replicate_batch(&key_request, &rows, BatchOrigin::RangeDelete).await.map(drop)
+        let key = rows.first.key.clone();
+        let key_request = self.new_key_request(keyspace, &key, &options, timeout);
+        self.replicate(&key_request, rows, WriteOrigin::RangeDelete).await.map(drop)
     }
 
     async fn write_crdt_batch(
@@ -106,7 +94,7 @@ impl Coordinator {
             rows.push(Row { keyspace: key_request.keyspace, key, record: updated.record });
         }
         let rows = to_write_rows(rows)?;
-        self.replicate_batch(key_request, &rows, BatchOrigin::Owner(epoch)).await
+        self.replicate(key_request, rows, WriteOrigin::Owner(epoch)).await
     }
 
     async fn write_lww_batch(
@@ -150,7 +138,7 @@ impl Coordinator {
             row.record.version = version;
         }
         let rows = to_write_rows(rows)?;
-        self.replicate_batch(key_request, &rows, BatchOrigin::Client).await
+        self.replicate(key_request, rows, WriteOrigin::Batch).await
     }
 
     /// Returns the newest timestamp that a quorum has for the keys of `rows`. Retries if the ring
@@ -181,86 +169,29 @@ impl Coordinator {
         }
         Ok(newest.map(|version| version.timestamp))
     }
-
-    /// Sends a batch to all owners and waits for the write quorum. Retries if the ring changes.
-    async fn replicate_batch(
-        &self,
-        key_request: &KeyRequest<'_>,
-        rows: &WriteRows,
-        origin: BatchOrigin,
-    ) -> Result<Receipt, RequestError> {
-        let KeyRequest { started, deadline, .. } = *key_request;
-        let mut may_exist = matches!(origin, BatchOrigin::Owner(_));
-        loop {
-            let topology = self.ownership.topology.load();
-            let attempt = self.attempt_batch(&topology, key_request, rows, origin, &mut may_exist);
-            let error = match attempt.await {
-                Ok(receipt) => return Ok(receipt),
-                Err(error) => error,
-            };
-            may_exist |= error.outcome() == Outcome::Unknown;
-            let error = if may_exist { with_unknown_outcome(error) } else { error };
-            self.wait_for_newer_ring(error, topology.epoch, started, deadline).await?;
-        }
-    }
-
-    /// Makes one attempt to write a batch under `topology`. Sets `may_exist` if the attempt has
-    /// stored the batch before it could fail.
-    async fn attempt_batch(
-        &self,
-        topology: &Topology,
-        key_request: &KeyRequest<'_>,
-        rows: &WriteRows,
-        origin: BatchOrigin,
-        may_exist: &mut bool,
-    ) -> Result<Receipt, RequestError> {
-        let mut plan = self.plan_write(topology, key_request)?;
-        // Any version that is newer than the batch's belongs to a concurrent write.
-        plan.setup.is_version_fetched = true;
-        let record_origin = match origin {
-            BatchOrigin::Client | BatchOrigin::RangeDelete => RecordOrigin::Client,
-            BatchOrigin::Owner(epoch) => RecordOrigin::Replica(epoch),
-        };
-        let start = |plan| {
-            self.start_attempt_with_rows(topology, plan, key_request, rows.clone(), record_origin)
-        };
-        if origin == BatchOrigin::Client
-            && !rows.rest.is_empty()
-            && let Some(staying) = staying_owners(topology, key_request.keyspace, plan.partition)
-        {
-            let mut first = self.plan_write(topology, key_request)?;
-            first.setup = write_to_any_of(&plan.setup, &staying);
-            start(first).await.map_err(|(error, _)| error)?;
-            *may_exist = true;
-        }
-        let summary = plan.summary;
-        let (success, _) = start(plan).await.map_err(|(error, _)| error)?;
-        let WriteSuccess { acknowledged, hinted, fallbacks, .. } = success.for_current_owners();
-        Ok(Receipt {
-            version: Some(rows.first.record.version),
-            acknowledged,
-            hinted,
-            fallbacks,
-            ..summary.to_receipt(topology, self.ownership.local_id)
-        })
-    }
 }
 
-/// Returns the parameters of a write that goes only to those of `nodes` that count toward the
-/// quorums of `setup`, and needs one acknowledgment.
-fn write_to_any_of(setup: &WriteParams, nodes: &[NodeId]) -> WriteParams {
+/// Returns the write that must store a batch on one owner before the others get it, if its
+/// partition is moving.
+pub(super) fn first_write_of_batch(
+    topology: &Topology,
+    key_request: &KeyRequest<'_>,
+    plan: &WritePlan,
+) -> Option<WriteParams> {
+    let nodes = staying_owners(topology, key_request.keyspace, plan.partition)?;
+    let setup = &plan.setup;
     let owners = setup.authoritative_primaries().positions().map(|at| setup.primaries[at]);
     let primaries: ReplicaList<_> = owners.filter(|owner| nodes.contains(&owner.node)).collect();
     let members = ReplicaSet::matching(&primaries, |_| true);
     let quorum = OwnerQuorum::new(members, 1, OwnerRole::Authoritative);
-    WriteParams {
+    Some(WriteParams {
         primaries,
         fallbacks: Vec::new(),
         quorums: OwnerQuorums::from_elem(quorum, 1),
         sloppy: false,
         is_version_fetched: true,
         deadline: setup.deadline,
-    }
+    })
 }
 
 fn options_of_write(key_request: &KeyRequest<'_>, write: &BatchWrite) -> RequestOptions {

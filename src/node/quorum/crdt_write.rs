@@ -40,7 +40,7 @@ use tokio::sync::oneshot;
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
 use crate::quorum::crdt_request::{error_for_rejection, to_row_update};
 use crate::quorum::read::MAX_CONCURRENT_READS;
-use crate::quorum::write::{RecordOrigin, staying_owners};
+use crate::quorum::write::{WriteOrigin, staying_owners};
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
@@ -82,7 +82,8 @@ impl Coordinator {
                     return Ok(Reply { receipt: *receipt, ..Reply::default() });
                 }
             };
-            let receipt = self.replicate_update(key_request, &updated, epoch).await?;
+            let rows = key_request.rows_with(updated.record.clone());
+            let receipt = self.replicate(key_request, rows, WriteOrigin::Owner(epoch)).await?;
             Ok(self.build_write_reply(key_request, operation, updated, receipt))
         })
     }
@@ -103,18 +104,6 @@ impl Coordinator {
         let latest = update.context.as_ref().and_then(Context::latest_timestamp);
         self.verify_context(key_request, latest, update.context.clone()).await?;
         Ok(update)
-    }
-
-    /// Replicates an applied update. One owner already has it, so any failure has an unknown
-    /// outcome.
-    async fn replicate_update(
-        &self,
-        key_request: &KeyRequest<'_>,
-        updated: &UpdatedRow,
-        epoch: Epoch,
-    ) -> Result<Receipt, RequestError> {
-        let origin = RecordOrigin::Replica(epoch);
-        self.replicate_record(key_request, updated.record.clone(), origin, true).await
     }
 
     /// Builds the reply to `operation` from the row of the owner that applied it.

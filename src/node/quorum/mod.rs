@@ -58,7 +58,8 @@ use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList,
+    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row,
+    WriteRows,
 };
 use parking_lot::Mutex;
 
@@ -118,6 +119,13 @@ struct KeyRequest<'r> {
     options: &'r RequestOptions,
     started: Moment,
     deadline: Moment,
+}
+
+impl KeyRequest<'_> {
+    /// Returns the write that stores `record` under the request's key.
+    fn rows_with(&self, record: Record) -> WriteRows {
+        Row { keyspace: self.keyspace, key: self.key.clone(), record }.into()
+    }
 }
 
 impl Coordinator {

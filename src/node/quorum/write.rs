@@ -31,6 +31,7 @@ use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
 use self::full_rows::FullRowRecipient;
+use crate::quorum::batch::first_write_of_batch;
 use crate::quorum::rule::QuorumSummary;
 use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::committer::ReplyTo;
@@ -52,14 +53,19 @@ pub(super) struct WritePlan {
     pub(super) summary: QuorumSummary,
 }
 
-/// Where the record of a write comes from.
+/// Where the rows of a write come from, which determines how the write is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RecordOrigin {
-    /// A client's write to a last-write-wins keyspace. The coordinator assigns its version.
+pub(super) enum WriteOrigin {
+    /// A client's put or delete in a last-write-wins keyspace. Only its version may still change.
     Client,
-    /// A row that a replica returned in this ring epoch or a later one: a CRDT row, or a value whose
-    /// TTL is being changed.
-    Replica(Epoch),
+    /// A client's atomic batch in a last-write-wins keyspace.
+    Batch,
+    /// A range delete, which does not promise atomicity.
+    RangeDelete,
+    /// An owner has applied and stored the updates, in this ring epoch or a later one.
+    Owner(Epoch),
+    /// A value with a new TTL, which was read in this ring epoch or a later one.
+    TtlChange(Epoch),
     /// A backup.
     Backup,
 }
@@ -122,36 +128,48 @@ impl Coordinator {
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
         let record = Record::new(version, value.cloned()).with_expiry(expires_at);
-        let receipt =
-            self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
+        let rows = key_request.rows_with(record);
+        let receipt = self.replicate(key_request, rows, WriteOrigin::Client).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
-    /// Sends a record to all owners of its key and waits for the write quorum.
+    /// Sends rows to all their owners and waits for the write quorum. Every write ends here.
     ///
-    /// Retries if the ring changes, or with a new version if replicas have a newer one and no
-    /// quorum read can return the first.
-    /// `may_exist` is true if some node has already stored the record, in which case every failure
-    /// is reported with an unknown outcome.
-    pub(super) async fn replicate_record(
+    /// Retries if the ring changes. A client's put or delete is also retried with a new version if
+    /// replicas have a newer one and no quorum read can return the first. A TTL change is abandoned
+    /// if its value is no longer current, and the receipt then has the current version.
+    pub(super) async fn replicate(
         &self,
         key_request: &KeyRequest<'_>,
-        mut record: Record,
-        origin: RecordOrigin,
-        mut may_exist: bool,
+        mut rows: WriteRows,
+        mut origin: WriteOrigin,
     ) -> Result<Receipt, RequestError> {
         let KeyRequest { started, deadline, .. } = *key_request;
         let adjust_outcome =
             |error, may_exist| if may_exist { with_unknown_outcome(error) } else { error };
-        // Restored rows and CRDT rows keep their version.
-        let assigns_version = origin == RecordOrigin::Client;
+        let mut may_exist = matches!(origin, WriteOrigin::Owner(_));
         // Whether the row's current version may still be replaced. It may not once an attempt has
         // left it on replicas from which a quorum read could return it.
-        let mut may_change_version = assigns_version;
-        let mut is_version_fetched = false;
+        let mut may_change_version = origin == WriteOrigin::Client;
+        // These writes follow a read, so any newer version belongs to a concurrent write.
+        let mut is_version_fetched = matches!(
+            origin,
+            WriteOrigin::Batch | WriteOrigin::RangeDelete | WriteOrigin::TtlChange(_)
+        );
         loop {
             // Plan each attempt with the latest ring.
             let topology = self.ownership.topology.load();
+            // A value must not be written in a later epoch than it was read in. The reap floor may
+            // have risen in between, and the tombstone of the value may have been purged.
+            if matches!(origin, WriteOrigin::TtlChange(read_in) if read_in != topology.epoch) {
+                let read = Box::pin(self.read_before_expire(key_request)).await;
+                let (_, receipt) = read.map_err(|error| adjust_outcome(error, may_exist))?;
+                if receipt.version != Some(rows.first.record.version) {
+                    let in_doubt = timeout_error(receipt.required, 0, Outcome::Unknown);
+                    return if may_exist { Err(in_doubt) } else { Ok(receipt) };
+                }
+                origin = WriteOrigin::TtlChange(topology.epoch);
+            }
             let mut plan = self
                 .plan_write(&topology, key_request)
                 .map_err(|error| adjust_outcome(error, may_exist))?;
@@ -159,21 +177,31 @@ impl Coordinator {
                 && !is_version_fetched
                 && self.needs_version_fetch(&topology, &plan.setup)
             {
-                let version = &mut record.version;
+                let version = &mut rows.first.record.version;
                 let fetch = self.fetch_and_raise_version(&topology, key_request, version);
                 is_version_fetched = Box::pin(fetch).await;
             }
             plan.setup.is_version_fetched = is_version_fetched;
             let summary = plan.summary;
-            let attempt =
-                self.start_write_attempt(&topology, plan, key_request, record.clone(), origin);
+            let start =
+                |plan| self.start_attempt(&topology, plan, key_request, rows.clone(), origin);
+            let attempt = async {
+                if origin == WriteOrigin::Batch
+                    && !rows.rest.is_empty()
+                    && let Some(setup) = first_write_of_batch(&topology, key_request, &plan)
+                {
+                    start(WritePlan { setup, ..plan }).await?;
+                    may_exist = true;
+                }
+                start(plan).await
+            };
             let (error, newer) = match attempt.await {
                 Ok((success, unseen)) => {
                     // The receipt counts the partition's current replicas, so it lists only those.
                     let WriteSuccess { acknowledged, hinted, fallbacks, .. } =
                         success.for_current_owners();
                     return Ok(Receipt {
-                        version: Some(record.version),
+                        version: Some(rows.first.record.version),
                         acknowledged,
                         hinted,
                         fallbacks,
@@ -192,7 +220,7 @@ impl Coordinator {
                 && self.ownership.env.now() < deadline
             {
                 self.ownership.replica.metrics.writes_superseded.inc();
-                record.version = self.new_version_after(Some(newer.timestamp));
+                rows.first.record.version = self.new_version_after(Some(newer.timestamp));
                 continue;
             }
             // The replies to the next attempt, which may go to other owners, cannot show what reads
@@ -254,7 +282,8 @@ impl Coordinator {
     ) -> Result<(), RequestError> {
         let timeout = self.request_timeout(options.timeout);
         let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
-        self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false).await.map(drop)
+        let rows = key_request.rows_with(row.record);
+        self.replicate(&key_request, rows, WriteOrigin::Backup).await.map(drop)
     }
 
     /// Returns the quorums that a write to `key` must reach, each with its reachable members. The
@@ -330,37 +359,26 @@ impl Coordinator {
     }
 
     /// Starts one attempt of a write, and returns a future for its result.
-    pub(super) fn start_write_attempt(
-        &self,
-        topology: &Topology,
-        plan: WritePlan,
-        key_request: &KeyRequest<'_>,
-        record: Record,
-        origin: RecordOrigin,
-    ) -> impl Future<Output = WriteResult> + use<> {
-        let row = Row { keyspace: key_request.keyspace, key: key_request.key.clone(), record };
-        self.start_attempt_with_rows(topology, plan, key_request, row.into(), origin)
-    }
-
-    /// Like [`Coordinator::start_write_attempt`], for any number of rows.
-    pub(super) fn start_attempt_with_rows(
+    fn start_attempt(
         &self,
         topology: &Topology,
         plan: WritePlan,
         key_request: &KeyRequest<'_>,
         rows: WriteRows,
-        origin: RecordOrigin,
+        origin: WriteOrigin,
     ) -> impl Future<Output = WriteResult> + use<> {
         let KeyRequest { options, started, deadline, .. } = *key_request;
         let WritePlan { setup, partition, epoch, summary } = plan;
         let required = summary.required;
         let kind = match origin {
-            RecordOrigin::Client | RecordOrigin::Replica(_) => RequestKind::Write,
-            RecordOrigin::Backup => RequestKind::Restored,
+            WriteOrigin::Backup => RequestKind::Restored,
+            _ => RequestKind::Write,
         };
         let unverified = match origin {
-            RecordOrigin::Replica(read_in) => self.ownership.unverified_sender(read_in),
-            RecordOrigin::Client | RecordOrigin::Backup => None,
+            WriteOrigin::Owner(read_in) | WriteOrigin::TtlChange(read_in) => {
+                self.ownership.unverified_sender(read_in)
+            }
+            _ => None,
         };
         let write = Write {
             request: RequestId(0),
@@ -664,7 +682,7 @@ pub(super) fn staying_owners(
 
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have
 /// applied.
-pub(super) fn with_unknown_outcome(mut error: RequestError) -> RequestError {
+fn with_unknown_outcome(mut error: RequestError) -> RequestError {
     if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
         &mut error
     {
