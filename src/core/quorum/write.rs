@@ -135,6 +135,27 @@ impl WriteParams {
         ReplicaSet::members_of(self.quorums.iter().filter(|quorum| quorum.is_authoritative()))
     }
 
+    /// Returns the write that must store an atomic batch on one future owner before the other
+    /// owners get it, or `None` if no owner is giving up the partition.
+    pub fn first_write_of_batch(&self) -> Option<WriteParams> {
+        plant!(DepartingOwnerStoresBatchFirst, return None);
+        let future = self.quorums.iter().filter(|quorum| !quorum.is_authoritative());
+        let future = ReplicaSet::members_of(future);
+        if future.is_empty() || future.len() as usize == self.primaries.len() {
+            return None;
+        }
+        let members = (0..future.len() as usize).collect();
+        let quorum = OwnerQuorum::new(members, 1, OwnerRole::Authoritative);
+        Some(WriteParams {
+            primaries: future.positions().map(|at| self.primaries[at]).collect(),
+            fallbacks: Vec::new(),
+            quorums: OwnerQuorums::from_elem(quorum, 1),
+            sloppy: false,
+            is_version_fetched: true,
+            deadline: self.deadline,
+        })
+    }
+
     fn reachable_primaries(&self) -> ReplicaSet {
         ReplicaSet::matching(&self.primaries, |primary| primary.reachable)
     }

@@ -6,26 +6,21 @@
 //!
 //! Repairs and transfers copy single rows. A batch is nevertheless atomic, because some owner has
 //! all of it before any part is visible, and anti-entropy spreads that owner's rows. During a move,
-//! this must be an owner that keeps the partition. Another one could transfer a part of the batch,
+//! this must be one of the future owners. A departing one could transfer a part of the batch,
 //! and then drop the rest.
 
 use std::time::Duration;
 
 use coterie_core::kv::{BatchWrite, Operation, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
-use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
-use coterie_core::quorum::write::WriteParams;
 use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
-use coterie_core::types::{
-    Key, KeyspaceId, Record, ReplicaList, Row, Timestamp, Version, WriteRows,
-};
+use coterie_core::types::{Key, KeyspaceId, Record, Row, Timestamp, Version, WriteRows};
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::quorum::crdt_write::Applied;
 use crate::quorum::read::MAX_CONCURRENT_READS;
-use crate::quorum::write::{WriteOrigin, WritePlan, staying_owners};
+use crate::quorum::write::WriteOrigin;
 use crate::quorum::{Coordinator, KeyRequest};
-use crate::topology::Topology;
 
 impl Coordinator {
     /// Executes a batch that has passed [`coterie_core::kv::batch::check_batch`], and waits for its
@@ -169,29 +164,6 @@ impl Coordinator {
         }
         Ok(newest.map(|version| version.timestamp))
     }
-}
-
-/// Returns the write that must store a batch on one owner before the others get it, if its
-/// partition is moving.
-pub(super) fn first_write_of_batch(
-    topology: &Topology,
-    key_request: &KeyRequest<'_>,
-    plan: &WritePlan,
-) -> Option<WriteParams> {
-    let nodes = staying_owners(topology, key_request.keyspace, plan.partition)?;
-    let setup = &plan.setup;
-    let owners = setup.authoritative_primaries().positions().map(|at| setup.primaries[at]);
-    let primaries: ReplicaList<_> = owners.filter(|owner| nodes.contains(&owner.node)).collect();
-    let members = ReplicaSet::matching(&primaries, |_| true);
-    let quorum = OwnerQuorum::new(members, 1, OwnerRole::Authoritative);
-    Some(WriteParams {
-        primaries,
-        fallbacks: Vec::new(),
-        quorums: OwnerQuorums::from_elem(quorum, 1),
-        sloppy: false,
-        is_version_fetched: true,
-        deadline: setup.deadline,
-    })
 }
 
 fn options_of_write(key_request: &KeyRequest<'_>, write: &BatchWrite) -> RequestOptions {

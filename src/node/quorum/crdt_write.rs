@@ -40,7 +40,7 @@ use tokio::sync::oneshot;
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
 use crate::quorum::crdt_request::{error_for_rejection, to_row_update};
 use crate::quorum::read::MAX_CONCURRENT_READS;
-use crate::quorum::write::{WriteOrigin, staying_owners};
+use crate::quorum::write::WriteOrigin;
 use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
@@ -237,17 +237,25 @@ impl Coordinator {
             };
             let required = plan.summary.required;
             let mut rejections = Vec::new();
-            let mut owners = self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started);
+            let avoided = topology.nodes_to_avoid();
+            let current = self.candidate_owners(&plan.setup, &avoided, started);
+            let mut owners = current.clone();
             if request.updates.len() > 1
-                && let Some(staying) = staying_owners(&topology, keyspace, partition)
+                && let Some(first) = plan.setup.first_write_of_batch()
             {
-                owners.retain(|owner| staying.contains(owner));
+                owners = self.candidate_owners(&first, &avoided, started);
+                owners.sort_by_key(|owner| !current.contains(owner));
             }
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
             for owner in owners {
                 let apply = || self.apply_on_owner(owner, partition, request.clone(), deadline);
-                let mut result = apply().await;
+                // A future owner may not have copied the keys yet, so it is sent their rows first.
+                let mut result = match current.contains(&owner) {
+                    true => apply().await,
+                    false if must_read => Err(ReplicaRejection::ContextNotReached),
+                    false => Err(ReplicaRejection::PriorReadRequired),
+                };
                 if matches!(result, Err(ReplicaRejection::ContextNotReached)) {
                     result = match self.catch_up_owner(key_request, owner, partition, &reads).await
                     {
@@ -364,7 +372,7 @@ impl Coordinator {
     /// those in this node's region are.
     fn candidate_owners(
         &self,
-        setup: WriteParams,
+        setup: &WriteParams,
         avoided: &BTreeSet<NodeId>,
         now: Moment,
     ) -> Vec<NodeId> {

@@ -31,7 +31,6 @@ use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
 use self::full_rows::FullRowRecipient;
-use crate::quorum::batch::first_write_of_batch;
 use crate::quorum::rule::QuorumSummary;
 use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::committer::ReplyTo;
@@ -188,7 +187,7 @@ impl Coordinator {
             let attempt = async {
                 if origin == WriteOrigin::Batch
                     && !rows.rest.is_empty()
-                    && let Some(setup) = first_write_of_batch(&topology, key_request, &plan)
+                    && let Some(setup) = plan.setup.first_write_of_batch()
                 {
                     start(WritePlan { setup, ..plan }).await?;
                     may_exist = true;
@@ -664,20 +663,6 @@ impl WriteOperation {
             let _client_gone = client.send(result);
         }
     }
-}
-
-/// Returns the owners that keep a partition, if it is moving to another set of owners.
-pub(super) fn staying_owners(
-    topology: &Topology,
-    keyspace: KeyspaceId,
-    partition: PartitionId,
-) -> Option<Vec<NodeId>> {
-    plant!(DepartingOwnerStoresBatchFirst, return None);
-    let WriteRings { current, next } = topology.placement(keyspace)?.rings_for_writes(partition);
-    let current = current.primaries(partition);
-    let next = next?.primaries(partition);
-    let staying: Vec<NodeId> = current.iter().copied().filter(|node| next.contains(node)).collect();
-    (staying.len() < current.len().max(next.len())).then_some(staying)
 }
 
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have

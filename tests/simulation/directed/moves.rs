@@ -13,7 +13,7 @@ use coterie_core::cluster::system::ring_change_plan::plan_ring_change;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, PartitionId};
+use coterie_core::types::{Key, MergeStrategy, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
@@ -25,6 +25,7 @@ use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_local_record;
 use crate::directed::system_group_voter_machines;
 use crate::disk::UnsyncedDataSurvival;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
@@ -462,6 +463,37 @@ fn departing_owner_is_not_the_first_to_store_a_batch() {
         cluster.shut_down();
         stored == Ok(None)
     });
+}
+
+#[test]
+fn batch_succeeds_while_all_owners_are_replaced() {
+    for merge in [MergeStrategy::Lww, MergeStrategy::Record] {
+        run_in_virtual_time(async {
+            let fixture = PartitionMoveFixture::start(SPEC).await;
+            let cluster = &fixture.cluster;
+            create_keyspace_with_merge_strategy(cluster, "orders", merge, STEP_TIMEOUT).await;
+            let options = RequestOptions { keyspace: Some("orders".into()), ..Default::default() };
+            let node = fixture.node(fixture.leader);
+            let keys = [1, 2].map(|it| Key::from(format!("{{{}}}{it}", fixture.key)));
+            let write = async |operation: Operation| {
+                let writes = keys.clone().map(|key| (key, operation.clone()));
+                write_batch(&node, writes.into(), options.clone()).await.expect("all nodes are up");
+            };
+            write(Operation::Put { value: "old".into(), ttl: None }).await;
+            cluster.network.set_link_blocked(JOINER, fixture.owner, true);
+            cluster.network.set_link_blocked(fixture.owner, JOINER, true);
+            cluster.start_node(JOINER);
+            assert!(fixture.wait_for_phase(fixture.leader, is_copying_phase).await);
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
+
+            write(Operation::Delete).await;
+            for key in keys {
+                let read = node.get(key, options.clone()).await.expect("the owner is up");
+                assert_eq!(read.value, None, "{merge:?}");
+            }
+            cluster.shut_down();
+        });
+    }
 }
 
 /// Asserts that a scenario passes normally and fails with `bug` planted.
