@@ -96,7 +96,9 @@ pub(crate) async fn run_watch(
 /// Prints the `--from` token with which an interrupted watch can be resumed.
 fn print_resume_hint(stream: &WatchStream) {
     match stream.token() {
-        "" => output::print_diagnostic("interrupted during the snapshot; run the command again"),
+        "" => output::print_diagnostic(
+            "interrupted during the snapshot; discard the output and run the command again",
+        ),
         token => output::print_diagnostic(format_args!("interrupted; resume with --from {token}")),
     }
 }

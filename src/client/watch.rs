@@ -64,6 +64,8 @@ pub struct WatchStream {
     /// The open stream of watch responses. `None` before the first request and after the stream has
     /// failed.
     stream: Option<MessageStream<v1::WatchResponse>>,
+    /// Whether the caller has received any events.
+    has_delivered: bool,
 }
 
 /// A batch of changes and the position of the watch after them.
@@ -142,7 +144,7 @@ impl Watch {
 
     /// Delivers the current values of the keys first, and then their changes without a gap. Has no
     /// effect together with a resume token, which records how much of the snapshot is left. In a
-    /// quorum keyspace, an interrupted snapshot starts again, and can include deletes.
+    /// quorum keyspace, a snapshot can include deletes, and the watch is lost if it is interrupted.
     ///
     /// # Examples
     ///
@@ -174,7 +176,7 @@ impl Watch {
     /// # Errors
     /// See [`Keyspace::watch`].
     pub async fn send(self) -> Result<WatchStream, ClientError> {
-        let mut stream = WatchStream { watch: self, stream: None };
+        let mut stream = WatchStream { watch: self, stream: None, has_delivered: false };
         // Wait for the node's first message, which confirms that the watch is established and
         // carries its starting position.
         stream.next().await?;
@@ -193,7 +195,8 @@ impl WatchStream {
     ///
     /// # Errors
     /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
-    /// retained. Start a new watch with [`Watch::snapshot`] in that case.
+    /// retained, or if the snapshot of a quorum keyspace was interrupted. Discard what the watch has
+    /// delivered, and start a new one with [`Watch::snapshot`].
     ///
     /// The code `too_large` means that a change exceeds the node's `--max-pending-bytes`.
     ///
@@ -217,6 +220,10 @@ impl WatchStream {
     pub async fn next(&mut self) -> Result<ChangeBatch, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
+                // Another snapshot would not report the keys that have disappeared since this one.
+                if self.has_delivered && self.token().is_empty() {
+                    return Err(watch_lost("its snapshot was interrupted"));
+                }
                 self.stream = Some(self.watch.call.clone().send_to_any_node().await?);
                 continue;
             };
@@ -257,11 +264,7 @@ impl WatchStream {
         let events = match kind {
             Some(Kind::Lost(v1::WatchLost { reason, .. })) => {
                 self.stream = None;
-                let message = format!(
-                    "the watch cannot resume: {reason}; start a new watch with a snapshot and \
-                     without a resume token"
-                );
-                return Err(ClientError::WatchLost { message });
+                return Err(watch_lost(&reason));
             }
             Some(Kind::Changes(changes)) => {
                 changes.events.into_iter().map(event_from_proto).collect()
@@ -270,9 +273,18 @@ impl WatchStream {
                 Vec::new()
             }
         };
+        self.has_delivered |= !events.is_empty();
         self.watch.call.request.from.clone_from(&token);
         Ok(ChangeBatch { events, token, completes_snapshot, is_partial, mark, stalled_partitions })
     }
+}
+
+fn watch_lost(reason: &str) -> ClientError {
+    let message = format!(
+        "the watch cannot resume: {reason}; discard its events, and start a new watch with a \
+         snapshot and without a resume token"
+    );
+    ClientError::WatchLost { message }
 }
 
 fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {

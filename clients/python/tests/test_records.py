@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie import NO_TTL, Client, CoterieError, Keyspace
+from coterie import NO_TTL, Client, CoterieError, Keyspace, WatchLostError
 
 
 @pytest.fixture(scope="module")
@@ -78,3 +78,13 @@ def test_ttl_is_set_and_removed(keyspace: Keyspace) -> None:
     assert expiry_of(keyspace, "ttl/changed")
     assert keyspace.expire("ttl/changed", NO_TTL)
     assert expiry_of(keyspace, "ttl/changed") is None
+
+
+def test_interrupted_snapshot_is_lost(client: Client) -> None:
+    keyspace = client.create_keyspace("interrupted", merge="record", feed_retention=3600)
+    keyspace.put("key", "value")
+    with keyspace.watch(snapshot=True) as watch:
+        assert not next(batch for batch in watch if batch.events).token
+        watch._cancel_stream()
+        with pytest.raises(WatchLostError):
+            watch.next_batch()

@@ -355,12 +355,18 @@ impl FakeClusterState {
 
 #[tonic::async_trait]
 impl Kv for FakeNode {
-    /// Never responds, so that a client's attempt to start a watch hangs.
+    /// Ends a snapshot after its first event. Never responds to any other watch.
     async fn watch(
         &self,
-        _request: Request<v1::WatchRequest>,
+        request: Request<v1::WatchRequest>,
     ) -> Result<Response<BoxStream<v1::WatchResponse>>, Status> {
-        std::future::pending().await
+        if !request.get_ref().snapshot {
+            return std::future::pending().await;
+        }
+        let changes = v1::WatchChanges { events: vec![v1::WatchEvent::default()] };
+        let kinds = [None, Some(v1::watch_response::Kind::Changes(changes))];
+        let responses = kinds.map(|kind| v1::WatchResponse { kind, ..Default::default() });
+        Ok(Response::new(Box::pin(futures_util::stream::iter(responses.map(Ok)))))
     }
 
     async fn put(

@@ -347,6 +347,16 @@ async fn lock_is_lost_if_renewal_does_not_extend_expiry() {
 }
 
 #[tokio::test]
+async fn interrupted_snapshot_without_a_token_is_lost() {
+    let cluster = FakeCluster::start(1);
+    let keyspace = client_with_timeout(&cluster, Duration::from_secs(60)).keyspace("default");
+    let mut watch = keyspace.watch().snapshot().await.expect("a watch");
+    assert_eq!(watch.next().await.expect("a batch").events.len(), 1);
+    let next = watch.next().await;
+    assert!(matches!(next, Err(ClientError::WatchLost { .. })), "{next:?}");
+}
+
+#[tokio::test]
 async fn waiting_for_lock_times_out_even_if_watch_hangs() {
     let cluster = FakeCluster::start(1);
     let held = || {

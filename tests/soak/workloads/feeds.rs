@@ -191,7 +191,10 @@ impl Feed {
         self.consumer = None;
         if matches!(error, ClientError::WatchLost { .. }) {
             let since = self.started.max(context.now().saturating_sub(MAX_LOSS_DELAY));
-            if context.rollbacks().iter().all(|rollback| rollback.period.end < since) {
+            // An interrupted snapshot has no token to resume from.
+            if !self.token.is_empty()
+                && context.rollbacks().iter().all(|rollback| rollback.period.end < since)
+            {
                 return Failure::Violation(format!("lost without a rollback: {error}"));
             }
             context.timeline().log(format_args!("{} starts again: {error}", context.name));

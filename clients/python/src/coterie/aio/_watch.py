@@ -13,13 +13,17 @@ from coterie.v1.watch_pb2 import WatchRequest, WatchResponse
 # The delay before a failed stream is reopened, in seconds.
 RECONNECT_DELAY = 0.1
 
+LOST_REMEDY = "discard its events, and start a new watch with snapshot=True and without a token"
+
 
 class Watch:
     """An iterator over batches of changes, returned by `Keyspace.watch`.
 
     Entering its `with` block establishes the watch, so every write that starts inside the block is
     reported. If the connection fails, the watch waits for the cluster indefinitely and then
-    resumes. It raises `WatchLostError` if the changes that it has missed are no longer retained.
+    resumes. It raises `WatchLostError` if the changes that it has missed are no longer retained,
+    or if a failure or a timeout interrupts the snapshot of a quorum keyspace. Discard its events
+    in that case.
 
     In a strong keyspace, each change is delivered once, and the changes to one shard are in order.
     In a quorum keyspace, the latest state of each changed key is delivered at least once. Those
@@ -36,6 +40,7 @@ class Watch:
         self._timeout = timeout
         self._stream: Stream | None = None
         self._is_closed = False
+        self._has_delivered = False
 
     async def __aenter__(self) -> Self:
         # The first message has no events. It only confirms the watch and reports its position.
@@ -80,6 +85,9 @@ class Watch:
 
     async def _open(self, deadline: Deadline) -> bytes:
         """Opens a stream at `token` on any node, and returns its first message."""
+        # Another snapshot would not report the keys that have disappeared since this one.
+        if self._has_delivered and not self.token:
+            raise WatchLostError(f"the snapshot of the watch was interrupted; {LOST_REMEDY}")
         # The name of the field is a Python keyword.
         setattr(self._request, "from", self.token)
 
@@ -103,9 +111,9 @@ class Watch:
         response = WatchResponse.FromString(message)
         if response.HasField("lost"):
             self._cancel_stream()
-            remedy = "start a new watch with snapshot=True and without a token"
-            raise WatchLostError(f"the watch cannot resume: {response.lost.reason}; {remedy}")
+            raise WatchLostError(f"the watch cannot resume: {response.lost.reason}; {LOST_REMEDY}")
         self.token = response.token
+        self._has_delivered |= bool(response.changes.events)
         return batch_from_response(response)
 
     def _cancel_stream(self) -> None:
