@@ -1,5 +1,8 @@
 """Records, default TTLs, and changes of a TTL."""
 
+import time
+from datetime import timedelta
+
 import pytest
 
 from coterie import NO_TTL, Client, CoterieError, Keyspace, WatchLostError
@@ -88,3 +91,15 @@ def test_interrupted_snapshot_is_lost(client: Client) -> None:
         watch._cancel_stream()
         with pytest.raises(WatchLostError):
             watch.next_batch()
+
+
+def test_record_reads_as_json(records: Keyspace) -> None:
+    records.update("json", set={"name": "Ada"}, increment={"visits": 2}, add={"tags": ["b", "a"]})
+    entry = records.get("json")
+    assert entry is not None
+    assert entry.json() == {"name": "Ada", "visits": 2, "tags": ["a", "b"]}
+
+
+def test_ttl_can_be_a_timedelta(records: Keyspace) -> None:
+    records.put("day", "value", ttl=timedelta(days=1))
+    assert expiry_of(records, "day") == pytest.approx((time.time() + 86_400) * 1000, abs=60_000)

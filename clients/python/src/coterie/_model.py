@@ -4,6 +4,7 @@ import enum
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, Final, Literal
 
 from coterie.v1 import (
@@ -41,8 +42,8 @@ class NoTtl(enum.Enum):
 
 NO_TTL: Final = NoTtl.NO_TTL
 """The TTL of a key that never expires. It overrides the keyspace's default TTL."""
-Ttl = float | NoTtl
-"""A TTL in seconds, or `NO_TTL`."""
+Ttl = float | timedelta | NoTtl
+"""A TTL in seconds or as a `timedelta`, or `NO_TTL`."""
 
 
 def to_bytes(data: str | bytes) -> bytes:
@@ -53,8 +54,12 @@ def to_bytes(data: str | bytes) -> bytes:
     raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
 
 
-def to_milliseconds(seconds: float | None) -> int | None:
-    return None if seconds is None else round(seconds * 1000)
+def to_seconds(duration: float | timedelta) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def to_milliseconds(duration: float | timedelta | None) -> int | None:
+    return None if duration is None else round(to_seconds(duration) * 1000)
 
 
 def ttl_fields(ttl: Ttl | None) -> dict[str, Any]:
@@ -148,6 +153,8 @@ class KeyValue:
     version: str
     collection: Collection | None = field(default=None, kw_only=True)
     """The type and the length, if the key holds a collection. `value` is then empty."""
+    fields: dict[str, FieldValue] = field(default_factory=dict, hash=False, kw_only=True)
+    """The named fields, if the key holds a record. `value` is then empty."""
 
     @property
     def key(self) -> str:
@@ -160,7 +167,12 @@ class KeyValue:
         return self.value.decode()
 
     def json(self) -> Any:
-        """Parses the value as JSON. A counter is a number, and a set is a list."""
+        """Parses the value as JSON. A counter is a number, and a set is a list.
+
+        A record is a dictionary of its fields, whose values are decoded like `key`.
+        """
+        if self.fields:
+            return {name: field_to_json(value) for name, value in self.fields.items()}
         return json.loads(self.value)
 
 
@@ -174,8 +186,6 @@ class Entry(KeyValue):
     """All values, if `get` found several concurrent ones in a siblings keyspace."""
     receipt: Receipt | None = None
     """How `get` was served, and the causal `context`. `None` in a scan."""
-    fields: dict[str, FieldValue] = field(default_factory=dict, hash=False)
-    """The named fields, if the key holds a record. `value` is then empty."""
 
 
 @dataclass(frozen=True)
@@ -204,8 +214,6 @@ class WatchEvent(KeyValue):
     """All values, if the key has several concurrent ones in a siblings keyspace."""
     context: str | None = None
     """The causal context for a write that replaces this state, in a siblings or record keyspace."""
-    fields: dict[str, FieldValue] = field(default_factory=dict, hash=False)
-    """The named fields, if the key holds a record. `value` is then empty."""
 
 
 @dataclass(frozen=True)
@@ -308,6 +316,12 @@ def field_value(message: record_pb2.Field) -> FieldValue:
     return message.value_bytes or message.value.encode()
 
 
+def field_to_json(value: FieldValue) -> str | int | list[str]:
+    if isinstance(value, bytes):
+        return value.decode(errors="surrogateescape")
+    return sorted(value) if isinstance(value, set) else value
+
+
 def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
     receipt = response.receipt
     siblings = tuple(value_of(sibling) for sibling in response.siblings)
@@ -319,7 +333,7 @@ def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
         expires_at_ms,
         siblings,
         receipt,
-        fields_of(response),
+        fields=fields_of(response),
         collection=collection_of(response),
     )
 

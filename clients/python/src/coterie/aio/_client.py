@@ -1,6 +1,7 @@
 """The entry point of the client."""
 
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from typing import Literal, Self
 
 from coterie._model import Consistency, Level, NoTtl, Ttl, to_milliseconds
@@ -127,7 +128,7 @@ class Client:
         write_level: Level | None = None,
         shards: int | None = None,
         feed_retention: float | None = None,
-        default_ttl: float | None = None,
+        default_ttl: float | timedelta | None = None,
         quota_bytes: int | None = None,
         quota_policy: Literal["reject", "evict"] | None = None,
         exist_ok: bool = False,

@@ -3,6 +3,7 @@
 import dataclasses
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
+from datetime import timedelta
 from typing import Any, Literal, TypeVar, get_args
 
 from google.protobuf.message import Message
@@ -31,6 +32,7 @@ from coterie._model import (
     set_elements,
     to_bytes,
     to_milliseconds,
+    to_seconds,
     transaction_result,
     ttl_fields,
     update_result,
@@ -652,7 +654,9 @@ class Keyspace:
             request.prefix_bytes = to_bytes(prefix)
         return Watch(self._core, request, resume_from or "", self._options.timeout)
 
-    def lock(self, key: Key, *, ttl: float = 10, wait: float | None = 60, holder: str = "") -> Lock:
+    def lock(
+        self, key: Key, *, ttl: float | timedelta = 10, wait: float | None = 60, holder: str = ""
+    ) -> Lock:
         """Returns a lock, which its `with` block acquires and releases. Strong keyspaces only.
 
         Args:
@@ -661,15 +665,16 @@ class Keyspace:
             wait: How many seconds to wait for the lock, or `None` to wait indefinitely.
             holder: A name for other clients to see.
         """
-        return Lock(self, to_bytes(key), ttl, math.inf if wait is None else wait, holder)
+        wait = math.inf if wait is None else wait
+        return Lock(self, to_bytes(key), to_seconds(ttl), wait, holder)
 
-    def lease(self, name: str, *, ttl: float = 10) -> Lease:
+    def lease(self, name: str, *, ttl: float | timedelta = 10) -> Lease:
         """Returns a lease, which its `with` block creates and revokes. Strong keyspaces only.
 
         The keys of a lease must have the same hash tag as its `name`, such as `web:{7}:address` and
         `web:{7}`. They expire `ttl` seconds after this process dies or is cut off.
         """
-        return Lease(self, self._core, name, ttl)
+        return Lease(self, self._core, name, to_seconds(ttl))
 
     def _list_request(self, prefix: Key, start: Key, end: Key) -> kv_pb2.ListRequest:
         return kv_pb2.ListRequest(
