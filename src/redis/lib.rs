@@ -28,6 +28,7 @@
 
 mod abandonment;
 mod admin_events;
+mod binary_names;
 mod clients;
 mod command_info;
 mod compiler;

@@ -40,6 +40,7 @@ use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
 use coterie_redis_engine::scan::{ScanTarget, parse_cursor};
 use coterie_redis_engine::table;
 
+use crate::binary_names::{from_stored_name, to_stored_name};
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
 use crate::scan::{inline_type_name, scan_entries};
@@ -315,14 +316,9 @@ fn build_write(
     let increment = |by| Operation::Increment { by, bounds: IntegerBounds::NONE, ttl: None };
     let update_set = |update| Operation::UpdateSet { update, ttl: None };
     let update = |operations| Operation::Update { operations, ttl: None };
-    let on_field = |name: &Argument, action| FieldOperation { field: to_value(name), action };
-    let members = || -> Result<BTreeSet<Bytes>, RespValue> {
-        if rest.iter().any(|member| str::from_utf8(member).is_err()) {
-            let message = "ERR set members must be valid UTF-8 in a record keyspace";
-            return Err(RespValue::error(message));
-        }
-        Ok(rest.iter().map(to_value).collect())
-    };
+    let on_field =
+        |name: &Argument, action| FieldOperation { field: to_stored_name(to_value(name)), action };
+    let members = || rest.iter().map(to_value).map(to_stored_name).collect();
     Ok(match write {
         // Most writes have no options, and need not read the clock.
         KeyWrite::Set if rest.len() > 1 => {
@@ -339,9 +335,9 @@ fn build_write(
         KeyWrite::Delete => Operation::Delete,
         KeyWrite::Increment => increment(parse_increment(arguments)?),
         KeyWrite::Decrement => increment(parse_decrement(arguments)?),
-        KeyWrite::AddMembers => update_set(SetUpdate { add: members()?, ..SetUpdate::default() }),
+        KeyWrite::AddMembers => update_set(SetUpdate { add: members(), ..SetUpdate::default() }),
         KeyWrite::RemoveMembers => {
-            update_set(SetUpdate { remove: members()?, ..SetUpdate::default() })
+            update_set(SetUpdate { remove: members(), ..SetUpdate::default() })
         }
         KeyWrite::SetFields | KeyWrite::SetFieldsUncounted => {
             let (pairs, []) = rest.as_chunks::<2>() else {
@@ -492,12 +488,16 @@ fn set_members(current: &Reply) -> Result<BTreeSet<Bytes>, CommandError> {
     let Some(array) = value_of_kind(current, ValueKind::InlineSet)? else {
         return Ok(BTreeSet::new());
     };
-    Ok(decode_set_elements(array).map(|member| member.into_owned().into()).collect())
+    Ok(decode_set_elements(array)
+        .map(|member| from_stored_name(member.into_owned().into()))
+        .collect())
 }
 
 fn hash_fields(current: &Reply) -> Result<Fields, CommandError> {
     let Some(encoded) = value_of_kind(current, ValueKind::Fields)? else {
         return Ok(Fields::new());
     };
-    decode_fields(encoded.clone()).ok_or_else(|| CommandError::invalid("the record is malformed"))
+    let fields = decode_fields(encoded.clone());
+    let fields = fields.ok_or_else(|| CommandError::invalid("the record is malformed"))?;
+    Ok(fields.into_iter().map(|(name, value)| (from_stored_name(name), value)).collect())
 }

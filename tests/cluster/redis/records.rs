@@ -53,6 +53,11 @@ fn quorum_keyspaces_serve_records_and_ttls_through_every_node() {
     check("default", &[("HGET h a; HSET h a 1", "ERR; ERR")]);
 
     let mut client = connect(&cluster.nodes[1], "record");
+    assert_eq!(client.call(b"SADD binary-set \xff \xfe"), ":2");
+    assert_eq!(client.call(b"SREM binary-set \xfe"), ":1");
+    assert_eq!(client.call(b"SISMEMBER binary-set \xff"), ":1");
+    assert_eq!(client.call(b"HSET binary-hash \xff v"), ":1");
+    assert_eq!(client.call(b"HGET binary-hash \xff"), "v");
     for command in ["HSETNX h a 1", "HINCRBYFLOAT h a 1", "SPOP s", "EXPIRE h 5 NX", "SET n 1 NX"] {
         let reply = format!("{:?}", client.call(command));
         assert!(reply.contains("requires a strong keyspace"), "{command}: {reply}");
