@@ -31,8 +31,9 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
 /// elements, which an older binary would mistake for keys. Version 4 changed the index of
 /// sorted sets. Version 5 added expiry versions and records, and changed the rows of siblings.
-/// Version 6 added streams, discard records, list indexes and generations of map rows.
-pub(crate) const BACKUP_FORMAT: u32 = 6;
+/// Version 6 added streams, discard records, list indexes and generations of map rows. Version 7
+/// changed the rows of records and siblings, and cannot restore those of versions 5 and 6.
+pub(crate) const BACKUP_FORMAT: u32 = 7;
 
 /// The oldest format version that this binary reads. Version 1 was used only before the first
 /// release.

@@ -162,11 +162,15 @@ pub enum PlantedBug {
     /// Bug: an owner that has reaped a row updates it again as the same writer.
     WriterReusedAfterReap,
     /// Bug: the TTL of a record also applies to the entries of its expired predecessor.
-    ExpiryIgnoresSince,
-    /// Bug: the delete of a record leaves no expiry entry, so the old TTL can expire its successor.
-    DeleteLeavesNoExpiry,
-    /// Bug: an owner removes expired content or chooses an expiry without a prior quorum read.
-    ExpiryDecidedWithoutRead,
+    ExpiredKeyJoinsSuccessor,
+    /// Bug: an update that is concurrent with a delete carries the key's TTL to its successor.
+    DeletedTtlAppliesToSuccessor,
+    /// Bug: an update removes expired content, although another replica may have extended it.
+    ExpiredContentRemovedAtOnce,
+    /// Bug: an update that survives a concurrent delete loses the key's TTL.
+    TtlNotInherited,
+    /// Bug: a restore merges a key whose delete was reaped into its successor.
+    RestoreMergesWithSuccessor,
     /// Bug: a restore backdates the identities of writers, and counts their increments twice.
     WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.

@@ -62,6 +62,7 @@ mod proxy;
 mod quorum_feed;
 mod quorum_flags;
 mod rebinding;
+mod record_lifetimes;
 mod recovery;
 mod redis;
 mod region_outage;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::plant;
 use crate::types::{Expiry, MergeStrategy};
+use crate::version::dvv::lifetime::last_lifetime;
 use crate::version::dvv::{CrdtRow, Entry, NEVER, Payload};
 use crate::version::fields::{FieldValue, Fields, encode_fields};
 
@@ -43,11 +44,10 @@ impl CrdtContent {
         if merge != MergeStrategy::Siblings {
             return CrdtContent::from_selected_fields(row, &BTreeSet::new(), now_ms);
         }
-        let mut entries = unexpired_entries(row, now_ms);
+        let (mut entries, expires_at) = live_entries(row, now_ms).unwrap_or_default();
         entries.sort_by_key(|entry| entry.dot);
         let siblings: Vec<Bytes> = entries.into_iter().filter_map(value_of).cloned().collect();
         let value = siblings.last().cloned();
-        let expires_at = future_expiry(row, now_ms);
         CrdtContent { value, kind: ContentKind::Value, siblings, expires_at }
     }
 
@@ -58,10 +58,9 @@ impl CrdtContent {
         selected: &BTreeSet<Bytes>,
         now_ms: u64,
     ) -> CrdtContent {
-        let entries = unexpired_entries(row, now_ms);
-        if !entries.iter().any(|entry| entry.is_content()) {
+        let Some((entries, expires_at)) = live_entries(row, now_ms) else {
             return CrdtContent::default();
-        }
+        };
         let bare_count = entries.partition_point(|entry| entry.field.is_empty());
         let (bare, named) = entries.split_at(bare_count);
         let (value, kind) = match field_value(bare) {
@@ -76,21 +75,15 @@ impl CrdtContent {
                 (encode_fields(&fields), ContentKind::Fields)
             }
         };
-        let expires_at = future_expiry(row, now_ms);
         CrdtContent { value: Some(value), kind, siblings: Vec::new(), expires_at }
     }
 }
 
-/// Returns all entries except expired content, in order.
-fn unexpired_entries(row: &CrdtRow, now_ms: u64) -> Vec<&Entry> {
-    let expiry_entries = row.expiry_entries();
-    let is_unexpired =
-        |entry: &&Entry| !entry.is_content() || now_ms < entry.expiry(&expiry_entries).0;
-    row.entries.iter().filter(is_unexpired).collect()
-}
-
-fn future_expiry(row: &CrdtRow, now_ms: u64) -> Option<Expiry> {
-    row.expiry().filter(|expiry| *expiry != NEVER && now_ms < expiry.0)
+/// Returns the entries of the key in order and its expiry, unless it is missing or has expired.
+fn live_entries(row: &CrdtRow, now_ms: u64) -> Option<(Vec<&Entry>, Option<Expiry>)> {
+    let lifetime = last_lifetime(row).filter(|lifetime| now_ms < lifetime.expiry().0)?;
+    let entries = row.entries.iter().filter(|it| !it.is_content() || lifetime.contains(it));
+    Some((entries.collect(), Some(lifetime.expiry()).filter(|expiry| *expiry != NEVER)))
 }
 
 /// Returns the visible content of the field that has these entries.

@@ -1,8 +1,8 @@
 //! The row of a key in a siblings or record keyspace: a dotted version vector.
 //!
 //! A [`CrdtRow`] consists of a version vector, called its *clock*, and a set of *entries*. An entry
-//! belongs to a field and holds a value, a set element, a counter's subtotal, an offset or an
-//! expiry. Siblings are the values of the *bare* field, whose name is empty.
+//! belongs to a field and holds a value, a set element, a counter's subtotal, an offset or a
+//! TTL. Siblings are the values of the *bare* field, whose name is empty.
 //!
 //! Each update has a unique ID called a *dot*, which consists of a timestamp and a *writer*. All
 //! entries that the update adds share its dot. The clock holds the latest timestamp of each writer.
@@ -23,12 +23,6 @@
 //! another writer's subtotal records it as an *offset*. If that writer has concurrently continued
 //! the run, the offset is subtracted, so only the increments that the removal had not seen remain.
 //!
-//! # Expiry
-//!
-//! An expiry entry applies to the entries from its `since` timestamp on that were written before it
-//! expires, or no later than itself. An entry expires at the latest time that applies to it, and
-//! never if none does. Merging ignores the time.
-//!
 //! # Ordering
 //!
 //! Storage, Merkle trees and partition transfers compare rows by a single [`Version`]. So that they
@@ -47,6 +41,7 @@
 
 pub(super) mod codec;
 mod context;
+pub(super) mod lifetime;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +52,7 @@ use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
 pub use codec::CrdtDecodeError;
 pub use context::Context;
+use lifetime::last_lifetime;
 
 /// The sibling count at which a key triggers a warning.
 pub const SIBLINGS_WARN_THRESHOLD: usize = 10;
@@ -71,7 +67,7 @@ pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 /// The maximum number of values, counters and set elements to which an update may grow a record.
 pub const MAX_RECORD_ITEMS: usize = 10_000;
 
-/// The maximum size to which an update may grow a record, including field names, offsets and the
+/// The maximum size to which an update may grow a record, including field names and the
 /// copies of concurrently added elements. The limit does not apply to a put.
 pub const MAX_RECORD_BYTES: usize = 4 << 20;
 
@@ -109,6 +105,16 @@ pub(super) struct Entry {
     pub(super) field: Bytes,
     pub(super) payload: Payload,
     pub(super) dot: Dot,
+    pub(super) generation: Generation,
+}
+
+/// Identifies one creation of a key. See [`lifetime`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Generation {
+    /// The Unix millisecond of the creation, on the clock that decides expiry.
+    pub(super) created_ms: u64,
+    /// Distinguishes the generations of one millisecond.
+    pub(super) id: u64,
 }
 
 /// What an entry holds. The first three variants are *content*, in the order in which they hide
@@ -123,11 +129,20 @@ pub(super) enum Payload {
         sum: i64,
     },
     Offset(Offset),
-    /// Always belongs to the bare field, but applies to all fields.
-    Expiry {
-        since: Timestamp,
-        at: Expiry,
-    },
+    /// Always belongs to the bare field, but applies to its whole generation.
+    Ttl(TtlEntry),
+}
+
+/// What an update has recorded about the TTL of a generation, in ascending order of precedence.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TtlEntry {
+    /// The generation exists. This entry stays until it is deleted or replaced.
+    #[default]
+    Created,
+    /// The expiry that an update found, which its additions keep after a concurrent delete.
+    Inherited(Expiry),
+    /// The expiry that a client or the keyspace's default asked for.
+    Requested(Expiry),
 }
 
 /// The removed part of a run of subtotals.
@@ -200,29 +215,27 @@ impl Entry {
         matches!(self.payload, Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. })
     }
 
-    /// Returns when this entry expires, given the expiry entries of its row.
-    pub(super) fn expiry(&self, expiry_entries: &[Entry]) -> Expiry {
-        let written = self.dot.timestamp;
-        let applicable = expiry_entries.iter().filter_map(|entry| {
-            let Payload::Expiry { since, at } = entry.payload else { return None };
-            let is_in_range = written >= since;
-            plant!(ExpiryIgnoresSince, let is_in_range = true);
-            let was_live = written.wall_ms() < at.0 || written <= entry.dot.timestamp;
-            (is_in_range && was_live).then_some(at)
-        });
-        applicable.max().unwrap_or(NEVER)
+    /// Returns the size of the entry's content, without its field's name.
+    pub(super) fn content_bytes(&self) -> usize {
+        match &self.payload {
+            Payload::Value(bytes) | Payload::Element(bytes) => bytes.len(),
+            Payload::Subtotal { .. } => size_of::<(Timestamp, i64)>(),
+            Payload::Offset(_) | Payload::Ttl(_) => 0,
+        }
     }
 }
 
 impl CrdtRow {
-    /// Returns whether the row has no values, elements or subtotals, not even expired ones.
+    /// Returns whether the key was deleted or never written. An expired key is not empty.
     pub fn is_empty(&self) -> bool {
-        self.content().next().is_none()
+        last_lifetime(self).is_none()
     }
 
-    /// Returns the bare values (siblings) with their dots, oldest first, including expired ones.
+    /// Returns the bare values (siblings) with their dots, oldest first, even if the key has expired.
     pub fn values(&self) -> Vec<(Version, Bytes)> {
-        let values = self.entries.iter().map_while(|entry| match &entry.payload {
+        let lifetime = last_lifetime(self).unwrap_or_default();
+        let entries = self.entries.iter().filter(|entry| lifetime.contains(entry));
+        let values = entries.map_while(|entry| match &entry.payload {
             Payload::Value(value) if entry.field.is_empty() => {
                 Some((entry.dot.version(), value.clone()))
             }
@@ -267,13 +280,15 @@ impl CrdtRow {
     /// millisecond. The timestamps stay distinct and in order, so the row keeps all its entries.
     ///
     /// The result is superseded by the original row, by any later state of it, and by either of
-    /// those clamped to a later time. Writers and runs are identifiers, and do not change.
+    /// those clamped to a later time. Writers, runs and generations do not change.
     #[must_use]
     pub fn with_clamped_timestamps(&self, latest_ms: u64) -> CrdtRow {
         let mut all: BTreeSet<Timestamp> = self.clock.0.values().copied().collect();
         for entry in &self.entries {
             all.insert(entry.dot.timestamp);
-            all.extend(entry.payload.clone().timestamp_mut().copied());
+            if let Payload::Offset(offset) = entry.payload {
+                all.insert(offset.through);
+            }
         }
         let mut next = Timestamp::from_wall_ms(latest_ms);
         let mut clamped = BTreeMap::new();
@@ -292,8 +307,8 @@ impl CrdtRow {
         };
         let clamp_entry = |mut entry: Entry| {
             entry.dot = clamp_dot(entry.dot);
-            if let Some(timestamp) = entry.payload.timestamp_mut() {
-                *timestamp = clamped[&*timestamp];
+            if let Payload::Offset(offset) = &mut entry.payload {
+                offset.through = clamped[&offset.through];
             }
             entry
         };
@@ -305,7 +320,7 @@ impl CrdtRow {
 
     /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
     ///
-    /// The record expires with the row's last entry. If the row is empty, the record's expiry is
+    /// The record expires with the key. If the row is empty, the record's expiry is
     /// the time of the latest update, so it is reaped like any other expired record.
     pub fn to_record(&self) -> Option<Record> {
         self.record_with_encoding(codec::encode_row(self))
@@ -336,7 +351,7 @@ impl CrdtRow {
         let content = encoded.get(codec::ROW_HEADER_BYTES..)?;
         let digest = murmur3_64(content) >> (u64::BITS - DIGEST_BITS);
         let incarnation = Incarnation((u64::from(self.height) << DIGEST_BITS) | digest);
-        let expiry = self.expiry().unwrap_or(Expiry(timestamp.wall_ms()));
+        let expiry = last_lifetime(self).map_or(Expiry(timestamp.wall_ms()), |last| last.expiry());
         let record = Record::new(Version { timestamp, incarnation }, Some(encoded));
         Some(record.with_expiry((expiry != NEVER).then_some(expiry)))
     }
@@ -363,17 +378,6 @@ impl CrdtRow {
         self.entries.iter().filter(|entry| entry.is_content())
     }
 
-    /// Returns when the last content expires, or `None` if the row is empty.
-    pub(super) fn expiry(&self) -> Option<Expiry> {
-        let expiry_entries = self.expiry_entries();
-        self.content().map(|entry| entry.expiry(&expiry_entries)).max()
-    }
-
-    pub(super) fn expiry_entries(&self) -> Vec<Entry> {
-        let first = Payload::Expiry { since: Timestamp(0), at: Expiry(0) };
-        self.entries_from(&Bytes::new(), first).cloned().collect()
-    }
-
     /// Returns all entries of a field.
     pub(super) fn field_entries(&self, field: &Bytes) -> impl Iterator<Item = &Entry> {
         self.entries_from(field, Payload::Value(Bytes::new()))
@@ -390,19 +394,9 @@ impl CrdtRow {
         field: &Bytes,
         first: Payload,
     ) -> impl Iterator<Item = &Entry> {
-        let start = Entry { field: field.clone(), payload: first, dot: Dot::MIN };
+        let generation = Generation::default();
+        let start = Entry { field: field.clone(), payload: first, dot: Dot::MIN, generation };
         let field = field.clone();
         self.entries.range(start..).take_while(move |entry| entry.field == field)
-    }
-}
-
-impl Payload {
-    /// Returns the timestamp in this payload that is compared with dots, if it has one.
-    fn timestamp_mut(&mut self) -> Option<&mut Timestamp> {
-        match self {
-            Payload::Offset(offset) => Some(&mut offset.through),
-            Payload::Expiry { since, .. } => Some(since),
-            Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => None,
-        }
     }
 }

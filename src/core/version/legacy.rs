@@ -11,7 +11,9 @@ use bytes::{Buf, Bytes};
 
 use crate::types::{Incarnation, Record, Timestamp};
 use crate::version::dvv::codec::{require, take_bytes};
-use crate::version::dvv::{CrdtDecodeError, CrdtRow, Dot, Entry, Payload, Writer};
+use crate::version::dvv::{
+    CrdtDecodeError, CrdtRow, Dot, Entry, Generation, NEVER, Payload, TtlEntry, Writer,
+};
 
 const LEGACY_FORMAT_VERSION: u8 = 1;
 
@@ -54,7 +56,14 @@ fn decode_legacy_row(kind: LegacyKind, mut bytes: Bytes) -> Result<CrdtRow, Crdt
                 Payload::Subtotal { run: Timestamp(0), sum: value.try_get_i64()? }
             }
         };
-        row.entries.insert(Entry { field: Bytes::new(), payload, dot });
+        let generation = Generation::default();
+        let entry = |payload| Entry { field: Bytes::new(), payload, dot, generation };
+        row.entries.insert(entry(payload));
+        if kind == LegacyKind::Siblings {
+            // As after any put without a TTL, another sibling's TTL must not expire this one.
+            let ttl = [TtlEntry::Created, TtlEntry::Requested(NEVER)];
+            row.entries.extend(ttl.map(Payload::Ttl).map(entry));
+        }
     }
     require(bytes.is_empty())?;
     Ok(row)

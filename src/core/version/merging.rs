@@ -5,8 +5,9 @@
 //! a higher version than both. Code that only compares versions therefore never prefers an input to
 //! the merged record.
 
+use crate::plant;
 use crate::types::{Incarnation, MergeStrategy, Record};
-use crate::version::dvv::{CrdtRow, Entry, Payload};
+use crate::version::dvv::{Context, CrdtRow, Entry, Payload};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
 
@@ -72,14 +73,31 @@ pub fn merge_incoming(
     Some(MergedRecord { record, adds_content, has_lost_writes })
 }
 
+/// Returns the row that a restore writes for `backup`, given the clock that the key has now, or
+/// `None` if it writes nothing.
+///
+/// Two rows without a common writer are different keys of the same name, and the delete between
+/// them may have been reaped. They must not merge, so the newer one replaces the other.
+pub fn row_to_restore(backup: Record, current: &Context) -> Option<Record> {
+    plant!(RestoreMergesWithSuccessor, return Some(backup));
+    let clock = CrdtRow::clock_of(&backup).ok()?;
+    if current.is_empty() || clock.0.keys().any(|writer| current.clock.0.contains_key(writer)) {
+        return Some(backup);
+    }
+    if current.latest_timestamp() >= clock.latest_timestamp() {
+        return None;
+    }
+    let deleted = CrdtRow { clock: current.clock.clone(), ..CrdtRow::default() };
+    CrdtRow::from_record(&backup).ok()?.merged_with(&deleted).to_record()
+}
+
 /// Decodes a row, if a node could have written it to a keyspace with this merge strategy.
 fn decode_valid_row(merge: MergeStrategy, record: &Record) -> Option<CrdtRow> {
     let row = CrdtRow::from_record(record).ok()?;
     let is_allowed = |entry: &Entry| match merge {
         MergeStrategy::Record => has_text_names(entry),
         MergeStrategy::Siblings | MergeStrategy::Lww => {
-            entry.field.is_empty()
-                && matches!(entry.payload, Payload::Value(_) | Payload::Expiry { .. })
+            entry.field.is_empty() && matches!(entry.payload, Payload::Value(_) | Payload::Ttl(_))
         }
     };
     // The record's version and expiry must be the ones that its content determines.

@@ -3,6 +3,8 @@
 pub mod content;
 pub mod delta;
 pub mod dvv;
+#[cfg(test)]
+mod exhaustive;
 pub mod fields;
 pub mod legacy;
 pub mod lww;

@@ -14,7 +14,7 @@ use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fiel
 use crate::version::legacy::{LegacyKind, convert_legacy_record};
 use crate::version::merging::is_valid_record;
 use crate::version::tests::{fields_at, operations, owner_at};
-use crate::version::update::{CrdtChange, OwnerState, RowUpdate, UpdateError};
+use crate::version::update::{AppliedUpdate, CrdtChange, OwnerState, RowUpdate, UpdateError};
 
 const REPLICAS: usize = 3;
 const ELEMENTS: [&str; 3] = ["x", "y", "z"];
@@ -124,7 +124,8 @@ impl History {
             _ => RowUpdate::new(CrdtChange::Put(self.now_ms.to_string().into())),
         };
         update.context = read.as_ref().map(|read| read.row.context());
-        update.expiry = step.ttl_ms.map(|ttl_ms| Expiry(self.now_ms + ttl_ms));
+        let ttl_ms = step.ttl_ms.filter(|_| update.change != CrdtChange::Delete);
+        update.expiry = ttl_ms.map(|ttl_ms| Expiry(self.now_ms + ttl_ms));
         assert_eq!(RowUpdate::decode(update.encode()).as_ref(), Ok(&update));
 
         let replica = &mut self.replicas[step.replica];
@@ -134,14 +135,15 @@ impl History {
         }
         let owner = owner_at(step.replica as u64, self.now_ms);
         let owner = OwnerState { merge: self.merge, floor: self.floor, ..owner };
-        let record = match update.apply(replica.row.to_record().as_ref(), owner) {
-            Err(UpdateError::StaleContext) => return,
-            applied => applied.expect("the update is valid").record,
-        };
+        let AppliedUpdate { record, is_empty, .. } =
+            match update.apply(replica.row.to_record().as_ref(), owner) {
+                Err(UpdateError::StaleContext) => return,
+                applied => applied.expect("the update is valid"),
+            };
         assert!(is_valid_record(self.merge, &record));
         let after = CrdtRow::from_record(&record).expect("the row decodes");
         if is_record {
-            if update.expiry.is_some() && !after.is_empty() {
+            if update.expiry.is_some() && !is_empty {
                 assert_eq!(record.expires_at, update.expiry, "the TTL applies to all content");
             }
             let delta = Delta::between(&replica.row, &after).expect("one update");

@@ -16,7 +16,7 @@ use crate::version::dvv::{
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
 use crate::version::legacy::{LegacyKind, convert_legacy_record};
-use crate::version::merging::{is_valid_record, merge_incoming, merge_records};
+use crate::version::merging::{is_valid_record, merge_incoming, merge_records, row_to_restore};
 use crate::version::update::{
     AppliedUpdate, CrdtChange, MAX_UNVERIFIED_WRITERS, OwnerState, RowUpdate, TypeMismatch,
     UpdateError,
@@ -326,7 +326,6 @@ fn hidden_entries_do_not_reappear() {
 fn owner_must_have_the_prior_read_unless_it_is_below_the_floor() {
     let read = create(owner_at(A, 1), set("f", "v"));
     let mut update = delete();
-    assert!(update.requires_prior_read(RECORD) && !increment("n", 1).requires_prior_read(RECORD));
     update.set_prior_read(RECORD, read.to_record().as_ref());
     let empty = CrdtRow::default();
     let rejected = try_apply(&empty, owner_at(B, 2), update.clone());
@@ -340,40 +339,66 @@ fn without_read(update: RowUpdate) -> RowUpdate {
 }
 
 #[test]
-fn update_that_depends_on_a_ttl_requires_a_prior_read() {
-    let empty = CrdtRow::default();
-    let plain = create(owner_at(A, 1), put("1"));
-    let expiring = create(owner_at(A, 1), until(50, put("1")));
-    let with_default = |update| RowUpdate { default_expiry: Some(Expiry(70)), ..update };
-    let cases = [
-        (&empty, owner_at(B, 2), increment("", 1), false),
-        (&plain, owner_at(B, 2), with_default(increment("", 1)), false),
-        (&empty, owner_at(B, 2), with_default(increment("", 1)), true),
-        (&expiring, owner_at(B, 2), increment("", 1), true),
-        (&expiring, owner_at(B, 50), increment("", 1), true),
-        (&empty, siblings_owner_at(B, 2), with_default(put("v")), false),
-        (&expiring, siblings_owner_at(B, 2), having_read(&expiring, put("v")), false),
-        (&expiring, siblings_owner_at(B, 2), until(20, put("v")), true),
-        (&expiring, siblings_owner_at(B, 50), put("v"), true),
-    ];
-    for (row, owner, update, needs_read) in cases {
-        assert!(try_apply(row, owner, update.clone()).is_ok());
-        let update = without_read(update);
-        assert_eq!(RowUpdate::decode(update.encode()).as_ref(), Ok(&update));
-        let error = try_apply(row, owner, update.clone()).err();
-        assert_eq!(error, needs_read.then_some(UpdateError::PriorReadRequired), "{update:?}");
+fn only_additions_that_favor_availability_skip_the_prior_read() {
+    let with_default = RowUpdate { default_expiry: Some(Expiry(70)), ..increment("", 1) };
+    for update in [with_default, until(9, increment("", 1)), set("f", "v"), put("v"), delete()] {
+        assert!(update.requires_prior_read(RECORD, true), "{update:?}");
+    }
+    for update in [increment("", 1), add("", &["x"])].map(without_read) {
+        assert!(update.requires_prior_read(RECORD, false));
+        assert!(!update.requires_prior_read(RECORD, true));
+        assert_eq!(RowUpdate::decode(update.encode()), Ok(update));
     }
 }
 
 #[test]
-fn owner_that_missed_an_extension_removes_nothing() {
-    assert_detects(PlantedBug::ExpiryDecidedWithoutRead, "old=v", "n=1", || {
-        let stale = create(owner_at(A, 1), until(10, set("old", "v")));
-        let extended = apply(&stale, owner_at(A, 2), expire(90));
-        let applied = try_apply(&stale, owner_at(C, 20), without_read(increment("n", 1)));
-        let row = applied.map_or(stale, |it| CrdtRow::from_record(&it.record).expect("valid"));
-        show(&row.merged_with(&extended), 20)
-    });
+fn late_extension_restores_what_was_not_removed() {
+    let stale = create(owner_at(A, 1), until(10, add("s", &["x", "y"])));
+    let stale = apply(&stale, owner_at(A, 2), increment("n", 100));
+    let extended = apply(&stale, owner_at(B, 3), expire(90));
+    let remove_x = operations([("s", FieldAction::RemoveElements(texts(&["x"])))]);
+    for (update, before, after) in [
+        (increment("n", 1), "n=1", r#"n=101 s=["x","y"]"#),
+        (set("s", "v"), "s=v", "n=100 s=v"),
+        (remove_x, "", r#"n=100 s=["y"]"#),
+        (delete(), "", ""),
+    ] {
+        let row = apply(&stale, owner_at(A, 20), update);
+        assert_eq!([show(&row, 20), show(&row.merged_with(&extended), 20)], [before, after]);
+    }
+}
+
+#[test]
+fn expired_lifetimes_are_bounded_and_pruned_by_the_floor() {
+    let window = |row: CrdtRow, ms| apply(&row, owner_at(A, ms), until(ms + 1, increment("", 1)));
+    let row = (1..100).fold(CrdtRow::default(), window);
+    assert_eq!(show(&row, 99), "1");
+    assert_eq!(row.content().count(), 5);
+    let owner = OwnerState { floor: Timestamp::from_wall_ms(100), ..owner_at(A, 200) };
+    assert_eq!(apply(&row, owner, increment("", 1)).content().count(), 1);
+}
+
+#[test]
+fn removed_and_expired_fields_do_not_count_toward_the_limits() {
+    let large = |name: u8| {
+        let field = Bytes::from(vec![name; MAX_RECORD_BYTES - 100]);
+        let operation = FieldOperation { field, action: FieldAction::Increment(1) };
+        RowUpdate::new(CrdtChange::Fields(vec![operation]))
+    };
+    let expiring = create(owner_at(A, 1), until(10, large(b'a')));
+    for row in [apply(&expiring, owner_at(B, 2), delete()), expiring] {
+        assert_eq!(try_apply(&row, owner_at(A, 10), large(b'b')).err(), None);
+    }
+}
+
+#[test]
+fn restore_keeps_the_newer_of_two_unrelated_keys() {
+    let old = create(owner_at(A, 1), until(50, set("old", "v")));
+    let new = create(owner_at(A, 9), set("new", "v"));
+    assert_eq!(row_to_restore(record_of(&old), &new.context()), None);
+    let restored = row_to_restore(record_of(&new), &old.context()).expect("the backup is newer");
+    let merged = CrdtRow::from_record(&restored).expect("the row decodes").merged_with(&old);
+    assert_eq!([show(&merged, 9), show(&merged, 50)], ["new=v", "new=v"]);
 }
 
 #[test]
@@ -475,7 +500,7 @@ fn update_without_ttl_does_not_override_concurrent_ttl() {
 
 #[test]
 fn new_ttl_does_not_revive_expired_predecessor() {
-    assert_detects(PlantedBug::ExpiryIgnoresSince, "new=v", "new=v old=v", || {
+    assert_detects(PlantedBug::ExpiredKeyJoinsSuccessor, "new=v", "new=v old=v", || {
         let old = create(owner_at(A, 1), until(10, set("old", "v")));
         show(&create(owner_at(B, 20), until(50, set("new", "v"))).merged_with(&old), 20)
     });
@@ -483,20 +508,12 @@ fn new_ttl_does_not_revive_expired_predecessor() {
 
 #[test]
 fn ttl_of_deleted_record_does_not_expire_its_successor() {
-    assert_detects(PlantedBug::DeleteLeavesNoExpiry, "new=v", "", || {
+    assert_detects(PlantedBug::DeletedTtlAppliesToSuccessor, "n=1 new=v", "", || {
         let old = create(owner_at(A, 1), until(10, set("old", "v")));
         let concurrent = apply(&old, owner_at(B, 2), increment("n", 1));
         let deleted = apply(&old, owner_at(A, 3), delete());
         show(&apply(&deleted, owner_at(A, 4), set("new", "v")).merged_with(&concurrent), 10)
     });
-}
-
-#[test]
-fn ttl_of_expired_record_does_not_expire_its_successor() {
-    let old = create(owner_at(A, 1), until(10, set("old", "v")));
-    let extended = apply(&old, owner_at(B, 9), expire(30));
-    let successor = apply(&old, owner_at(A, 11), set("new", "v"));
-    assert_eq!(show(&successor.merged_with(&extended), 30), "new=v");
 }
 
 #[test]

@@ -4,9 +4,9 @@
 //! the update to one owner. That owner calls [`RowUpdate::apply`], which takes these steps under a
 //! single dot:
 //!
-//! 1. It removes the expired entries, as a delete would.
+//! 1. It prunes the expired lifetimes that it need not keep any longer.
 //! 2. It applies the change.
-//! 3. It replaces the expiry entries with one that applies to all remaining content.
+//! 3. It records the TTL that the update requests or inherits.
 //! 4. It prunes the offsets that no subtotal can need any more.
 
 mod codec;
@@ -14,11 +14,10 @@ mod editor;
 
 use bytes::Bytes;
 
-use crate::plant;
 use crate::types::{Expiry, MergeStrategy, Record, Timestamp, Version};
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
-    MAX_SIBLINGS_BYTES, NEVER, Offset, Payload,
+    MAX_SIBLINGS_BYTES, NEVER, Payload,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 use editor::RowEditor;
@@ -50,8 +49,7 @@ pub struct RowUpdate {
     pub context: Option<Context>,
     /// The writes that the owner must have before it applies the update.
     pub observed: Context,
-    /// Whether the coordinator has not read the key. The owner may then lack acknowledged writes,
-    /// and returns [`UpdateError::PriorReadRequired`] if the result could depend on them.
+    /// Whether the coordinator has not read the key, and so has not verified the context.
     pub has_skipped_read: bool,
     /// The requested expiry, which may be [`NEVER`].
     pub expiry: Option<Expiry>,
@@ -67,7 +65,7 @@ pub struct OwnerState {
     /// A new timestamp and the owner's incarnation. The timestamp must be above the stored version
     /// and [`RowUpdate::latest_timestamp`].
     pub dot: Version,
-    /// The Unix millisecond up to which entries have expired. They are removed permanently.
+    /// The Unix millisecond up to which keys have expired.
     pub now_ms: u64,
     /// The partition's reap floor. All owners have the updates at or below it.
     pub floor: Timestamp,
@@ -80,6 +78,8 @@ pub struct AppliedUpdate {
     pub record: Record,
     /// Whether the key had unexpired content before the update.
     pub existed: bool,
+    /// Whether the update has left the key without content.
+    pub is_empty: bool,
     /// The result of each field operation.
     pub results: Vec<FieldResult>,
     /// Whether the update added a value, an element or a subtotal.
@@ -171,7 +171,10 @@ impl RowUpdate {
     /// Returns true if the coordinator must read the key from a quorum and call
     /// [`RowUpdate::set_observed_clock`], so that the update supersedes all acknowledged writes.
     /// The owner can still require that read for any other update.
-    pub fn requires_prior_read(&self, merge: MergeStrategy) -> bool {
+    ///
+    /// Increments and additions need the read only for their replies and type checks. They skip it
+    /// if the write `favors_availability`.
+    pub fn requires_prior_read(&self, merge: MergeStrategy, favors_availability: bool) -> bool {
         let is_record = merge == MergeStrategy::Record;
         let supersedes = |operation: &FieldOperation| match &operation.action {
             FieldAction::Set(_) | FieldAction::Remove => true,
@@ -182,7 +185,8 @@ impl RowUpdate {
             CrdtChange::Put(_) => is_record,
             CrdtChange::Delete => is_record || self.context.is_none(),
             CrdtChange::Fields(operations) => {
-                self.expiry.is_some() || operations.iter().any(supersedes)
+                let may_set_ttl = self.expiry.or(self.default_expiry).is_some();
+                !favors_availability || may_set_ttl || operations.iter().any(supersedes)
             }
             CrdtChange::Expire => true,
         }
@@ -255,75 +259,43 @@ impl RowUpdate {
         }
         let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
         let row = row.unwrap_or_default();
-        let size_before = RowSize::of(&row);
-        let has_no_ttl = match row.expiry_entries().as_slice() {
-            [] => true,
-            [only] => matches!(only.payload, Payload::Expiry { at: NEVER, .. }),
-            _ => false,
-        };
-
         let nothing = Context::default();
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
-        let mut editor = RowEditor::new(row, owner.dot, context);
-        if editor.remove_expired(owner.now_ms) {
-            // This owner may have missed an extension, and the removal would be permanent.
-            self.require_prior_read()?;
-        }
-        let previous_expiry = editor.row().expiry();
-        let results = editor.apply_change(&self.change)?;
-        // A key without a TTL needs no new expiry entry. If each update wrote "never", it would
-        // override a concurrent request for a TTL.
-        match self.choose_expiry(&editor, previous_expiry) {
-            NEVER if has_no_ttl && self.expiry.is_none() => {}
-            // Without other siblings, the expiry depends only on the request.
-            at if is_siblings && !editor.has_old_content() => editor.replace_expiry(at),
-            at => {
-                // This owner may have missed the record's creation, or a change of its TTL.
-                self.require_prior_read()?;
-                editor.replace_expiry(at);
+        let mut editor = RowEditor::new(row, owner, context);
+        let size_before = RowSize::of(&editor);
+        let existed = size_before.items > 0;
+        let mut results = Vec::new();
+        let initial_expiry = self.expiry.or(self.default_expiry);
+        match &self.change {
+            CrdtChange::Put(value) => editor.put(value, initial_expiry.unwrap_or(NEVER))?,
+            CrdtChange::Delete => editor.delete()?,
+            CrdtChange::Fields(operations) => {
+                results = editor.apply_operations(operations)?;
+                editor.record_ttl(if existed { self.expiry } else { initial_expiry });
             }
+            CrdtChange::Expire => editor.record_ttl(self.expiry),
         }
         editor.prune_offsets(owner.floor);
 
+        let size = RowSize::of(&editor);
         let adds_content = editor.has_new_content();
         let mut row = editor.into_row();
         if is_siblings && let Some(context) = &self.context {
             // This also replaces the siblings that the client has read from other replicas.
             let writers_before = row.clock.0.len();
             row.clock.add_all(&context.clock);
-            if row.clock.0.len() > writers_before.max(MAX_UNVERIFIED_WRITERS) {
-                self.require_prior_read()?;
+            if self.has_skipped_read
+                && row.clock.0.len() > writers_before.max(MAX_UNVERIFIED_WRITERS)
+            {
+                return Err(UpdateError::PriorReadRequired);
             }
         }
         if adds_content {
-            self.check_limits(owner.merge, size_before, RowSize::of(&row))?;
+            self.check_limits(owner.merge, size_before, size)?;
         }
         let record = row.to_record().ok_or(UpdateError::Corrupt)?;
-        Ok(AppliedUpdate { record, existed: previous_expiry.is_some(), results, adds_content })
-    }
-
-    fn require_prior_read(&self) -> Result<(), UpdateError> {
-        plant!(ExpiryDecidedWithoutRead, return Ok(()));
-        if self.has_skipped_read { Err(UpdateError::PriorReadRequired) } else { Ok(()) }
-    }
-
-    /// Returns the key's expiry after the change. `previous` is `None` if the key did not exist.
-    fn choose_expiry(&self, editor: &RowEditor<'_>, previous: Option<Expiry>) -> Expiry {
-        let default = self.default_expiry.unwrap_or(NEVER);
-        if editor.row().is_empty() {
-            // This expiry outlasts the TTL that a concurrent update still carries, which would
-            // otherwise apply to the next record with this key.
-            return default;
-        }
-        let fresh = self.expiry.unwrap_or(default);
-        match (&self.change, previous) {
-            (_, None) => fresh,
-            // A put must not shorten the TTL of content that its client has not read.
-            (CrdtChange::Put(_), Some(previous)) if editor.has_old_content() => fresh.max(previous),
-            (CrdtChange::Put(_), Some(_)) => fresh,
-            (_, Some(previous)) => self.expiry.unwrap_or(previous),
-        }
+        Ok(AppliedUpdate { record, existed, is_empty: size.items == 0, results, adds_content })
     }
 
     /// Rejects an update that grows the row beyond a limit. Merges can exceed the limits, so an
@@ -348,7 +320,7 @@ impl RowUpdate {
     }
 }
 
-/// The quantities of a row that are limited.
+/// The quantities of a key that are limited. They include nothing that a client cannot remove.
 #[derive(Clone, Copy, Default)]
 struct RowSize {
     /// The number of values, including concurrent ones.
@@ -359,26 +331,21 @@ struct RowSize {
 }
 
 impl RowSize {
-    fn of(row: &CrdtRow) -> RowSize {
+    fn of(editor: &RowEditor<'_>) -> RowSize {
         let mut size = RowSize::default();
         let mut previous: Option<&Entry> = None;
-        for entry in &row.entries {
+        for entry in editor.live_content() {
             let in_field = previous.filter(|previous| previous.field == entry.field);
             if in_field.is_none() {
                 size.bytes += entry.field.len();
             }
             let is_new_item = match &entry.payload {
                 Payload::Element(_) => in_field.is_none_or(|other| other.payload != entry.payload),
-                _ => in_field.is_none() && entry.is_content(),
+                _ => in_field.is_none(),
             };
             size.items += usize::from(is_new_item);
             size.values += usize::from(matches!(entry.payload, Payload::Value(_)));
-            size.bytes += match &entry.payload {
-                Payload::Value(bytes) | Payload::Element(bytes) => bytes.len(),
-                Payload::Subtotal { .. } => size_of::<(Timestamp, i64)>(),
-                Payload::Offset(_) => size_of::<Offset>(),
-                Payload::Expiry { .. } => 0,
-            };
+            size.bytes += entry.content_bytes();
             previous = Some(entry);
         }
         size

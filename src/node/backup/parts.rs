@@ -632,6 +632,8 @@ impl BackupWorker {
             )
         };
         let default_level = options(self.quorum_size(keyspace, AccessKind::Write));
+        let read = Guarantee::for_quorum(self.quorum_size(keyspace, AccessKind::Read), None);
+        let read = request_options_for_keyspace(keyspace, read);
         let all_replicas = options(Some(QuorumSize::Level(Level::All)));
         let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let merge = keyspace.id.merge_strategy();
@@ -656,9 +658,8 @@ impl BackupWorker {
                 let Some(result) = in_flight.next().await else { break };
                 bytes -= result?;
             }
-            in_flight.push(
-                self.restore_row(row, if is_deleted { &all_replicas } else { &default_level }),
-            );
+            let write = if is_deleted { &all_replicas } else { &default_level };
+            in_flight.push(self.restore_row(row, write, &read));
             restored += 1;
         }
         while let Some(result) = in_flight.next().await {
@@ -679,11 +680,13 @@ impl BackupWorker {
         &self,
         row: Row,
         options: &RequestOptions,
+        read_options: &RequestOptions,
     ) -> Result<usize, BackupJobError> {
         let bytes = row.cost_bytes();
         let needs = self.coordinator.replicas_needed_for_write(row.keyspace, &row.key, options);
         self.write_pacer.pace_background_write(row.keyspace, bytes as u64, needs).await;
-        self.with_retries(|| self.coordinator.restore_row(row.clone(), options)).await?;
+        self.with_retries(|| self.coordinator.restore_row(row.clone(), options, read_options))
+            .await?;
         Ok(bytes)
     }
 

@@ -4,13 +4,13 @@
 //! and applies the update to its own row. Then the coordinator, which need not be an owner,
 //! replicates the resulting row, or its delta, like any other write.
 //!
-//! An update that sets or removes anything is preceded by a quorum read of the row's clock, and an
+//! An update of a record is normally preceded by a quorum read of the row's clock, and an
 //! owner applies it only if it has every write in that clock. An owner that still lacks some after
 //! a short wait is sent a row that has them. Later writes do not change what it must have, so one
 //! such transfer is enough even if the key is updated constantly.
 //!
-//! Other updates skip the read at first. If the owner finds that the result depends on a TTL, of
-//! which its copy may be stale, it rejects the update. The write then starts again with the read.
+//! [`RowUpdate::requires_prior_read`] lists the updates that skip the read. If the owner needs it
+//! after all, the write starts again with the read.
 //!
 //! If an owner definitely did not apply the update, the next owner is tried. If an owner's response
 //! is lost, the update is not retried: two owners could then apply it under different dots, and the
@@ -155,8 +155,8 @@ impl Coordinator {
         }
     }
 
-    /// Reads the key's clock at a read quorum if `update` sets or removes anything, or if
-    /// `must_read` is true. Records in the update which writes it must supersede.
+    /// Reads the key's clock at a read quorum if `update` requires that, or if `must_read` is true.
+    /// Records in the update which writes it must supersede.
     async fn read_before_update(
         &self,
         key_request: KeyRequest<'_>,
@@ -164,11 +164,14 @@ impl Coordinator {
         must_read: bool,
     ) -> Result<Option<PriorRead>, RequestError> {
         let merge = key_request.keyspace.merge_strategy();
-        update.has_skipped_read = !must_read && !update.requires_prior_read(merge);
+        let plan = self.plan_write(&self.ownership.topology.load(), &key_request)?;
+        let favors_availability = plan.setup.sloppy || plan.summary.required == 1;
+        update.has_skipped_read =
+            !must_read && !update.requires_prior_read(merge, favors_availability);
         if update.has_skipped_read {
             return Ok(None);
         }
-        let epoch = self.ownership.topology.load().epoch;
+        let epoch = plan.epoch;
         let options = self.preparatory_read_options(&key_request)?;
         let read_request = KeyRequest { options: &options, ..key_request };
         let read = self.read_clock(&read_request, update.context.as_ref()).await;

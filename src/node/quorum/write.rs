@@ -27,6 +27,7 @@ use coterie_core::types::{
     Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
+use coterie_core::version::merging::row_to_restore;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
@@ -273,15 +274,26 @@ impl Coordinator {
     /// Writes a row from a backup to all owners and waits for the write quorum.
     ///
     /// The row keeps its original version, so it does not replace newer data. After an error, some
-    /// replicas may have the row.
+    /// replicas may have the row. A record or siblings are first read with `read_options`, because
+    /// they must not merge with another key of the same name.
     pub(crate) async fn restore_row(
         &self,
         row: Row,
         options: &RequestOptions,
+        read_options: &RequestOptions,
     ) -> Result<(), RequestError> {
         let timeout = self.request_timeout(options.timeout);
         let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
-        let rows = key_request.rows_with(row.record);
+        let mut record = row.record;
+        if row.keyspace.merge_strategy().is_crdt() {
+            let read_request = KeyRequest { options: read_options, ..key_request };
+            let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
+            let Some(restored) = row_to_restore(record, &current.unwrap_or_default()) else {
+                return Ok(());
+            };
+            record = restored;
+        }
+        let rows = key_request.rows_with(record);
         self.replicate(&key_request, rows, WriteOrigin::Backup).await.map(drop)
     }
 

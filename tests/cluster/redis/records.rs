@@ -33,8 +33,7 @@ const TTL_CASES: &[(&str, &str)] = &[
 fn quorum_keyspaces_serve_records_and_ttls_through_every_node() {
     let cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=20s"]);
     for merge in ["record", "siblings"] {
-        // Replies describe the replica that applies a write, so all replicas must be up to date.
-        let create = ["keyspace", "create", merge, "--merge", merge, "-w", "3"];
+        let create = ["keyspace", "create", merge, "--merge", merge];
         assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
     }
     let check = |keyspace: &str, cases: &[(&str, &str)]| {

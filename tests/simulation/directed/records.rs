@@ -1,5 +1,7 @@
 //! Records across partitions, reaping and restores, and the TTLs of quorum keyspaces.
 
+mod races;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,7 +191,7 @@ fn addition_wins_over_a_concurrent_removal() {
 
 #[test]
 fn new_ttl_does_not_revive_an_expired_record() {
-    assert_detects_planted_bug(PlantedBug::ExpiryIgnoresSince, async || {
+    assert_detects_planted_bug(PlantedBug::ExpiredKeyJoinsSuccessor, async || {
         let fixture = Fixture::start(SPEC, MergeStrategy::Record).await;
         fixture.cut_off_remote_node();
         fixture.update_one(0, add("old", seconds(1))).await;
@@ -201,7 +203,7 @@ fn new_ttl_does_not_revive_an_expired_record() {
 
 #[test]
 fn ttl_of_a_deleted_record_does_not_expire_its_successor() {
-    assert_detects_planted_bug(PlantedBug::DeleteLeavesNoExpiry, async || {
+    assert_detects_planted_bug(PlantedBug::DeletedTtlAppliesToSuccessor, async || {
         let fixture = Fixture::start(SPEC, MergeStrategy::Record).await;
         fixture.update_all(0, add("old", seconds(5))).await;
         fixture.cut_off_remote_node();
@@ -211,13 +213,13 @@ fn ttl_of_a_deleted_record_does_not_expire_its_successor() {
         fixture.update_one(0, Operation::Delete).await;
         fixture.update_one(0, add("new", None)).await;
         fixture.sleep(6).await;
-        fixture.finish_with(r#"["new"]"#).await
+        fixture.finish_with(r#"["concurrent","new"]"#).await
     });
 }
 
 #[test]
 fn owner_that_missed_an_extension_does_not_remove_the_record() {
-    assert_detects_planted_bug(PlantedBug::ExpiryDecidedWithoutRead, async || {
+    assert_detects_planted_bug(PlantedBug::ExpiredContentRemovedAtOnce, async || {
         let replication = Replication { factor: 3, read_quorum: 2, write_quorum: 2 };
         let spec = ClusterSpec { replication, ..SPEC };
         let fixture = Fixture::start(spec, MergeStrategy::Record).await;
@@ -226,21 +228,19 @@ fn owner_that_missed_an_extension_does_not_remove_the_record() {
         let persisted = fixture.send(0, Level::Quorum, KEY, Operation::Expire(Ttl::Never)).await;
         assert!(persisted.existed);
         fixture.sleep(15).await;
-        // The record has expired on this owner, which cannot reach a read quorum to confirm that.
-        let remote = fixture.node(REMOTE);
-        let added = remote.request(Key::from(KEY), add("new", None), options(Level::One)).await;
-        fixture.finish_with(if added.is_ok() { r#"["new","old"]"# } else { r#"["old"]"# }).await
+        fixture.update_one(REMOTE, add("new", None)).await;
+        fixture.finish_with(r#"["new","old"]"#).await
     });
 }
 
-/// A restore is the simplest way to bring back entries that their writer has reaped.
 #[test]
-fn update_after_reaping_does_not_cover_forgotten_entries() {
-    assert_detects_planted_bug(PlantedBug::WriterReusedAfterReap, async || {
+fn restore_does_not_merge_a_reaped_key_into_its_successor() {
+    let scenario = async || {
         let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
         let fixture = Fixture::start(spec, MergeStrategy::Record).await;
         let destination = BackupDestination::new();
         fixture.update_all(0, add("old", None)).await;
+        fixture.update_all(1, add("other", None)).await;
         fixture.run_backup(destination.request("create", "full", KEYSPACE)).await;
         fixture.update_all(0, Operation::Delete).await;
         let has_reaped = |machine: usize| {
@@ -251,8 +251,10 @@ fn update_after_reaping_does_not_cover_forgotten_entries() {
         fixture.update_all(0, add("new", None)).await;
         let restore = destination.request("restore", "full", KEYSPACE);
         fixture.run_backup(BackupRequest { overwrite: true, ..restore }).await;
-        fixture.finish_with(r#"["new","old"]"#).await
-    });
+        fixture.finish_with(r#"["new"]"#).await
+    };
+    assert_detects_planted_bug(PlantedBug::RestoreMergesWithSuccessor, scenario);
+    assert_detects_planted_bug(PlantedBug::WriterReusedAfterReap, scenario);
 }
 
 /// The backups come from a cluster whose clocks are ahead, so the restore backdates each of them.

@@ -5,8 +5,8 @@
 //! * the format version (1 byte) and the row's height (2 bytes)
 //! * the number of writers (4 bytes), then for each its incarnation, its first timestamp and its
 //!   latest timestamp (8 bytes each)
-//! * the number of entries (4 bytes), then for each a tag (1 byte), the field's name if it differs
-//!   from that of the previous entry, the dot and the payload
+//! * the number of entries (4 bytes), then for each a tag (1 byte), the field's name and the
+//!   generation (16 bytes) if they differ from those of the previous entry, the dot and the payload
 //!
 //! A dot is the index of its writer in the clock (4 bytes) and a timestamp (8 bytes). Names, values
 //! and elements are prefixed with their length (4 bytes). Writers and entries are sorted and
@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-use super::{CrdtRow, Dot, Entry, Offset, Payload, VersionVector, Writer};
+use super::{CrdtRow, Dot, Entry, Generation, Offset, Payload, TtlEntry, VersionVector, Writer};
 use crate::types::{Expiry, Incarnation, Timestamp};
 
 /// The format version of rows, contexts, updates and deltas.
-pub(in crate::version) const FORMAT_VERSION: u8 = 2;
+pub(in crate::version) const FORMAT_VERSION: u8 = 3;
 
 /// The size of a row's format version and height.
 pub(super) const ROW_HEADER_BYTES: usize = 3;
@@ -30,7 +30,11 @@ const ELEMENT_TAG: u8 = 1;
 const SUBTOTAL_TAG: u8 = 2;
 const OFFSET_TAG: u8 = 3;
 const SETTLED_OFFSET_TAG: u8 = 4;
-const EXPIRY_TAG: u8 = 5;
+const CREATED_TAG: u8 = 5;
+const INHERITED_TTL_TAG: u8 = 6;
+const REQUESTED_TTL_TAG: u8 = 7;
+/// Set in the tag of an entry whose generation differs from that of the previous entry.
+const NEW_GENERATION_FLAG: u8 = 0x40;
 /// Set in the tag of the first entry of each named field.
 const NEW_FIELD_FLAG: u8 = 0x80;
 
@@ -102,21 +106,32 @@ pub(in crate::version) fn put_entries(
     let writers = WriterTable::new(clock);
     put_count(out, entries.len());
     let mut field: &[u8] = &[];
+    let mut generation = Generation::default();
     for entry in entries {
-        let tag = match &entry.payload {
+        let mut tag = match &entry.payload {
             Payload::Value(_) => VALUE_TAG,
             Payload::Element(_) => ELEMENT_TAG,
             Payload::Subtotal { .. } => SUBTOTAL_TAG,
             Payload::Offset(offset) if offset.is_settled => SETTLED_OFFSET_TAG,
             Payload::Offset(_) => OFFSET_TAG,
-            Payload::Expiry { .. } => EXPIRY_TAG,
+            Payload::Ttl(TtlEntry::Created) => CREATED_TAG,
+            Payload::Ttl(TtlEntry::Inherited(_)) => INHERITED_TTL_TAG,
+            Payload::Ttl(TtlEntry::Requested(_)) => REQUESTED_TTL_TAG,
         };
+        if entry.generation != generation {
+            tag |= NEW_GENERATION_FLAG;
+        }
         if entry.field == field {
             out.put_u8(tag);
         } else {
             field = &entry.field;
             out.put_u8(tag | NEW_FIELD_FLAG);
             put_bytes(out, field);
+        }
+        if entry.generation != generation {
+            generation = entry.generation;
+            out.put_u64(generation.created_ms);
+            out.put_u64(generation.id);
         }
         writers.put(out, entry.dot.writer);
         out.put_u64(entry.dot.timestamp.0);
@@ -132,8 +147,8 @@ pub(in crate::version) fn put_entries(
                 out.put_u64(offset.run.0);
                 out.put_i64(offset.sum);
             }
-            Payload::Expiry { since, at } => {
-                out.put_u64(since.0);
+            Payload::Ttl(TtlEntry::Created) => {}
+            Payload::Ttl(TtlEntry::Inherited(at) | TtlEntry::Requested(at)) => {
                 out.put_u64(at.0);
             }
         }
@@ -148,6 +163,7 @@ pub(in crate::version) fn take_entries(
     let writers = WriterTable::new(clock);
     let mut entries: Vec<Entry> = Vec::new();
     let mut field = Bytes::new();
+    let mut generation = Generation::default();
     for _ in 0..bytes.try_get_u32()? {
         let tag = bytes.try_get_u8()?;
         if tag & NEW_FIELD_FLAG != 0 {
@@ -155,15 +171,20 @@ pub(in crate::version) fn take_entries(
             require(next > field)?;
             field = next;
         }
+        if tag & NEW_GENERATION_FLAG != 0 {
+            let next = Generation { created_ms: bytes.try_get_u64()?, id: bytes.try_get_u64()? };
+            require(next != generation)?;
+            generation = next;
+        }
         let writer = writers.take(bytes)?;
         let dot = Dot { timestamp: take_timestamp(bytes)?, writer };
-        let payload = take_payload(bytes, tag & !NEW_FIELD_FLAG)?;
+        let payload = take_payload(bytes, tag & !(NEW_FIELD_FLAG | NEW_GENERATION_FLAG))?;
         let is_consistent = match &payload {
             Payload::Offset(offset) => offset.through <= dot.timestamp,
-            Payload::Expiry { since, .. } => field.is_empty() && *since <= dot.timestamp,
+            Payload::Ttl(_) => field.is_empty(),
             Payload::Value(_) | Payload::Element(_) | Payload::Subtotal { .. } => true,
         };
-        let entry = Entry { field: field.clone(), payload, dot };
+        let entry = Entry { field: field.clone(), payload, dot, generation };
         let is_sorted = entries.last().is_none_or(|last| *last < entry);
         require(is_consistent && is_sorted && clock.covers(dot))?;
         entries.push(entry);
@@ -185,9 +206,9 @@ fn take_payload(bytes: &mut Bytes, tag: u8) -> Result<Payload, CrdtDecodeError> 
             sum: bytes.try_get_i64()?,
             is_settled: tag == SETTLED_OFFSET_TAG,
         }),
-        EXPIRY_TAG => {
-            Payload::Expiry { since: take_timestamp(bytes)?, at: Expiry(bytes.try_get_u64()?) }
-        }
+        CREATED_TAG => Payload::Ttl(TtlEntry::Created),
+        INHERITED_TTL_TAG => Payload::Ttl(TtlEntry::Inherited(Expiry(bytes.try_get_u64()?))),
+        REQUESTED_TTL_TAG => Payload::Ttl(TtlEntry::Requested(Expiry(bytes.try_get_u64()?))),
         _ => return Err(CrdtDecodeError::Malformed),
     })
 }

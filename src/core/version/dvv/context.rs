@@ -29,7 +29,7 @@ const CHECKSUM_BYTES: usize = 4;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
     pub(in crate::version) clock: VersionVector,
-    /// The sum of each subtotal, by its writer and the hash of its field's name.
+    /// The sum of each subtotal, by its writer and a hash of its field's name and its generation.
     subtotals: BTreeMap<(Writer, u64), i64>,
 }
 
@@ -178,7 +178,7 @@ impl Context {
 }
 
 fn subtotal_key(subtotal: &Entry) -> (Writer, u64) {
-    (subtotal.dot.writer, murmur3_64(&subtotal.field))
+    (subtotal.dot.writer, murmur3_64(&subtotal.field) ^ subtotal.generation.id)
 }
 
 /// Returns the checksum that binds an encoded context to its keyspace and key.

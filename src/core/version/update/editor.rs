@@ -4,17 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{CrdtChange, TypeMismatch, UpdateError};
+use super::{OwnerState, TypeMismatch, UpdateError};
 use crate::plant;
-use crate::types::{Expiry, Timestamp, Version};
+use crate::types::{Expiry, MergeStrategy, Timestamp, Version};
 use crate::version::content::{counter_total, latest_value, parse_integer, saturate, value_of};
-use crate::version::dvv::{Context, CrdtRow, Dot, Entry, Offset, Payload, Writer};
+use crate::version::dvv::lifetime::{Lifetime, lifetimes};
+use crate::version::dvv::{
+    Context, CrdtRow, Dot, Entry, Generation, MAX_RECORD_BYTES, Offset, Payload, TtlEntry, Writer,
+};
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 
+/// The number of expired lifetimes that a row keeps in case another replica has extended them.
+const MAX_EXPIRED_LIFETIMES: usize = 4;
+
+/// The limit on the total size of the content of those lifetimes.
+const MAX_EXPIRED_BYTES: usize = 2 * MAX_RECORD_BYTES;
+
 /// A row that an update is modifying.
+///
+/// Operations see only the key's live content. Removals also affect expired content, so that it
+/// stays removed if an extension arrives.
 pub(super) struct RowEditor<'a> {
     row: CrdtRow,
     dot: Dot,
+    owner: OwnerState,
+    /// The lifetime of the key, which is new if the key was missing or had expired.
+    lifetime: Lifetime,
+    /// The generation of added entries, which is the last one of `lifetime`.
+    generation: Generation,
     /// The client's context, which restricts removals to the entries that it covers.
     context: Option<&'a Context>,
     /// The sizes of the sets that this update has changed, so that each is counted only once.
@@ -27,10 +44,10 @@ pub(super) struct RowEditor<'a> {
 impl<'a> RowEditor<'a> {
     pub(super) fn new(
         mut row: CrdtRow,
-        version: Version,
+        owner: OwnerState,
         context: Option<&'a Context>,
     ) -> RowEditor<'a> {
-        let Version { timestamp, incarnation } = version;
+        let Version { timestamp, incarnation } = owner.dot;
         debug_assert!(
             row.clock.latest_timestamp() < Some(timestamp),
             "a new dot must be later than every dot in the row"
@@ -41,17 +58,24 @@ impl<'a> RowEditor<'a> {
         let dot = Dot { timestamp, writer };
         row.clock.add(dot);
         row.height = 0;
-        RowEditor {
+        let mut expired = lifetimes(&row);
+        let live = expired.pop_if(|last| owner.now_ms < last.expiry().0);
+        let mut editor = RowEditor {
             row,
             dot,
+            owner,
+            lifetime: live.filter(|live| live.has_content).unwrap_or_default(),
+            generation: Generation::default(),
             context,
             set_sizes: BTreeMap::new(),
             added_since_removal: BTreeMap::new(),
+        };
+        editor.prune_lifetimes(&expired);
+        match editor.lifetime.generations.last() {
+            Some(last) => editor.generation = *last,
+            None => editor.start_generation(),
         }
-    }
-
-    pub(super) fn row(&self) -> &CrdtRow {
-        &self.row
+        editor
     }
 
     pub(super) fn into_row(self) -> CrdtRow {
@@ -63,54 +87,101 @@ impl<'a> RowEditor<'a> {
         self.row.content().any(|entry| entry.dot == self.dot)
     }
 
-    /// Returns whether the row has content that earlier updates added.
-    pub(super) fn has_old_content(&self) -> bool {
-        self.row.content().any(|entry| entry.dot != self.dot)
+    pub(super) fn live_content(&self) -> impl Iterator<Item = &Entry> {
+        self.row.entries.iter().filter(|entry| self.is_live(entry))
     }
 
-    /// Removes the content that has expired at `now_ms`, and returns whether there was any.
-    pub(super) fn remove_expired(&mut self, now_ms: u64) -> bool {
-        let expiry_entries = self.row.expiry_entries();
-        let expired = self.row.content().filter(|entry| entry.expiry(&expiry_entries).0 <= now_ms);
-        let expired: Vec<Entry> = expired.cloned().collect();
-        let has_expired = !expired.is_empty();
-        self.remove_all(expired);
-        has_expired
+    /// Replaces what the client has seen with a value in a new generation.
+    pub(super) fn put(&mut self, value: &Bytes, expiry: Expiry) -> Result<(), UpdateError> {
+        // A context also covers the expired siblings that its read did not return. They can stay,
+        // unless the context has writes that this row lacks, which may have removed them.
+        let keeps_expired = self.owner.merge == MergeStrategy::Siblings
+            && self.context.is_some_and(|context| context.is_seen_by(&self.row));
+        let replaced = self.row.content().filter(|entry| !keeps_expired || self.is_live(entry));
+        self.delete_content(replaced.cloned().collect())?;
+        self.start_generation();
+        self.add(&Bytes::new(), Payload::Value(value.clone()));
+        self.add_ttl(self.generation, TtlEntry::Created);
+        self.add_ttl(self.generation, TtlEntry::Requested(expiry));
+        Ok(())
     }
 
-    /// Applies a change, and returns the results of its field operations.
-    pub(super) fn apply_change(
+    /// Removes what the client has seen.
+    pub(super) fn delete(&mut self) -> Result<(), UpdateError> {
+        self.delete_content(self.row.content().cloned().collect())
+    }
+
+    pub(super) fn apply_operations(
         &mut self,
-        change: &CrdtChange,
+        operations: &[FieldOperation],
     ) -> Result<Vec<FieldResult>, UpdateError> {
-        let mut results = Vec::new();
-        match change {
-            CrdtChange::Put(value) => {
-                self.remove_seen(self.row.content().cloned().collect())?;
-                self.add(&Bytes::new(), Payload::Value(value.clone()));
-            }
-            CrdtChange::Delete => self.remove_seen(self.row.content().cloned().collect())?,
-            CrdtChange::Fields(operations) => {
-                for (index, operation) in operations.iter().enumerate() {
-                    let result = self.apply_operation(operation);
-                    results.push(result.map_err(|error| with_operation_index(error, index))?);
-                }
-            }
-            CrdtChange::Expire => {}
-        }
-        Ok(results)
+        let apply = |(index, operation)| {
+            self.apply_operation(operation).map_err(|error| with_operation_index(error, index))
+        };
+        operations.iter().enumerate().map(apply).collect()
     }
 
-    /// Replaces the expiry entries with one that applies to all content.
-    pub(super) fn replace_expiry(&mut self, at: Expiry) {
-        self.remove_all(self.row.expiry_entries());
-        plant!(DeleteLeavesNoExpiry if self.row.is_empty(), return);
-        let starts = self.row.content().map(|entry| match entry.payload {
-            Payload::Subtotal { run, .. } => run.min(entry.dot.timestamp),
-            _ => entry.dot.timestamp,
+    /// Gives the key the `requested` expiry, or records the one that it keeps. A key that has lost
+    /// its last field is deleted instead.
+    pub(super) fn record_ttl(&mut self, requested: Option<Expiry>) {
+        let exists = self.live_content().next().is_some();
+        let is_replaced = |entry: &Entry| match entry.payload {
+            Payload::Ttl(TtlEntry::Created) => !exists,
+            Payload::Ttl(TtlEntry::Requested(_)) => !exists || requested.is_some(),
+            _ => true,
+        };
+        self.remove_all(self.ttl_entries(|it| self.lifetime.contains(it) && is_replaced(it)));
+        if !exists {
+            return;
+        }
+        let has_ttl = self.lifetime.ttl.entry != TtlEntry::Created;
+        let inherited = has_ttl.then_some(TtlEntry::Inherited(self.lifetime.expiry()));
+        plant!(TtlNotInherited, let inherited = None);
+        for generation in self.lifetime.generations.clone() {
+            if !self.lifetime.ttl.is_intact {
+                self.add_ttl(generation, TtlEntry::Created);
+            }
+            if let Some(ttl) = requested.map(TtlEntry::Requested).or(inherited) {
+                self.add_ttl(generation, ttl);
+            }
+        }
+    }
+
+    /// Starts a generation that sorts after all others, even if this node's clock is behind.
+    fn start_generation(&mut self) {
+        let now = Generation { created_ms: self.owner.now_ms, id: self.dot.timestamp.0 };
+        let others = self.row.entries.iter().map(|entry| entry.generation);
+        let last = others.max().unwrap_or_default();
+        self.generation = now.max(Generation { id: last.id.saturating_add(1), ..last });
+        self.lifetime.generations.retain(|other| *other < self.generation);
+        self.lifetime.generations.push(self.generation);
+    }
+
+    /// Removes as much of `content` as the client has seen, and the generations that become empty.
+    fn delete_content(&mut self, content: Vec<Entry>) -> Result<(), UpdateError> {
+        self.remove_seen(content)?;
+        let remaining: BTreeSet<Generation> = self.row.content().map(|it| it.generation).collect();
+        self.remove_seen(self.ttl_entries(|entry| !remaining.contains(&entry.generation)))
+    }
+
+    /// Removes all lifetimes but the key's and the latest `expired` ones. Once the floor has passed
+    /// an expiry, this owner has every extension that preceded it.
+    fn prune_lifetimes(&mut self, expired: &[Lifetime]) {
+        let mut kept = vec![&self.lifetime];
+        let mut bytes = 0;
+        for lifetime in expired.iter().rev().take(MAX_EXPIRED_LIFETIMES) {
+            plant!(ExpiredContentRemovedAtOnce, break);
+            let content = self.row.content().filter(|entry| lifetime.contains(entry));
+            bytes += content.map(|it| it.field.len() + it.content_bytes()).sum::<usize>();
+            if lifetime.expiry().0 > self.owner.floor.wall_ms() && bytes <= MAX_EXPIRED_BYTES {
+                kept.push(lifetime);
+            }
+        }
+        let pruned = self.row.entries.iter().filter(|entry| {
+            !matches!(entry.payload, Payload::Offset(_))
+                && !kept.iter().any(|it| it.contains(entry))
         });
-        let since = starts.min().unwrap_or(self.dot.timestamp);
-        self.add(&Bytes::new(), Payload::Expiry { since, at });
+        self.remove_all(pruned.cloned().collect());
     }
 
     /// Prunes the offsets of runs that have ended, in two steps.
@@ -174,7 +245,7 @@ impl<'a> RowEditor<'a> {
         if !operation.field.is_empty() {
             return if is_bare { Err(wrong_type(TypeMismatch::NotARecord)) } else { Ok(()) };
         }
-        let named = self.row.content().filter(|entry| !entry.field.is_empty());
+        let named = self.live_content().filter(|entry| !entry.field.is_empty());
         let named: Vec<Entry> = named.cloned().collect();
         if !is_bare && !named.is_empty() {
             return Err(wrong_type(match operation.action {
@@ -211,7 +282,8 @@ impl<'a> RowEditor<'a> {
         if matches!(self.visible_payload(field), Some(Payload::Element(_))) {
             return Err(wrong_type(TypeMismatch::IsCollection));
         }
-        let entries: Vec<&Entry> = self.row.field_entries(field).collect();
+        let mut entries: Vec<&Entry> = self.row.field_entries(field).collect();
+        entries.retain(|entry| !entry.is_content() || self.is_live(entry));
         let value = latest_value(&entries);
         let base = value.and_then(value_of).map_or(Some(0), |value| parse_integer(value));
         let base = base.ok_or(wrong_type(TypeMismatch::NotAnInteger))?;
@@ -222,10 +294,10 @@ impl<'a> RowEditor<'a> {
         if i64::try_from(total).is_err() && total.abs() >= before.abs() {
             return Err(UpdateError::Overflow);
         }
+        let is_own =
+            |it: &Entry| it.dot.writer == self.dot.writer && it.generation == self.generation;
         let own = entries.iter().find_map(|entry| match entry.payload {
-            Payload::Subtotal { run, sum } if entry.dot.writer == self.dot.writer => {
-                Some((run, sum))
-            }
+            Payload::Subtotal { run, sum } if is_own(entry) => Some((run, sum)),
             _ => None,
         });
         let (run, sum) = own.unwrap_or((self.dot.timestamp, 0));
@@ -234,7 +306,7 @@ impl<'a> RowEditor<'a> {
         let replaced = entries.iter().copied().filter(|entry| match entry.payload {
             Payload::Subtotal { .. } => {
                 plant!(OldTallyKept, return false);
-                entry.dot.writer == self.dot.writer
+                is_own(entry)
             }
             _ => entry.is_content() && Some(*entry) != value,
         });
@@ -253,7 +325,7 @@ impl<'a> RowEditor<'a> {
         let mut changed = 0;
         for element in elements {
             let copies = self.copies_of(field, element);
-            changed += usize::from(copies.is_empty());
+            changed += usize::from(!copies.iter().any(|copy| self.is_live(copy)));
             self.remove_all(copies);
             self.add(field, Payload::Element(element.clone()));
         }
@@ -269,8 +341,8 @@ impl<'a> RowEditor<'a> {
         let mut changed = 0;
         for element in elements {
             let copies = self.copies_of(field, element);
-            let are_all_seen = copies.iter().all(|copy| self.is_seen(copy));
-            changed += usize::from(are_all_seen && !copies.is_empty());
+            let mut live = copies.iter().filter(|copy| self.is_live(copy)).peekable();
+            changed += usize::from(live.peek().is_some() && live.all(|copy| self.is_seen(copy)));
             self.remove_seen(copies)?;
         }
         Ok(self.close_set(field, size - changed, changed))
@@ -284,11 +356,11 @@ impl<'a> RowEditor<'a> {
             Some(Payload::Element(_)) => {}
             Some(_) => return Err(wrong_type(TypeMismatch::NotASet)),
         }
-        let hidden = self.row.counter_entries(field).filter(|entry| entry.is_content());
+        let hidden = self.row.counter_entries(field).filter(|entry| self.is_live(entry));
         let hidden = hidden.cloned().collect();
         self.remove_all(hidden);
         Ok(self.set_sizes.get(field).copied().unwrap_or_else(|| {
-            let content = self.row.field_entries(field).filter(|entry| entry.is_content());
+            let content = self.row.field_entries(field).filter(|entry| self.is_live(entry));
             let mut elements: Vec<&Payload> = content.map(|entry| &entry.payload).collect();
             elements.dedup();
             elements.len()
@@ -310,12 +382,28 @@ impl<'a> RowEditor<'a> {
 
     /// Returns a payload of the field's visible type, or `None` if the field does not exist.
     fn visible_payload(&self, field: &Bytes) -> Option<Payload> {
-        let first = self.row.field_entries(field).next();
-        first.filter(|entry| entry.is_content()).map(|entry| entry.payload.clone())
+        let first = self.row.field_entries(field).find(|entry| self.is_live(entry));
+        first.map(|entry| entry.payload.clone())
+    }
+
+    fn is_live(&self, entry: &Entry) -> bool {
+        entry.is_content() && self.lifetime.contains(entry)
+    }
+
+    fn ttl_entries(&self, is_selected: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let bare = Bytes::new();
+        let entries = self.row.entries_from(&bare, Payload::Ttl(TtlEntry::Created));
+        entries.filter(|entry| is_selected(entry)).cloned().collect()
+    }
+
+    fn add_ttl(&mut self, generation: Generation, ttl: TtlEntry) {
+        let payload = Payload::Ttl(ttl);
+        self.row.entries.insert(Entry { field: Bytes::new(), payload, dot: self.dot, generation });
     }
 
     fn add(&mut self, field: &Bytes, payload: Payload) {
-        let entry = Entry { field: field.clone(), payload, dot: self.dot };
+        let entry =
+            Entry { field: field.clone(), payload, dot: self.dot, generation: self.generation };
         if entry.is_content()
             && let Some(added) = self.added_since_removal.get_mut(field)
         {

@@ -361,7 +361,7 @@ impl<'s> BatchMerger<'s> {
         client.result = Some(UpdatedRow {
             record: delta.unwrap_or_else(|| applied.record.clone()),
             context,
-            is_empty: row.is_empty(),
+            is_empty: applied.is_empty,
             existed: applied.existed,
             results: applied.results,
         });
