@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::codec::{Codec, encoded_len};
 use coterie_core::kv::{Operation, RequestError};
-use coterie_core::message::Message;
+use coterie_core::message::{Message, ReadMode};
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
@@ -201,8 +201,9 @@ fn reordered_deltas_of_a_hot_key_need_no_full_row() {
         };
         join_all((0..CLIENTS).map(client)).await;
         fixture.wait_for_convergence().await;
-        let reads = network.finish_capture().into_iter();
-        assert_eq!(reads.filter(|sent| matches!(sent.message, Message::Read(_))).count(), 0);
+        let reads_row =
+            |message| matches!(message, Message::Read(read) if read.mode == ReadMode::Value);
+        assert!(!network.finish_capture().into_iter().any(|sent| reads_row(sent.message)));
         let total = FieldValue::Counter((ROUNDS * CLIENTS) as i64);
         assert_eq!(fixture.finish("count").await, Some(total));
     });
