@@ -57,7 +57,7 @@ impl Coordinator {
     ) -> Result<(), RequestError> {
         let newest = listed.iter().map(|(_, version)| version.timestamp).max();
         let tombstone = Record::new(self.new_version_after(newest), None);
-        let rows = to_write_rows(listed.into_iter().map(|(key, _)| Row {
+        let mut rows = to_write_rows(listed.into_iter().map(|(key, _)| Row {
             keyspace,
             key,
             record: tombstone.clone(),
@@ -65,7 +65,7 @@ impl Coordinator {
         let options = RequestOptions { causal_token: None, ..options.clone() };
         let key = rows.first.key.clone();
         let key_request = self.new_key_request(keyspace, &key, &options, timeout);
-        self.replicate(&key_request, rows, WriteOrigin::RangeDelete).await.map(drop)
+        self.replicate(&key_request, &mut rows, WriteOrigin::RangeDelete).await.map(drop)
     }
 
     async fn write_crdt_batch(
@@ -88,8 +88,8 @@ impl Coordinator {
         for ((key, _), updated) in updates.into_iter().zip(updated) {
             rows.push(Row { keyspace: key_request.keyspace, key, record: updated.record });
         }
-        let rows = to_write_rows(rows)?;
-        self.replicate(key_request, rows, WriteOrigin::Owner(epoch)).await
+        let mut rows = to_write_rows(rows)?;
+        self.replicate(key_request, &mut rows, WriteOrigin::Owner(epoch)).await
     }
 
     async fn write_lww_batch(
@@ -132,8 +132,8 @@ impl Coordinator {
         for row in &mut rows {
             row.record.version = version;
         }
-        let rows = to_write_rows(rows)?;
-        self.replicate(key_request, rows, WriteOrigin::Batch).await
+        let mut rows = to_write_rows(rows)?;
+        self.replicate(key_request, &mut rows, WriteOrigin::Batch).await
     }
 
     /// Returns the newest timestamp that a quorum has for the keys of `rows`. Retries if the ring

@@ -82,8 +82,8 @@ impl Coordinator {
                     return Ok(Reply { receipt: *receipt, ..Reply::default() });
                 }
             };
-            let rows = key_request.rows_with(updated.record.clone());
-            let receipt = self.replicate(key_request, rows, WriteOrigin::Owner(epoch)).await?;
+            let mut rows = key_request.rows_with(updated.record.clone());
+            let receipt = self.replicate(key_request, &mut rows, WriteOrigin::Owner(epoch)).await?;
             Ok(self.build_write_reply(key_request, operation, updated, receipt))
         })
     }

@@ -32,7 +32,8 @@ impl Coordinator {
         let change = self.new_version_after(Some(live.latest_timestamp()));
         plant!(ExpireAssignsNewVersion, let live = Record { version: change, ..live });
         let version = live.version;
-        let rows = key_request.rows_with(live.with_changed_expiry(expires_at, change.timestamp));
+        let mut rows =
+            key_request.rows_with(live.with_changed_expiry(expires_at, change.timestamp));
         // A fallback could not deliver its hint if the value is below the reap floor.
         let sloppy = Some(false);
         let options = RequestOptions {
@@ -41,7 +42,7 @@ impl Coordinator {
             ..RequestOptions::default()
         };
         let key_request = KeyRequest { options: &options, ..*key_request };
-        let mut receipt = self.replicate(&key_request, rows, origin).await?;
+        let mut receipt = self.replicate(&key_request, &mut rows, origin).await?;
         // A newer version is concurrent, so this change came before it.
         let existed = receipt.version >= Some(version);
         receipt.version = receipt.version.min(Some(version));

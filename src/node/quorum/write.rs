@@ -128,8 +128,8 @@ impl Coordinator {
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
         let record = Record::new(version, value.cloned()).with_expiry(expires_at);
-        let rows = key_request.rows_with(record);
-        let receipt = self.replicate(key_request, rows, WriteOrigin::Client).await?;
+        let mut rows = key_request.rows_with(record);
+        let receipt = self.replicate(key_request, &mut rows, WriteOrigin::Client).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
@@ -141,7 +141,7 @@ impl Coordinator {
     pub(super) async fn replicate(
         &self,
         key_request: &KeyRequest<'_>,
-        mut rows: WriteRows,
+        rows: &mut WriteRows,
         mut origin: WriteOrigin,
     ) -> Result<Receipt, RequestError> {
         let KeyRequest { started, deadline, .. } = *key_request;
@@ -159,17 +159,6 @@ impl Coordinator {
         loop {
             // Plan each attempt with the latest ring.
             let topology = self.ownership.topology.load();
-            // A value must not be written in a later epoch than it was read in. The reap floor may
-            // have risen in between, and the tombstone of the value may have been purged.
-            if matches!(origin, WriteOrigin::TtlChange(read_in) if read_in != topology.epoch) {
-                let read = Box::pin(self.read_before_expire(key_request)).await;
-                let (_, receipt) = read.map_err(|error| adjust_outcome(error, may_exist))?;
-                if receipt.version != Some(rows.first.record.version) {
-                    let in_doubt = timeout_error(receipt.required, 0, Outcome::Unknown);
-                    return if may_exist { Err(in_doubt) } else { Ok(receipt) };
-                }
-                origin = WriteOrigin::TtlChange(topology.epoch);
-            }
             let mut plan = self
                 .plan_write(&topology, key_request)
                 .map_err(|error| adjust_outcome(error, may_exist))?;
@@ -182,20 +171,29 @@ impl Coordinator {
                 is_version_fetched = Box::pin(fetch).await;
             }
             plan.setup.is_version_fetched = is_version_fetched;
-            let summary = plan.summary;
+            // If the reap floor has risen since the value was read, its tombstone may have been
+            // purged. The epoch of the read makes the replicas reject the value in that case.
+            if let WriteOrigin::TtlChange(read_in) = origin {
+                plan.epoch = read_in;
+            }
+            let WritePlan { summary, epoch, .. } = plan;
             let start =
                 |plan| self.start_attempt(&topology, plan, key_request, rows.clone(), origin);
-            let attempt = async {
-                if origin == WriteOrigin::Batch
-                    && !rows.rest.is_empty()
-                    && let Some(setup) = plan.setup.first_write_of_batch()
-                {
-                    start(WritePlan { setup, ..plan }).await?;
+            let is_atomic = origin == WriteOrigin::Batch && !rows.rest.is_empty();
+            let first = is_atomic
+                .then(|| plan.setup.first_write_of_batch())
+                .flatten()
+                .map(|setup| start(WritePlan { setup, ..plan }));
+            let result = 'attempt: {
+                if let Some(first) = first {
+                    if let Err(error) = first.await {
+                        break 'attempt Err(error);
+                    }
                     may_exist = true;
                 }
                 start(plan).await
             };
-            let (error, newer) = match attempt.await {
+            let (error, newer) = match result {
                 Ok((success, unseen)) => {
                     // The receipt counts the partition's current replicas, so it lists only those.
                     let WriteSuccess { acknowledged, hinted, fallbacks, .. } =
@@ -227,7 +225,16 @@ impl Coordinator {
             // have returned from this one.
             may_change_version &= error.outcome() != Outcome::Unknown;
             let error = adjust_outcome(error, may_exist);
-            Box::pin(self.wait_for_newer_ring(error, topology.epoch, started, deadline)).await?;
+            Box::pin(self.wait_for_newer_ring(error, epoch, started, deadline)).await?;
+            if let WriteOrigin::TtlChange(read_in) = &mut origin {
+                *read_in = self.ownership.topology.load().epoch;
+                let read = Box::pin(self.read_before_expire(key_request)).await;
+                let (_, receipt) = read.map_err(|error| adjust_outcome(error, may_exist))?;
+                if receipt.version != Some(rows.first.record.version) {
+                    let in_doubt = timeout_error(receipt.required, 0, Outcome::Unknown);
+                    return if may_exist { Err(in_doubt) } else { Ok(receipt) };
+                }
+            }
         }
     }
 
@@ -293,8 +300,8 @@ impl Coordinator {
             };
             record = restored;
         }
-        let rows = key_request.rows_with(record);
-        self.replicate(&key_request, rows, WriteOrigin::Backup).await.map(drop)
+        let mut rows = key_request.rows_with(record);
+        self.replicate(&key_request, &mut rows, WriteOrigin::Backup).await.map(drop)
     }
 
     /// Returns the quorums that a write to `key` must reach, each with its reachable members. The
