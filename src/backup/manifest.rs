@@ -408,9 +408,9 @@ mod tests {
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 7] {
+        for other in [1, 8] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 6");
+                format!("b/x has format version {other}, but this binary supports only version 7");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

@@ -7,4 +7,4 @@ tonic::include_proto!("coterie.cluster.v1");
 
 /// The value of the `magic` field in the first message from a peer. It changes whenever the formats
 /// change without a new protocol version, which is possible only before the first release.
-pub const MAGIC: u64 = u64::from_be_bytes(*b"COTR-NT7");
+pub const MAGIC: u64 = u64::from_be_bytes(*b"COTR-NT8");

@@ -11,7 +11,7 @@ fn start(nodes: usize, quorum: usize) -> Cluster {
     let arguments = [
         "--partitions=4",
         "--request-timeout=20s",
-        "--hint-window=0s",
+        "--hint-window=1ms",
         "--anti-entropy-interval=0s",
     ];
     let cluster = Cluster::start_with(nodes, &arguments);

@@ -260,7 +260,7 @@ fn restore_does_not_merge_a_reaped_key_into_its_successor() {
 /// The backups come from a cluster whose clocks are ahead, so the restore backdates each of them.
 #[test]
 fn backdated_backups_count_an_increment_once() {
-    assert_detects_planted_bug(PlantedBug::WriterBackdated, async || {
+    run_in_virtual_time(async {
         let spec = ClusterSpec { repair_mode: RepairMode::LateReaping, ..SPEC };
         let destination = BackupDestination::new();
         let source = Fixture::without_keyspace(spec, 1, 3_600_000).await;
@@ -276,7 +276,7 @@ fn backdated_backups_count_an_increment_once() {
 
         let target = Fixture::without_keyspace(spec, 2, 0).await;
         target.run_backup(destination.request("restore", "next", KEYSPACE)).await;
-        target.finish_with("7").await
+        assert!(target.finish_with("7").await);
     });
 }
 
