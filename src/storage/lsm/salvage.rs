@@ -88,10 +88,9 @@ fn list_tables(dir: &Path) -> Result<(Vec<PathBuf>, bool), EngineError> {
 
 /// Returns a property of a table, unless its metadata block is unreadable.
 fn read_metadata(table: &Path, name: &str) -> Option<Slice> {
-    let archive = sfa::Reader::new(table).ok()?;
-    let mut section = archive.toc().section(b"meta")?.buf_reader(table).ok()?;
-    let block = Block::from_reader(&mut section, CompressionType::None).ok()?;
-    Some(DataBlock::new(block).point_read(name.as_bytes(), SeqNo::MAX)?.value)
+    let reader = TableReader { block_type: BlockType::Meta, ..TableReader::new(table, 0) };
+    let mut entries = reader.map_while(Result::ok);
+    Some(entries.find(|entry| &*entry.key.user_key == name.as_bytes())?.value)
 }
 
 /// The position of the newest version of a chunk.
@@ -184,9 +183,10 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// Iterates over the entries in the intact data blocks of a table.
+/// Iterates over the entries in the intact blocks of one type in a table.
 struct TableReader<'a> {
     path: &'a Path,
+    block_type: BlockType,
     /// The remaining entries of the block at `block_offset`.
     entries: std::vec::IntoIter<InternalValue>,
     block_offset: u64,
@@ -200,6 +200,7 @@ impl<'a> TableReader<'a> {
         let entries = Default::default();
         TableReader {
             path,
+            block_type: BlockType::Data,
             entries,
             block_offset: offset,
             next_offset: offset,
@@ -207,17 +208,20 @@ impl<'a> TableReader<'a> {
         }
     }
 
-    /// Loads the next intact data block, if there is one.
+    /// Loads the next intact block, if there is one. No data block follows one of another type.
     fn load_block(&mut self) -> io::Result<()> {
         // A tree can have more tables than the process has file descriptors.
         let file = File::open(self.path)?;
         while let Some(header) = self.find_header(&file)?
-            && header.block_type == BlockType::Data
+            && (header.block_type == BlockType::Data || self.block_type != BlockType::Data)
         {
             let length = Header::serialized_len() + header.data_length as usize;
-            let bytes = file.read_around_bad_blocks(self.next_offset, length)?;
             self.block_offset = self.next_offset;
             self.next_offset += length as u64;
+            if header.block_type != self.block_type {
+                continue;
+            }
+            let bytes = file.read_around_bad_blocks(self.block_offset, length)?;
             if let Ok(block) = Block::from_reader(&mut &bytes[..], CompressionType::None) {
                 let block = DataBlock::new(block);
                 let entries = block.iter().map(|entry| entry.materialize(block.as_slice()));
