@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use coterie_core::message::{DataOrVersion, ReadMode, ReplicaReadResult, VersionRank};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::ring::{Ring, RingMember};
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, Record,
-    ReplicaList, Row, Timestamp, Version,
+    Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId,
+    ReplicaList, Row, RowData, Timestamp, Version,
 };
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_storage::disk::DiskFiles;
@@ -149,8 +149,8 @@ fn run_quorum_read() -> usize {
 fn replica_read_result(want: ReadMode) -> ReplicaReadResult {
     let record = sample_record(7);
     let holding = match want {
-        ReadMode::Value => RecordOrVersion::Record(record),
-        ReadMode::Version | ReadMode::Clock => RecordOrVersion::Version(record.row_version()),
+        ReadMode::Value => DataOrVersion::Data(record),
+        ReadMode::Version | ReadMode::Clock => DataOrVersion::Version(record.row_version()),
     };
     ReplicaReadResult { record: Some(holding), complete: true }
 }
@@ -165,9 +165,9 @@ fn bench_quorum() {
     print_median_time("quorum: read with N=3, R=2", || (), |()| run_quorum_read());
 }
 
-fn sample_record(number: u64) -> Record {
+fn sample_record(number: u64) -> RowData {
     let version = Version { timestamp: Timestamp(number + 1), incarnation: Incarnation(1) };
-    Record::new(version, Some(Bytes::from(vec![0xff; VALUE_BYTES])))
+    RowData::new(version, Some(Bytes::from(vec![0xff; VALUE_BYTES])))
 }
 
 fn sample_row(number: u64) -> Row {

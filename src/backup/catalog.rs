@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::types::{Key, Record};
+use coterie_core::types::{Key, RowData};
 use prost_types::Timestamp;
 use serde::de::DeserializeOwned;
 
@@ -235,7 +235,7 @@ impl BackupRepository {
         &self,
         backup: &str,
         chunk: &BackupChunk,
-    ) -> Result<Vec<(Key, Record)>, RepositoryError> {
+    ) -> Result<Vec<(Key, RowData)>, RepositoryError> {
         let name = object_name(backup, &chunk.file);
         let file = self.store.get(&name, chunk.bytes.min(MAX_CHUNK_FILE_BYTES))?;
         decode_chunk(file, &name, chunk, &self.keys).map_err(|cause| file_error(&name, cause))

@@ -14,7 +14,7 @@
 //! A chunk holds either keys or the element rows of collections. Its manifest entry records which.
 
 use bytes::{Buf, BufMut, Bytes};
-use coterie_core::types::{Key, Record, Sha256};
+use coterie_core::types::{Key, RowData, Sha256};
 use coterie_storage::record_codec;
 
 use crate::encryption::{BackupFileError, BackupKeys};
@@ -47,7 +47,7 @@ impl ChunkWriter {
     }
 
     /// Appends a row to the chunk.
-    pub fn add_row(&mut self, key: &Key, record: &Record) {
+    pub fn add_row(&mut self, key: &Key, record: &RowData) {
         for bytes in [key.as_bytes(), &record_codec::encode(key, record)[..]] {
             write_length_prefix(bytes.len(), &mut self.rows);
             self.rows.put_slice(bytes);
@@ -95,7 +95,7 @@ pub(crate) fn decode_chunk(
     name: &str,
     chunk: &BackupChunk,
     keys: &BackupKeys,
-) -> Result<Vec<(Key, Record)>, BackupFileError> {
+) -> Result<Vec<(Key, RowData)>, BackupFileError> {
     let found = file.len() as u64;
     if found != chunk.bytes {
         return Err(BackupFileError::LengthMismatch { found, expected: chunk.bytes });
@@ -108,7 +108,7 @@ pub(crate) fn decode_chunk(
 }
 
 /// Decompresses and decodes the rows. Returns `None` if they are malformed.
-pub(super) fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
+pub(super) fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, RowData)>> {
     let length = file.try_get_u32_le().ok()? as usize;
     if length > MAX_CHUNK_BYTES {
         return None;
@@ -160,7 +160,7 @@ mod tests {
 
     use super::*;
 
-    type Row = (Key, Record);
+    type Row = (Key, RowData);
 
     fn any_row() -> impl Strategy<Value = Row> {
         let value = option::of(vec(any::<u8>(), 0..40).prop_map(Bytes::from));
@@ -170,7 +170,7 @@ mod tests {
                 let timestamp = Timestamp(version.0);
                 let incarnation = Incarnation(version.1);
                 let record =
-                    Record::new(Version { timestamp, incarnation }, value).with_expiry(expiry);
+                    RowData::new(Version { timestamp, incarnation }, value).with_expiry(expiry);
                 (Key::from(key.to_string()), record)
             },
         )
@@ -188,9 +188,9 @@ mod tests {
 
     fn sample_rows() -> Vec<Row> {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
-        let value = |length| Record::new(version, Some(vec![0_u8; length].into()));
+        let value = |length| RowData::new(version, Some(vec![0_u8; length].into()));
         let rows = (0..9).map(|number| (Key::from(number.to_string()), value(number)));
-        rows.chain([(Key::from("gone"), Record::new(version, None))]).collect()
+        rows.chain([(Key::from("gone"), RowData::new(version, None))]).collect()
     }
 
     fn decode_test_chunk(
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn chunk_is_full_at_16_mib() {
-        let record = Record::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
+        let record = RowData::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
         let mut writer = ChunkWriter::default();
         let rows = std::iter::from_fn(|| {
             (!writer.is_full(TARGET_CHUNK_BYTES)).then(|| writer.add_row(&"k".into(), &record))

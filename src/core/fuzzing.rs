@@ -6,7 +6,7 @@ use crate::cluster::system::command::SystemRequest;
 use crate::cluster::system::state::SystemState;
 use crate::shard::command::Command;
 use crate::shard::reply::CommandReply;
-use crate::types::{MergeStrategy, Record, Version};
+use crate::types::{MergeStrategy, RowData, Version};
 use crate::version::delta::Delta;
 use crate::version::dvv::Context;
 use crate::version::fields::decode_fields;
@@ -33,7 +33,7 @@ pub fn raft_entry(data: &[u8]) {
     let _ = RowUpdate::decode(bytes.clone());
     let _ = Delta::decode(bytes.clone());
     let _ = decode_fields(bytes.clone());
-    let record = Record::new(Version::NONE, Some(bytes));
+    let record = RowData::new(Version::NONE, Some(bytes));
     if let Some(record) = convert_legacy_record(LegacyKind::Counter, record) {
         let _ = is_valid_record(MergeStrategy::Record, &record);
     }

@@ -30,11 +30,10 @@ pub use group::{
     SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
 pub use replica::{
-    CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
-    ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
-    ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery,
-    TreeReply, TreeRequest, TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck,
-    WriteReply,
+    CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
+    ListPage, ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest,
+    TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.

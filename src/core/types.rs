@@ -443,9 +443,9 @@ impl fmt::Display for Revision {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Expiry(pub u64);
 
-/// The record that a replica stores for a key: a versioned value or tombstone.
+/// The data that a replica stores for a key: a versioned value or tombstone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Record {
+pub struct RowData {
     /// Orders this record relative to other records for the same key.
     pub version: Version,
     /// The value, or `None` for a tombstone (a versioned delete).
@@ -459,16 +459,16 @@ pub struct Record {
     pub expiry_version: Timestamp,
 }
 
-impl Record {
+impl RowData {
     /// Creates a record that does not expire. A `value` of `None` creates a tombstone.
-    pub fn new(version: Version, value: Option<Bytes>) -> Record {
-        Record { version, value, expires_at: None, expiry_version: Timestamp(0) }
+    pub fn new(version: Version, value: Option<Bytes>) -> RowData {
+        RowData { version, value, expires_at: None, expiry_version: Timestamp(0) }
     }
 
     /// Returns the record with its expiry set to `expires_at`.
     #[must_use]
-    pub fn with_expiry(self, expires_at: Option<Expiry>) -> Record {
-        Record { expires_at, ..self }
+    pub fn with_expiry(self, expires_at: Option<Expiry>) -> RowData {
+        RowData { expires_at, ..self }
     }
 
     /// Returns the record after an `Expire` request with the timestamp `expiry_version`.
@@ -477,8 +477,8 @@ impl Record {
         self,
         expires_at: Option<Expiry>,
         expiry_version: Timestamp,
-    ) -> Record {
-        Record { expires_at, expiry_version, ..self }
+    ) -> RowData {
+        RowData { expires_at, expiry_version, ..self }
     }
 
     /// Returns whether an `Expire` request has set the record's expiry.
@@ -526,7 +526,7 @@ impl Record {
 pub struct RowVersion {
     /// The version of the value or tombstone.
     pub version: Version,
-    /// The record's [`Record::expiry_version`].
+    /// The record's [`RowData::expiry_version`].
     expiry_version: Timestamp,
     /// The expiry that was set then, with `u64::MAX` for none. It breaks the tie between two nodes
     /// that chose the same timestamp. Zero without an expiry version.
@@ -572,7 +572,7 @@ pub struct Row {
     /// The user key.
     pub key: Key,
     /// The value or tombstone stored under the key.
-    pub record: Record,
+    pub record: RowData,
 }
 
 impl Row {
@@ -592,7 +592,7 @@ pub const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Returns the number of bytes that a row counts toward size limits and memory budgets: the length
 /// of its key and its value, plus a fixed overhead.
-pub fn cost_bytes(key: &Key, record: &Record) -> usize {
+pub fn cost_bytes(key: &Key, record: &RowData) -> usize {
     key.0.len() + record.value_len() + ROW_OVERHEAD_BYTES
 }
 
@@ -678,7 +678,7 @@ mod tests {
     #[test]
     fn record_expires_at_its_expiry_time() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-        let permanent = Record::new(version, Some(Bytes::from_static(b"v")));
+        let permanent = RowData::new(version, Some(Bytes::from_static(b"v")));
         assert!(!permanent.is_expired(u64::MAX));
         let expiring = permanent.with_expiry(Some(Expiry(1_000)));
         assert_eq!(

@@ -26,12 +26,12 @@ use std::time::Duration;
 use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    List, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
-    TreeQuery, TreeResult,
+    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage, TreeQuery,
+    TreeResult,
 };
 use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, Record, Timestamp, WriteRows,
+    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp, WriteRows,
 };
 use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
@@ -336,23 +336,21 @@ impl LocalNode {
 
     fn build_read_result(
         &self,
-        record: Option<Record>,
+        record: Option<RowData>,
         want: ReadMode,
         complete: bool,
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
         let stored = match (record, want) {
             (None, _) => None,
-            (Some(record), ReadMode::Version) => {
-                Some(RecordOrVersion::Version(record.row_version()))
-            }
+            (Some(record), ReadMode::Version) => Some(DataOrVersion::Version(record.row_version())),
             (Some(record), ReadMode::Clock) => {
                 let clock =
                     Context::from_clock_of(&record).map_err(|_| ReplicaRejection::Corrupt)?;
-                Some(RecordOrVersion::Clock(record.row_version(), Box::new(clock)))
+                Some(DataOrVersion::Clock(record.row_version(), Box::new(clock)))
             }
             (Some(record), ReadMode::Value) => {
                 let tracked = self.admission.values.track_record(record);
-                Some(RecordOrVersion::Record(tracked.map_err(|_| ReplicaRejection::Overloaded)?))
+                Some(DataOrVersion::Data(tracked.map_err(|_| ReplicaRejection::Overloaded)?))
             }
         };
         Ok(ReplicaReadResult { record: stored, complete })

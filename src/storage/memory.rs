@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, RowData};
 use parking_lot::{Mutex, RwLock};
 
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
@@ -49,7 +49,7 @@ impl MemoryDisk {
     }
 
     /// Returns a durable row, if it exists and is intact.
-    pub fn record(&self, location: KeyspacePartition, key: &Key) -> Option<Record> {
+    pub fn record(&self, location: KeyspacePartition, key: &Key) -> Option<RowData> {
         record_codec::decode(key, self.durable.lock().partition_rows(location)?.get(key)?).ok()
     }
 
@@ -58,7 +58,7 @@ impl MemoryDisk {
     ///
     /// # Panics
     /// Panics if the keyspace does not exist.
-    pub fn set_record(&self, location: KeyspacePartition, key: &Key, record: Option<&Record>) {
+    pub fn set_record(&self, location: KeyspacePartition, key: &Key, record: Option<&RowData>) {
         let (keyspace, partition) = location;
         let value = record.map(|record| record_codec::encode(key, record));
         let change = RowChange { keyspace, partition, key: key.clone(), value };

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row, Timestamp, Version,
+    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, RowData, Timestamp, Version,
     cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
@@ -81,7 +81,7 @@ impl Memtable {
     /// A timestamp equal to `floor` is not enough. Versions with equal timestamps are ordered by
     /// incarnation, so the record that was stored earlier could still win. Expiry versions
     /// are ignored here and in `floor`, because they only order the copies of one version.
-    pub(crate) fn supersedes_older_data(&self, record: &Record) -> bool {
+    pub(crate) fn supersedes_older_data(&self, record: &RowData) -> bool {
         record.version.timestamp > self.floor
     }
 
@@ -144,7 +144,7 @@ impl Memtable {
         self.cleared.read().clone()
     }
 
-    pub(crate) fn get(&self, location: KeyspacePartition, key: &Key) -> Option<Record> {
+    pub(crate) fn get(&self, location: KeyspacePartition, key: &Key) -> Option<RowData> {
         self.lock_stripe_for(location.1).read().get(&location)?.get(key).cloned()
     }
 
@@ -154,7 +154,7 @@ impl Memtable {
         keys: &KeyRange,
         direction: Direction,
         max_rows: usize,
-    ) -> Page<Record> {
+    ) -> Page<RowData> {
         let stripe = self.lock_stripe_for(location.1).read();
         stripe
             .get(&location)
@@ -226,12 +226,12 @@ impl Memtable {
 const STRIPES: usize = 64;
 
 /// The rows of the partitions that share one lock.
-type Stripe = BTreeMap<KeyspacePartition, BTreeMap<Key, Record>>;
+type Stripe = BTreeMap<KeyspacePartition, BTreeMap<Key, RowData>>;
 
 impl MemtableTotals {
     fn subtract_removed_rows(
         &mut self,
-        rows: impl IntoIterator<Item = (Key, Record)>,
+        rows: impl IntoIterator<Item = (Key, RowData)>,
         now: Moment,
     ) {
         for (key, record) in rows {
@@ -247,7 +247,7 @@ impl MemtableTotals {
 ///
 /// `replaced` is the value that the copy replaces. Its buffer is reused if no reader still holds it
 /// and it has exactly the required size, so that no memory goes unaccounted.
-fn copy_record(record: &Record, replaced: Option<Bytes>) -> Record {
+fn copy_record(record: &RowData, replaced: Option<Bytes>) -> RowData {
     let value = record.value.as_deref().map(|value| {
         match replaced.filter(|old| old.len() == value.len()).map(Bytes::try_into_mut) {
             Some(Ok(mut buffer)) => {
@@ -257,7 +257,7 @@ fn copy_record(record: &Record, replaced: Option<Bytes>) -> Record {
             _ => Bytes::copy_from_slice(value),
         }
     });
-    Record { value, ..*record }
+    RowData { value, ..*record }
 }
 
 #[cfg(test)]
@@ -271,7 +271,7 @@ mod tests {
 
     fn new_row(key: &str, timestamp: u64, value: Option<&'static str>) -> (PartitionId, Row) {
         let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
-        let record = Record::new(version, value.map(|text| Bytes::from_static(text.as_bytes())));
+        let record = RowData::new(version, value.map(|text| Bytes::from_static(text.as_bytes())));
         (PARTITION, Row { keyspace: KEYSPACE, key: Key::from(key), record })
     }
 
@@ -388,7 +388,7 @@ mod tests {
         let first = memtable.scan_page(location, &KeyRange::default(), Direction::Forward, 3);
         let rest = KeyRange::above(Some(&first.rows[2].0));
         let second = memtable.scan_page(location, &rest, Direction::Forward, 3);
-        let keys = |page: &Page<Record>| -> String {
+        let keys = |page: &Page<RowData>| -> String {
             page.rows.iter().map(|(key, _)| key.to_string()).collect()
         };
         assert_eq!((keys(&first).as_str(), first.reached.is_none()), ("abc", false));

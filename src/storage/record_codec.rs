@@ -20,7 +20,7 @@
 //! Format 3 marks a record that [`crate::encryption`] has encrypted in its entirety.
 
 use bytes::{Buf, Bytes};
-use coterie_core::types::{Expiry, Incarnation, Key, Record, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, RowData, Timestamp, Version};
 
 /// The reason why stored bytes could not be decoded as a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +63,7 @@ pub enum CorruptRecord {
 }
 
 /// Encodes `record` for storage under `key`.
-pub fn encode(key: &Key, record: &Record) -> Bytes {
+pub fn encode(key: &Key, record: &RowData) -> Bytes {
     let format = record.expires_at.map_or(FORMAT_NO_EXPIRY, |_| FORMAT_EXPIRING);
     // With the exact capacity, converting the vector to `Bytes` needs no second allocation.
     let expiry_bytes = record.expires_at.map_or(0, |_| EXPIRY_BYTES);
@@ -92,7 +92,7 @@ pub fn encode(key: &Key, record: &Record) -> Bytes {
 ///
 /// # Errors
 /// Returns [`CorruptRecord`] unless [`encode`] produced `bytes` for the same key.
-pub fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> {
+pub fn decode(key: &Key, bytes: &Bytes) -> Result<RowData, CorruptRecord> {
     if bytes.len() < HEADER_BYTES {
         return Err(CorruptRecord::TooShort { found: bytes.len() });
     }
@@ -124,7 +124,7 @@ pub fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     let expires_at = read_field(format == FORMAT_EXPIRING)?.map(Expiry);
     let expiry_version = Timestamp(read_field(flags & EXPIRY_VERSION != 0)?.unwrap_or(0));
     let value = (flags & TOMBSTONE == 0).then_some(rest);
-    Ok(Record { version, value, expires_at, expiry_version })
+    Ok(RowData { version, value, expires_at, expiry_version })
 }
 
 const FORMAT_NO_EXPIRY: u8 = 1;
@@ -151,13 +151,13 @@ mod tests {
 
     use super::*;
 
-    fn new_record(timestamp: u64, incarnation: u64, value: Option<&[u8]>) -> Record {
+    fn new_record(timestamp: u64, incarnation: u64, value: Option<&[u8]>) -> RowData {
         let version =
             Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) };
-        Record::new(version, value.map(Bytes::copy_from_slice))
+        RowData::new(version, value.map(Bytes::copy_from_slice))
     }
 
-    fn sample_records() -> [Record; 8] {
+    fn sample_records() -> [RowData; 8] {
         [
             new_record(1, 2, Some(b"value")).with_changed_expiry(Some(Expiry(77)), Timestamp(3)),
             new_record(1, 2, Some(b"")).with_changed_expiry(None, Timestamp(3)),

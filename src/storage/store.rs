@@ -49,7 +49,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row,
+    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, RowData,
 };
 use coterie_core::version::lww::merge_optional_records;
 use parking_lot::{Mutex, RwLock};
@@ -232,7 +232,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         let (record, needs_engine) = self.tables.read().lookup(location, key);
         self.finish_read(record, needs_engine, location, key)
     }
@@ -243,7 +243,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Option<Record>>, StoreError> {
+    ) -> Result<Option<Option<RowData>>, StoreError> {
         let (record, needs_engine) = self.tables.read().lookup(location, key);
         if needs_engine && self.engine.lookup_may_block(location, key) {
             return Ok(None);
@@ -252,7 +252,7 @@ impl Store {
     }
 
     /// Returns the record for `key` from the memtables, ignoring the engine.
-    pub fn read_from_memtables(&self, location: KeyspacePartition, key: &Key) -> Option<Record> {
+    pub fn read_from_memtables(&self, location: KeyspacePartition, key: &Key) -> Option<RowData> {
         let (found, _) = self.tables.read().lookup(location, key);
         found.filter(|record| !self.is_reaped(location, record))
     }
@@ -302,7 +302,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         let result = self.read(location, key);
         result.or_else(|error| self.fall_back_to_memtable(location, key, error).map(Some))
     }
@@ -313,7 +313,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Option<Record>>, StoreError> {
+    ) -> Result<Option<Option<RowData>>, StoreError> {
         let result = self.read_nonblocking(location, key);
         result.or_else(|error| self.fall_back_to_memtable(location, key, error).map(Some).map(Some))
     }
@@ -325,7 +325,7 @@ impl Store {
         location: KeyspacePartition,
         key: &Key,
         error: StoreError,
-    ) -> Result<Record, StoreError> {
+    ) -> Result<RowData, StoreError> {
         let record =
             if error.is_corruption() { self.read_from_memtables(location, key) } else { None };
         record.ok_or(error)
@@ -438,14 +438,14 @@ struct Memtables {
 impl Memtables {
     /// Looks up `key` in the memtables. Returns the record, and whether the engine may have a newer
     /// one.
-    fn lookup(&self, location: KeyspacePartition, key: &Key) -> (Option<Record>, bool) {
+    fn lookup(&self, location: KeyspacePartition, key: &Key) -> (Option<RowData>, bool) {
         if self.dropped.contains(&location.0) {
             return (None, false);
         }
         // The older layers (the frozen memtable and the engine) can be skipped in two cases. Either
         // the memtable's record is newer than anything those layers can contain, or the memtable
         // has recorded that the partition was dropped.
-        let is_conclusive = |table: &Memtable, record: Option<&Record>| {
+        let is_conclusive = |table: &Memtable, record: Option<&RowData>| {
             record.is_some_and(|record| table.supersedes_older_data(record))
                 || table.is_partition_cleared(location)
         };
@@ -467,11 +467,11 @@ impl Store {
     /// needed.
     fn finish_read(
         &self,
-        record: Option<Record>,
+        record: Option<RowData>,
         needs_engine: bool,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         let stored = if needs_engine { self.read_from_engine(location, key)? } else { None };
         let found = merge_optional_records(record, stored);
         Ok(found.filter(|record| !self.is_reaped(location, record)))
@@ -481,7 +481,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         let Some(bytes) = self.engine.get(location, key)? else { return Ok(None) };
         let record = record_codec::decode(key, &bytes);
         record.map(Some).map_err(|source| self.report_corrupt_record(location.0, key, source))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coterie_core::shard::applied_state::AppliedState;
-use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Row};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Row, RowData};
 use coterie_node::service::Node;
 
 use crate::cluster::Cluster;
@@ -60,7 +60,7 @@ pub(crate) fn read_local_record(
     node: &Node,
     keyspace: Option<&str>,
     key: &Key,
-) -> Result<Option<Record>, String> {
+) -> Result<Option<RowData>, String> {
     let store = node.store().map_err(|error| error.to_string())?;
     let state = node.cluster().system_state();
     let keyspace = match keyspace {

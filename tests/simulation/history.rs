@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, NodeId, Record, Version};
+use coterie_core::types::{Key, NodeId, RowData, Version};
 use parking_lot::Mutex;
 
 use crate::invariants::Violation;
@@ -253,7 +253,7 @@ impl History {
 }
 
 /// The record that each primary holds for a key, by machine.
-pub(crate) type ReplicaRecords = Vec<(usize, Option<Record>)>;
+pub(crate) type ReplicaRecords = Vec<(usize, Option<RowData>)>;
 
 /// Everything recorded during a simulation run: the client history and the final state of the
 /// cluster. It is the input of the invariant checks.

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, Write, WriteAck, WriteReply,
+    DataOrVersion, Forward, GroupRequest, Message, ReplicaReadResult, Write, WriteAck, WriteReply,
 };
 use coterie_core::planted::PlantedBug as NodePlanted;
 use coterie_core::shard::command::Command;
@@ -371,7 +371,7 @@ fn alter_value(mut write: Write) -> Write {
 
 /// Returns the record in a read reply.
 #[cfg(test)]
-fn reply_record(message: &Message) -> Option<&RecordOrVersion> {
+fn reply_record(message: &Message) -> Option<&DataOrVersion> {
     match message {
         Message::ReadReply(reply) => reply.outcome.as_ref().ok()?.record.as_ref(),
         _ => None,
@@ -389,7 +389,7 @@ mod tests {
     fn tampered_read_reply_has_no_record() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
         let found = ReplicaReadResult {
-            record: Some(RecordOrVersion::Version(version.into())),
+            record: Some(DataOrVersion::Version(version.into())),
             complete: true,
         };
         let reply = Message::ReadReply(ReadReply { request: RequestId(1), outcome: Ok(found) });

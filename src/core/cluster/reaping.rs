@@ -43,7 +43,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::plant;
-use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Timestamp};
+use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, ReplicaPair, RowData, Timestamp};
 
 /// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
 /// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.
@@ -66,7 +66,7 @@ impl ReapFloor {
     /// also have expired by the floor's timestamp, so that no node's clock can still consider it
     /// live. The same applies to its expiry version, because an owner that has missed a shortened
     /// TTL would bring the value back.
-    pub fn can_purge_record(&self, record: &Record) -> bool {
+    pub fn can_purge_record(&self, record: &RowData) -> bool {
         let had_expired = record.is_expired(self.at.wall_ms());
         let changed_at = record.latest_timestamp();
         plant!(ReapIgnoresExpiryVersion, let changed_at = record.version.timestamp);
@@ -74,7 +74,7 @@ impl ReapFloor {
     }
 
     /// Returns whether the record's timestamp is at or below this reap floor.
-    pub fn is_at_or_above_record(&self, record: &Record) -> bool {
+    pub fn is_at_or_above_record(&self, record: &RowData) -> bool {
         record.version.timestamp <= self.at
     }
 
@@ -84,7 +84,7 @@ impl ReapFloor {
     /// this reap floor was set, and the record is at or below the floor, then the tombstone that
     /// superseded the record may already have been purged. A later expiry version makes no
     /// difference, because the tombstone superseded that too.
-    pub fn may_resurrect_key(&self, record: &Record, epoch: Epoch) -> bool {
+    pub fn may_resurrect_key(&self, record: &RowData, epoch: Epoch) -> bool {
         plant!(ExpireBypassesFloor if record.has_expiry_version(), return false);
         self.is_at_or_above_record(record) && epoch < self.epoch
     }

@@ -6,7 +6,7 @@
 use crate::cluster::system::keyspace::Mode;
 use crate::shard::collection::summary::{CollectionSummary, ReportedValue};
 use crate::shard::stored::StoredValue;
-use crate::types::{MergeStrategy, Record, Version};
+use crate::types::{MergeStrategy, RowData, Version};
 use crate::version::content::CrdtContent;
 use crate::version::dvv::CrdtRow;
 use crate::version::merging::{is_valid_record, merge_records};
@@ -53,7 +53,7 @@ impl CopyState {
 /// One replica's response when a key is inspected. `Ok` holds the replica's record of the key, if
 /// it has one. `Err` means that the copy could not be read, and holds the state to report and the
 /// reason.
-pub type KeyCopyResponse = Result<Option<Record>, (CopyState, String)>;
+pub type KeyCopyResponse = Result<Option<RowData>, (CopyState, String)>;
 
 /// The description of one replica's copy of a key, as shown to an operator. It does not include the
 /// value.
@@ -115,8 +115,8 @@ impl KeyInspector {
     /// Returns whether two copies of a key have the same content. In keyspaces that keep concurrent
     /// writes, a record's version depends on the order in which writes were merged. Such records
     /// are therefore compared by the writes that they contain.
-    fn have_same_content(self, one: &Option<Record>, other: &Option<Record>) -> bool {
-        let row = |record: &Option<Record>| CrdtRow::from_record(record.as_ref()?).ok();
+    fn have_same_content(self, one: &Option<RowData>, other: &Option<RowData>) -> bool {
+        let row = |record: &Option<RowData>| CrdtRow::from_record(record.as_ref()?).ok();
         match self.merge.is_crdt().then(|| row(one).zip(row(other))).flatten() {
             Some((one, other)) => one.has_same_content(&other),
             None => one == other,
@@ -126,7 +126,7 @@ impl KeyInspector {
     /// Prepares one replica's record for comparison. A malformed record is reported as corrupt. An
     /// expired value is removed from the record, so that replicas that have already removed it do
     /// not appear to differ.
-    fn normalize_record(self, record: Option<Record>) -> KeyCopyResponse {
+    fn normalize_record(self, record: Option<RowData>) -> KeyCopyResponse {
         let Some(mut record) = record else { return Ok(None) };
         let is_readable = match self.mode {
             Mode::Quorum => is_valid_record(self.merge, &record),
@@ -141,7 +141,7 @@ impl KeyInspector {
         Ok(Some(record))
     }
 
-    fn describe_copy(self, record: &Record) -> KeyCopyView {
+    fn describe_copy(self, record: &RowData) -> KeyCopyView {
         let (size_bytes, siblings) = self.value_size_and_sibling_count(record);
         // The expiry of an empty CRDT row only marks a deleted key, and is not a TTL.
         let is_empty_row =
@@ -171,7 +171,7 @@ impl KeyInspector {
 
     /// Returns the size in bytes of the value that a read would return, if any, and the number of
     /// siblings. If there are siblings, the size is their combined size.
-    fn value_size_and_sibling_count(self, record: &Record) -> (Option<usize>, usize) {
+    fn value_size_and_sibling_count(self, record: &RowData) -> (Option<usize>, usize) {
         let reading = match (self.mode, self.merge) {
             (Mode::Strong, _) => {
                 let value = StoredValue::from_record(record).unwrap_or_default().value;
@@ -246,7 +246,7 @@ mod tests {
         expiry_ms: Option<u64>,
     ) -> KeyCopyResponse {
         Ok(Some(
-            Record::new(version_at_ms(ms), value.map(Bytes::from))
+            RowData::new(version_at_ms(ms), value.map(Bytes::from))
                 .with_expiry(expiry_ms.map(Expiry)),
         ))
     }

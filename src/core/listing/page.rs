@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::listing::{Direction, KeyRange};
-use crate::types::{Key, Record};
+use crate::types::{Key, RowData};
 
 /// The key range and page limits of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,9 +29,9 @@ impl ListRange {
     }
 
     /// Returns the record as it appears in a page: with an empty value if `keys_only` is set.
-    pub fn strip_value_if_keys_only(&self, record: Record) -> Record {
+    pub fn strip_value_if_keys_only(&self, record: RowData) -> RowData {
         match record.value {
-            Some(_) if self.keys_only => Record { value: Some(Bytes::new()), ..record },
+            Some(_) if self.keys_only => RowData { value: Some(Bytes::new()), ..record },
             _ => record,
         }
     }

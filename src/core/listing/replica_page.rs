@@ -4,7 +4,7 @@
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::{KeyRange, Page};
-use crate::types::{Key, PartitionId, Record};
+use crate::types::{Key, PartitionId, RowData};
 
 /// The maximum length of the bounds of a [`SkippedRun`], so that long keys cannot inflate a page.
 const MAX_BOUND_BYTES: usize = 128;
@@ -53,15 +53,15 @@ impl SkippedRun {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaPage {
     /// The rows that were not omitted. It can be empty although the listing has advanced.
-    pub page: Page<Record>,
+    pub page: Page<RowData>,
     /// The ranges in which dead rows were omitted.
     pub runs: Vec<SkippedRun>,
     /// The number of dead rows that the replica read. Counted only for [`ListMode::SkipRuns`].
     pub dead_rows: u32,
 }
 
-impl From<Page<Record>> for ReplicaPage {
-    fn from(page: Page<Record>) -> ReplicaPage {
+impl From<Page<RowData>> for ReplicaPage {
+    fn from(page: Page<RowData>) -> ReplicaPage {
         ReplicaPage { page, runs: Vec::new(), dead_rows: 0 }
     }
 }

@@ -13,9 +13,9 @@ use crate::listing::{Direction, ListRange};
 use crate::load::admission::TrafficClass;
 use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
-    FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage, GroupRequest,
-    GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace, OpaqueMessage,
-    RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, RelayMode, ReplicaReadResult,
+    DataOrVersion, FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage,
+    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace,
+    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
     SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow,
     VersionPage, VersionRank, Write, WriteAck, WriteReply,
@@ -176,10 +176,10 @@ codec_enum! { ReadMode {
     2 => (ReadMode::Clock);
 } }
 
-codec_enum! { RecordOrVersion {
-    0 => (RecordOrVersion::Record(record)) record;
-    1 => (RecordOrVersion::Version(version)) version;
-    2 => (RecordOrVersion::Clock(version, clock)) version, clock;
+codec_enum! { DataOrVersion {
+    0 => (DataOrVersion::Data(record)) record;
+    1 => (DataOrVersion::Version(version)) version;
+    2 => (DataOrVersion::Clock(version, clock)) version, clock;
 } }
 
 codec_enum! { TreeQuery {

@@ -24,7 +24,7 @@ use crate::shard::stored::ValueKind;
 use crate::shard::verification::ReplicaReport;
 use crate::shard::watch::{WatchPage, WatchPoll};
 use crate::types::consistency::Consistency;
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, RowData};
 
 /// A Raft message and the group that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,7 +157,7 @@ pub enum GroupResponse {
     /// The result of a read.
     Read {
         /// The key's record, or `None` if it was never written or its tombstone was removed.
-        record: Option<Record>,
+        record: Option<RowData>,
         /// The applied index that the result reflects.
         applied: LogIndex,
         /// The group's revision at that index.
@@ -391,13 +391,13 @@ mod tests {
     use crate::raft::entry::LogPosition;
     use crate::raft::membership::Membership;
     use crate::types::{
-        Expiry, Incarnation, Key, KeyspaceId, NodeId, Record, Term, Timestamp, Version,
+        Expiry, Incarnation, Key, KeyspaceId, NodeId, RowData, Term, Timestamp, Version,
     };
 
     fn sample_row(key: &str, value: Option<&'static str>) -> Row {
         let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
         let value = value.map(|text| Bytes::from_static(text.as_bytes()));
-        Row { keyspace: KeyspaceId(1), key: Key::from(key), record: Record::new(version, value) }
+        Row { keyspace: KeyspaceId(1), key: Key::from(key), record: RowData::new(version, value) }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, RowVersion, Timestamp,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, ReplicaPair, RowData, RowVersion, Timestamp,
     Version, WriteRows, cost_bytes,
 };
 use crate::version::dvv::Context;
@@ -153,7 +153,7 @@ pub type CrdtUpdateReply = PeerReply<Vec<UpdatedRow>>;
 pub struct UpdatedRow {
     /// What the other owners must store: the updated row, which is durable on the owner, or its
     /// [delta](crate::version::delta::replication).
-    pub record: Record,
+    pub record: RowData,
     /// The causal context of the updated row.
     pub context: Context,
     /// Whether the updated row has no content.
@@ -202,7 +202,7 @@ pub type ReadReply = PeerReply<ReplicaReadResult>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReadResult {
     /// The record, or `None` if the replica has none for the key.
-    pub record: Option<RecordOrVersion>,
+    pub record: Option<DataOrVersion>,
     /// Whether the replica holds all of its data. It is false while the replica is still copying
     /// lost data from other replicas. In that case the result must not count toward a quorum.
     pub complete: bool,
@@ -210,21 +210,21 @@ pub struct ReplicaReadResult {
 
 /// A replica's record, or only its version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecordOrVersion {
+pub enum DataOrVersion {
     /// The complete record.
-    Record(Record),
+    Data(RowData),
     /// Only the version.
     Version(RowVersion),
     /// The version and the clock of a row in a siblings or record keyspace.
     Clock(RowVersion, Box<Context>),
 }
 
-impl RecordOrVersion {
+impl DataOrVersion {
     /// Returns the record's version, including any change of its TTL.
     pub fn version(&self) -> RowVersion {
         match self {
-            RecordOrVersion::Record(record) => record.row_version(),
-            RecordOrVersion::Version(version) | RecordOrVersion::Clock(version, _) => *version,
+            DataOrVersion::Data(record) => record.row_version(),
+            DataOrVersion::Version(version) | DataOrVersion::Clock(version, _) => *version,
         }
     }
 }
@@ -269,7 +269,7 @@ pub struct ScanReply {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScanPage {
     /// The rows, including tombstones.
-    pub rows: Vec<(Key, Record)>,
+    pub rows: Vec<(Key, RowData)>,
     /// Whether this is the last page.
     pub done: bool,
     /// Whether the replica's rows match the digest in the scan request. If so, `rows` is empty.
@@ -466,7 +466,7 @@ pub struct List {
 pub type ListReply = PeerReply<ReplicaPage>;
 
 /// A page of listed records. For a quorum keyspace, it includes tombstones.
-pub type ListPage = Page<Record>;
+pub type ListPage = Page<RowData>;
 
 /// An anti-entropy request for part of a partition's Merkle tree. The reply is a [`TreeReply`].
 #[derive(Clone, Debug, PartialEq, Eq)]

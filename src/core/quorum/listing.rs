@@ -34,7 +34,7 @@ use crate::message::{ListPage, ReplicaRejection};
 use crate::plant;
 use crate::quorum::{PrimaryReplica, timeout_error};
 use crate::ring::Partitioning;
-use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
+use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, RowData};
 use crate::version::merging::merge_records;
 
 /// Lower bound on a node's share of the page's size limit.
@@ -107,7 +107,7 @@ pub struct PageRequest {
 pub struct MergedPage {
     /// The merged record of each key, in the order of the listing. Deleted keys are included,
     /// unless they are inside of a run.
-    pub rows: Vec<(Key, Record)>,
+    pub rows: Vec<(Key, RowData)>,
     /// The last key that the merged page covers: no row up to this key is omitted. `None` if the
     /// page extends to the end of the range.
     pub complete_up_to: Option<Key>,
@@ -437,7 +437,7 @@ fn merge_pages(
     let complete_up_to = last_key_covered_by_all_pages(&pages, direction);
     let is_complete = |key: &Key| direction.is_within(key, complete_up_to.as_ref());
     // Maps each key to its merged record and the number of replicas that agree on it.
-    let mut newest = BTreeMap::<Key, (Record, u32)>::new();
+    let mut newest = BTreeMap::<Key, (RowData, u32)>::new();
     let rows = pages.into_iter().flat_map(|page| page.rows);
     for (key, record) in rows.filter(|(key, _)| is_complete(key)) {
         match newest.get_mut(&key) {
@@ -451,7 +451,7 @@ fn merge_pages(
             }
         }
     }
-    let is_stale = |(_, (_, agreeing)): &(&Key, &(Record, u32))| *agreeing < copies;
+    let is_stale = |(_, (_, agreeing)): &(&Key, &(RowData, u32))| *agreeing < copies;
     let stale = newest.iter().filter(is_stale).map(|(key, _)| key.clone()).collect();
     let rows =
         direction.iterate(newest.into_iter()).map(|(key, (record, _))| (key, record)).collect();

@@ -65,10 +65,10 @@ use std::time::Duration;
 
 use self::replica::{ReadReplicaState, RepairState, RequestState, ResponseState};
 use crate::kv::{Outcome, RequestError};
-use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
+use crate::message::{DataOrVersion, ReadMode, ReplicaReadResult, ReplicaRejection, VersionRank};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
 use crate::quorum::{PrimaryReplica, timeout_error};
-use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, RowVersion, Version};
+use crate::types::{MergeStrategy, Moment, NodeId, ReplicaList, RowData, RowVersion, Version};
 use crate::version::dvv::Context;
 
 /// How much longer than the hedge delay a read relies on its blocking repairs. Unlike read
@@ -119,7 +119,7 @@ pub enum ReadEffect {
         /// The destination replica.
         to: NodeId,
         /// The newest record.
-        record: Record,
+        record: RowData,
         /// Whether the response to the client waits for this repair. Each replica has at most one
         /// blocking repair in flight. The coordinator need not pass replies to non-blocking repairs
         /// to the state machine.
@@ -133,7 +133,7 @@ pub enum ReadEffect {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadSuccess {
     /// The newest record, which may be a tombstone. `None` if no contacted replica has a record.
-    pub record: Option<Record>,
+    pub record: Option<RowData>,
     /// The newest version. Unlike `record`, it is also set by a `version_only` read.
     pub version: Option<Version>,
     /// The merged clocks, if this is a `version_only` read of a CRDT row that some replica has.
@@ -155,7 +155,7 @@ pub struct ReadQuorum {
     newest: Option<RowVersion>,
     /// The newest record whose value has been received. It can be older than `newest` if a replica
     /// has reported a newer version whose value has not been fetched yet.
-    record: Option<Record>,
+    record: Option<RowData>,
     /// The merge of the clocks that replicas have returned in place of records.
     clock: Option<Box<Context>>,
     /// Whether a replica that counts toward the quorum has returned a full record.
@@ -207,8 +207,7 @@ impl ReadQuorum {
         if let Some(replica) = replica {
             replica.record_response(&found);
             if let Some(holding) = found.record {
-                self.value_counted |=
-                    found.complete && matches!(holding, RecordOrVersion::Record(_));
+                self.value_counted |= found.complete && matches!(holding, DataOrVersion::Data(_));
                 self.merge_response(holding);
             }
         }

@@ -236,7 +236,7 @@ mod tests {
         fn decoding_arbitrary_row_value_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let version = Version { timestamp: Timestamp(u64::MAX), incarnation: Incarnation(0) };
             let mut row = AppliedState::default().to_row();
-            row.record = crate::types::Record::new(version, Some(bytes.into()));
+            row.record = crate::types::RowData::new(version, Some(bytes.into()));
             let _ = AppliedState::from_row(&row);
         }
     }

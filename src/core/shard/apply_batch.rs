@@ -57,11 +57,11 @@ mod tests {
 
     use super::*;
     use crate::shard::applied_state::AppliedState;
-    use crate::types::{Key, KeyspaceId, Record, Revision, Version};
+    use crate::types::{Key, KeyspaceId, Revision, RowData, Version};
 
     fn row(keyspace: u32, key: &str, revision: u64) -> Row {
         let value = Some(Bytes::from(revision.to_string()));
-        let record = Record::new(Version::from(Revision(revision)), value);
+        let record = RowData::new(Version::from(Revision(revision)), value);
         Row { keyspace: KeyspaceId(keyspace), key: Key::from(key), record }
     }
 

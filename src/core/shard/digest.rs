@@ -21,7 +21,7 @@ use crate::codec::codec_structs;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::stored::{StoredValue, ValueKind};
 use crate::types::digest::murmur3_64;
-use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Revision};
+use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision, RowData};
 
 /// The digest of a set of rows, or the difference between two such digests. Arithmetic wraps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl StateDigest {
 
     /// Returns the digest of the value in a record. It is empty for a tombstone, and for a record
     /// that the state machine cannot have written, which thus counts as missing.
-    pub fn of_record(keyspace: KeyspaceId, key: &Key, record: &Record) -> StateDigest {
+    pub fn of_record(keyspace: KeyspaceId, key: &Key, record: &RowData) -> StateDigest {
         let stored = StoredValue::from_record(record);
         stored.map(|stored| StateDigest::of_value_in(keyspace, key, &stored)).unwrap_or_default()
     }

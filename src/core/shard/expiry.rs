@@ -220,12 +220,12 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::types::{LogIndex, Record, Term, Version};
+    use crate::types::{LogIndex, RowData, Term, Version};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(4);
 
     fn row(key: &str, value: Option<&'static str>, expiry: Option<u64>) -> Row {
-        let record = Record::new(Version::NONE, value.map(Bytes::from));
+        let record = RowData::new(Version::NONE, value.map(Bytes::from));
         Row {
             keyspace: KEYSPACE,
             key: Key::from(key),

@@ -14,7 +14,7 @@ use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs};
 use crate::plant;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::stored::{StoredValue, encode_internal_record};
-use crate::types::{Key, KeyspaceId, LogIndex, Record, Revision, Row};
+use crate::types::{Key, KeyspaceId, LogIndex, Revision, Row, RowData};
 
 const FORMAT: Format = Format { name: "a row of the change feed", version: 2 };
 
@@ -107,7 +107,7 @@ impl FeedRow {
     }
 
     /// Decodes a row without copying its values. Returns `None` if it is not a valid feed row.
-    pub fn decode(key: &Key, record: &Record) -> Option<FeedRow> {
+    pub fn decode(key: &Key, record: &RowData) -> Option<FeedRow> {
         let index = LogIndex(u64::from_be_bytes(key.as_bytes().try_into().ok()?));
         let StoredValue { modified: revision, value, .. } =
             StoredValue::from_record(record).ok()?;

@@ -43,7 +43,7 @@ use crate::shard::row_error::RowError;
 use crate::shard::session_expiry::{MAX_EXPIRED_PER_ENTRY, SessionUsage};
 use crate::shard::session_watermarks::SessionWatermarks;
 use crate::shard::stored::{StoredValue, encode_internal_record};
-use crate::types::{ClientId, KeyspaceId, Record, Revision, Row, Timestamp};
+use crate::types::{ClientId, KeyspaceId, Revision, Row, RowData, Timestamp};
 
 /// The estimated memory use of a session without its cached replies. It includes the session's
 /// entries in the table, and the spare capacity of its [`CachedReplies`].
@@ -377,7 +377,7 @@ impl SessionTable {
     ) -> Option<Row> {
         let session = self.remove(id)?;
         watermarks.record_forgotten_session(id.user, session.started_ms);
-        Some(build_session_row(id, Record::new(revision.into(), None)))
+        Some(build_session_row(id, RowData::new(revision.into(), None)))
     }
 
     fn insert(&mut self, mut session: Session) {
@@ -417,7 +417,7 @@ fn check_sequence_in_window(sequence: u64, acknowledged: u64) -> Result<(), Sess
     }
 }
 
-fn build_session_row(id: SessionId, record: Record) -> Row {
+fn build_session_row(id: SessionId, record: RowData) -> Row {
     Row { keyspace: KeyspaceId::SESSIONS, key: session_key(id), record }
 }
 

@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::codec::{Format, Writer, codec_discriminants, codec_structs, encode_to_vec};
 use crate::shard::row_error::StoredValueError;
-use crate::types::{Expiry, Record, Revision};
+use crate::types::{Expiry, Revision, RowData};
 use crate::version::content::ContentKind;
 
 /// The format of a value's bytes. The discriminants are stored.
@@ -86,7 +86,7 @@ impl StoredValue {
     }
 
     /// Encodes the value as a record.
-    pub fn to_record(&self) -> Record {
+    pub fn to_record(&self) -> RowData {
         let value = self.value.as_ref().map(|value| {
             let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
             let flag = match self.kind {
@@ -98,14 +98,14 @@ impl StoredValue {
             bytes.put_slice(value);
             Bytes::from(bytes)
         });
-        Record::new(self.modified.into(), value).with_expiry(self.expires_at)
+        RowData::new(self.modified.into(), value).with_expiry(self.expires_at)
     }
 
     /// Decodes a record without copying its value.
     ///
     /// # Errors
     /// Fails if the record was not written by the state machine.
-    pub fn from_record(record: &Record) -> Result<StoredValue, StoredValueError> {
+    pub fn from_record(record: &RowData) -> Result<StoredValue, StoredValueError> {
         let modified = Revision::from_version(record.version)
             .ok_or(StoredValueError::NotARevision { version: record.version })?;
         let expires_at = record.expires_at;
@@ -140,13 +140,13 @@ pub(super) fn encode_internal_record(
     modified: Revision,
     format: Format,
     write: &dyn Fn(&mut Writer<'_>),
-) -> Record {
+) -> RowData {
     let bytes = encode_to_vec(&|writer| {
         writer.write_fixed(created.0);
         writer.write_byte(format.version);
         write(writer);
     });
-    Record::new(modified.into(), Some(bytes.into()))
+    RowData::new(modified.into(), Some(bytes.into()))
 }
 
 #[cfg(test)]
@@ -181,7 +181,7 @@ mod tests {
         let value = Some(Bytes::from_static(b"v"));
         let stored = StoredValue { created, modified, value, ..StoredValue::default() };
         let bytes = Bytes::from_static(&[3, 0, 0, 0, 0, 0, 0, 0, b'v']);
-        assert_eq!(stored.to_record(), Record::new(modified.into(), Some(bytes)));
+        assert_eq!(stored.to_record(), RowData::new(modified.into(), Some(bytes)));
     }
 
     #[test]
@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn invalid_record_is_rejected_with_reason() {
         let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(0) };
-        let with_value = |bytes: Vec<u8>| Record::new(version, Some(bytes.into()));
-        let foreign = Record::new(Version { incarnation: Incarnation(3), ..version }, None);
+        let with_value = |bytes: Vec<u8>| RowData::new(version, Some(bytes.into()));
+        let foreign = RowData::new(Version { incarnation: Incarnation(3), ..version }, None);
         let cases = [
             (foreign.clone(), StoredValueError::NotARevision { version: foreign.version }),
             (with_value(vec![1, 2, 3]), StoredValueError::TooShort { bytes: 3 }),

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::codec::codec_structs;
 use crate::plant;
-use crate::types::{KeyspaceId, Moment, Record, Revision, Row};
+use crate::types::{KeyspaceId, Moment, Revision, Row, RowData};
 
 /// The maximum number of holds in a group. The oldest hold is evicted first.
 const MAX_HOLDS: usize = 16;
@@ -52,7 +52,7 @@ codec_structs! {
 
 impl TombstoneState {
     /// Returns whether `record` is a tombstone that must be treated as if it had been removed.
-    pub fn is_removed(&self, record: &Record) -> bool {
+    pub fn is_removed(&self, record: &RowData) -> bool {
         record.value.is_none() && record.version <= self.watermark.into()
     }
 
@@ -194,7 +194,7 @@ mod tests {
 
     impl Leader {
         fn delete(&mut self, second: u64) {
-            let record = Record::new(Revision(second).into(), None);
+            let record = RowData::new(Revision(second).into(), None);
             let row = Row { keyspace: KeyspaceId(1), key: Key::from("k"), record };
             self.state.on_applied(Revision(second), &[row]);
         }

@@ -41,7 +41,7 @@ pub(crate) fn murmur3_64(bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
+    use crate::types::{Expiry, Incarnation, RowData, Timestamp, Version};
 
     fn digest_of(rows: &[(&str, u64)]) -> u64 {
         let mut digest = Digest::default();
@@ -56,7 +56,7 @@ mod tests {
     fn digest_depends_on_changes_of_the_ttl() {
         let changes = [(None, 0), (None, 5), (None, 6), (Some(Expiry(9)), 6), (Some(Expiry(8)), 6)];
         let digests = changes.map(|(expiry, timestamp)| {
-            let record = Record::new(Version::NONE, Some("v".into()));
+            let record = RowData::new(Version::NONE, Some("v".into()));
             let record = record.with_changed_expiry(expiry, Timestamp(timestamp));
             let mut digest = Digest::default();
             digest.toggle_row(&Key::from("k"), record.row_version());

@@ -5,7 +5,7 @@ use crate::codec::{
 };
 use crate::types::{
     ClientId, ClusterId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Lsn,
-    Moment, NodeId, PartitionId, Record, ReplicaId, ReplicaPair, Revision, Row, RowVersion,
+    Moment, NodeId, PartitionId, ReplicaId, ReplicaPair, Revision, Row, RowData, RowVersion,
     SmallBytes, Term, Timestamp, Version, WriteRows,
 };
 
@@ -25,7 +25,7 @@ const HAS_EXPIRY: u8 = 1;
 /// A bit of the same byte: the record has an expiry version.
 const HAS_EXPIRY_VERSION: u8 = 2;
 
-impl Codec for Record {
+impl Codec for RowData {
     fn write(&self, writer: &mut Writer<'_>) {
         self.version.write(writer);
         self.value.write(writer);
@@ -41,9 +41,9 @@ impl Codec for Record {
     }
 
     fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
-        let version = Version::read(reader, "Record.version")?;
-        let mut record = Record::new(version, Codec::read(reader, "Record.value")?);
-        let field = "Record.expires_at";
+        let version = Version::read(reader, "RowData.version")?;
+        let mut record = RowData::new(version, Codec::read(reader, "RowData.value")?);
+        let field = "RowData.expires_at";
         let flags = reader.read_byte(field)?;
         if flags & !(HAS_EXPIRY | HAS_EXPIRY_VERSION) != 0 {
             return Err(DecodeError::Unknown { field, value: flags.into() });
@@ -52,7 +52,7 @@ impl Codec for Record {
             record.expires_at = Some(Expiry::read(reader, field)?);
         }
         if flags & HAS_EXPIRY_VERSION != 0 {
-            record.expiry_version = read_expiry_version(reader, "Record.expiry_version")?;
+            record.expiry_version = read_expiry_version(reader, "RowData.expiry_version")?;
         }
         Ok(record)
     }

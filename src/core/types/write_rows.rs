@@ -63,13 +63,13 @@ pub fn share_hash_tag(a: &Key, b: &Key) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{KeyspaceId, Record, Version};
+    use crate::types::{KeyspaceId, RowData, Version};
 
     #[test]
     fn batch_has_ascending_keys_with_one_tag() {
         let is_valid = |keys: &[&str]| {
             let rows = keys.iter().map(|key| {
-                let record = Record::new(Version::NONE, None);
+                let record = RowData::new(Version::NONE, None);
                 Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(*key), record }
             });
             WriteRows::from_rows(rows).is_some_and(|rows| rows.has_valid_keys())

@@ -49,7 +49,7 @@ use bytes::{Buf, Bytes};
 
 use crate::plant;
 use crate::types::digest::murmur3_64;
-use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
+use crate::types::{Expiry, Incarnation, RowData, Timestamp, Version};
 pub use codec::CrdtDecodeError;
 pub use context::Context;
 use lifetime::last_lifetime;
@@ -318,27 +318,27 @@ impl CrdtRow {
         CrdtRow { clock, entries, height: self.height }
     }
 
-    /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
+    /// Encodes the row as a storage [`RowData`], or returns `None` if nothing was ever written.
     ///
     /// The record expires with the key. If the row is empty, the record's expiry is
     /// the time of the latest update, so it is reaped like any other expired record.
-    pub fn to_record(&self) -> Option<Record> {
+    pub fn to_record(&self) -> Option<RowData> {
         self.record_with_encoding(codec::encode_row(self))
     }
 
-    /// Decodes the row from a storage [`Record`]. Names and values are slices of the record's
+    /// Decodes the row from a storage [`RowData`]. Names and values are slices of the record's
     /// value.
     ///
     /// # Errors
     ///
     /// Returns an error if the record has no value, or if the value is malformed or has an
     /// unsupported format version.
-    pub fn from_record(record: &Record) -> Result<CrdtRow, CrdtDecodeError> {
+    pub fn from_record(record: &RowData) -> Result<CrdtRow, CrdtDecodeError> {
         codec::decode_row(record.value.clone().ok_or(CrdtDecodeError::Malformed)?)
     }
 
     /// Decodes only the clock of a stored row.
-    pub(super) fn clock_of(record: &Record) -> Result<VersionVector, CrdtDecodeError> {
+    pub(super) fn clock_of(record: &RowData) -> Result<VersionVector, CrdtDecodeError> {
         let mut bytes = record.value.clone().ok_or(CrdtDecodeError::Malformed)?;
         codec::take_format_version(&mut bytes)?;
         let _height = bytes.try_get_u16()?;
@@ -346,13 +346,13 @@ impl CrdtRow {
     }
 
     /// Like [`CrdtRow::to_record`], for a row whose encoding is already known.
-    pub(super) fn record_with_encoding(&self, encoded: Bytes) -> Option<Record> {
+    pub(super) fn record_with_encoding(&self, encoded: Bytes) -> Option<RowData> {
         let timestamp = self.clock.latest_timestamp()?;
         let content = encoded.get(codec::ROW_HEADER_BYTES..)?;
         let digest = murmur3_64(content) >> (u64::BITS - DIGEST_BITS);
         let incarnation = Incarnation((u64::from(self.height) << DIGEST_BITS) | digest);
         let expiry = last_lifetime(self).map_or(Expiry(timestamp.wall_ms()), |last| last.expiry());
-        let record = Record::new(Version { timestamp, incarnation }, Some(encoded));
+        let record = RowData::new(Version { timestamp, incarnation }, Some(encoded));
         Some(record.with_expiry((expiry != NEVER).then_some(expiry)))
     }
 

@@ -9,7 +9,7 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::types::{Incarnation, Record, Timestamp};
+use crate::types::{Incarnation, RowData, Timestamp};
 use crate::version::dvv::codec::{require, take_bytes};
 use crate::version::dvv::{
     CrdtDecodeError, CrdtRow, Dot, Entry, Generation, NEVER, Payload, TtlEntry, Writer,
@@ -30,7 +30,7 @@ pub enum LegacyKind {
 
 /// Converts a row of format version 1, or returns `None` if it is malformed. Returns any other
 /// record unchanged. The caller must validate the result.
-pub fn convert_legacy_record(kind: LegacyKind, record: Record) -> Option<Record> {
+pub fn convert_legacy_record(kind: LegacyKind, record: RowData) -> Option<RowData> {
     match &record.value {
         Some(value) if value.first() == Some(&LEGACY_FORMAT_VERSION) => {
             decode_legacy_row(kind, value.slice(1..)).ok()?.to_record()

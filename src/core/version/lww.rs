@@ -25,19 +25,19 @@
 
 use std::cmp::Reverse;
 
-use crate::types::{Expiry, Record, RowVersion, Version};
+use crate::types::{Expiry, RowData, RowVersion, Version};
 
 /// Returns true if `new` wins over `old`. Returns false if they are equal.
-pub fn supersedes(new: &Record, old: &Record) -> bool {
+pub fn supersedes(new: &RowData, old: &RowData) -> bool {
     merge_sort_key(new) > merge_sort_key(old)
 }
 
-pub(crate) fn merge(a: Record, b: Record) -> Record {
+pub(crate) fn merge(a: RowData, b: RowData) -> RowData {
     if supersedes(&b, &a) { b } else { a }
 }
 
 /// Merges two optional records.
-pub fn merge_optional_records(a: Option<Record>, b: Option<Record>) -> Option<Record> {
+pub fn merge_optional_records(a: Option<RowData>, b: Option<RowData>) -> Option<RowData> {
     match (a, b) {
         (Some(a), Some(b)) => Some(merge(a, b)),
         (a, b) => a.or(b),
@@ -47,7 +47,7 @@ pub fn merge_optional_records(a: Option<Record>, b: Option<Record>) -> Option<Re
 /// Returns the sort key that decides which of two records wins. Records are compared by row version
 /// first. If that is equal, a tombstone wins over a value, then the earlier expiry wins, and then
 /// the greater value.
-fn merge_sort_key(record: &Record) -> (RowVersion, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
+fn merge_sort_key(record: &RowData) -> (RowVersion, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
     let expiry = record.expires_at.map(Reverse);
     (record.row_version(), record.value.is_none(), expiry, record.value.as_deref())
 }
@@ -73,13 +73,13 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, Timestamp};
 
-    fn record_at(timestamp: u64, incarnation: u64, value: Option<&'static str>) -> Record {
+    fn record_at(timestamp: u64, incarnation: u64, value: Option<&'static str>) -> RowData {
         let version =
             Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) };
-        Record::new(version, value.map(|text| Bytes::from_static(text.as_bytes())))
+        RowData::new(version, value.map(|text| Bytes::from_static(text.as_bytes())))
     }
 
-    fn record_expiring_at(expiry: u64, record: Record) -> Record {
+    fn record_expiring_at(expiry: u64, record: RowData) -> RowData {
         record.with_expiry(Some(Expiry(expiry)))
     }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     /// Generates records from small ranges, so that versions often collide.
-    fn any_record() -> impl Strategy<Value = Option<Record>> {
+    fn any_record() -> impl Strategy<Value = Option<RowData>> {
         let value = proptest::option::of(proptest::sample::select(vec!["", "a", "b"]));
         let expiry = proptest::option::of((0u64..3).prop_map(Expiry));
         let some = (0u64..3, 0u64..3, value, expiry, 0u64..3).prop_map(
@@ -137,7 +137,7 @@ mod tests {
     proptest! {
         #[test]
         fn merge_is_commutative_associative_and_idempotent(a in any_record(), b in any_record(), c in any_record()) {
-            let join = |a: &Option<Record>, b: &Option<Record>| merge_optional_records(a.clone(), b.clone());
+            let join = |a: &Option<RowData>, b: &Option<RowData>| merge_optional_records(a.clone(), b.clone());
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             prop_assert_eq!(join(&a, &a), a.clone());
@@ -149,7 +149,7 @@ mod tests {
         /// A deleted or expired key stays absent unless it is merged with a newer record.
         #[test]
         fn merge_with_older_record_does_not_resurrect_key(a in any_record(), b in any_record(), now in 0u64..4) {
-            let is_absent = |record: &Record| record.value.is_none() || record.is_expired(now);
+            let is_absent = |record: &RowData| record.value.is_none() || record.is_expired(now);
             if let (Some(a), Some(b)) = (a, b)
                 && b.row_version() <= a.row_version()
                 && is_absent(&a)

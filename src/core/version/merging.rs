@@ -6,16 +6,16 @@
 //! the merged record.
 
 use crate::plant;
-use crate::types::{Incarnation, MergeStrategy, Record};
+use crate::types::{Incarnation, MergeStrategy, RowData};
 use crate::version::dvv::{Context, CrdtRow, Entry, Payload};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
 
 /// The result of [`merge_incoming`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MergedRecord {
+pub struct MergedRow {
     /// The merged row.
-    pub record: Record,
+    pub record: RowData,
     /// Whether the merged row has a value, an element or a subtotal that the stored row lacked.
     pub adds_content: bool,
     /// Whether the incoming row has a later update of the local incarnation than the stored row.
@@ -28,7 +28,7 @@ pub struct MergedRecord {
 ///
 /// Every code path that stores a record from outside this node must check this. If an invalid
 /// record were stored, it could hide valid updates to the key.
-pub fn is_valid_record(merge: MergeStrategy, record: &Record) -> bool {
+pub fn is_valid_record(merge: MergeStrategy, record: &RowData) -> bool {
     !merge.is_crdt() || decode_valid_row(merge, record).is_some()
 }
 
@@ -36,7 +36,7 @@ pub fn is_valid_record(merge: MergeStrategy, record: &Record) -> bool {
 ///
 /// In a CRDT keyspace, a decodable record wins over an undecodable one. This is only a precaution,
 /// because nodes never write undecodable records.
-pub fn merge_records(merge: MergeStrategy, a: Record, b: Record) -> Record {
+pub fn merge_records(merge: MergeStrategy, a: RowData, b: RowData) -> RowData {
     if !merge.is_crdt() || a == b {
         return lww::merge(a, b);
     }
@@ -55,14 +55,14 @@ pub fn merge_records(merge: MergeStrategy, a: Record, b: Record) -> Record {
 /// incarnation is `local`. Returns `None` if the incoming row is not [valid](is_valid_record).
 pub fn merge_incoming(
     merge: MergeStrategy,
-    stored: Option<&Record>,
-    incoming: &Record,
+    stored: Option<&RowData>,
+    incoming: &RowData,
     local: Incarnation,
-) -> Option<MergedRecord> {
+) -> Option<MergedRow> {
     let row = decode_valid_row(merge, incoming)?;
     if stored == Some(incoming) {
         let record = incoming.clone();
-        return Some(MergedRecord { record, adds_content: false, has_lost_writes: false });
+        return Some(MergedRow { record, adds_content: false, has_lost_writes: false });
     }
     let stored = stored.and_then(|record| CrdtRow::from_record(record).ok()).unwrap_or_default();
     let adds_content = row.content().any(|entry| !stored.clock.covers(entry.dot));
@@ -70,7 +70,7 @@ pub fn merge_incoming(
     let has_lost_writes = row.clock.latest_dot_of(local) > stored.clock.latest_dot_of(local);
     let merged = stored.merged_with(&row);
     let record = if merged == row { incoming.clone() } else { merged.to_record()? };
-    Some(MergedRecord { record, adds_content, has_lost_writes })
+    Some(MergedRow { record, adds_content, has_lost_writes })
 }
 
 /// Returns the row that a restore writes for `backup`, given the clock that the key has now, or
@@ -78,7 +78,7 @@ pub fn merge_incoming(
 ///
 /// Two rows without a common writer are different keys of the same name, and the delete between
 /// them may have been reaped. They must not merge, so the newer one replaces the other.
-pub fn row_to_restore(backup: Record, current: &Context) -> Option<Record> {
+pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
     plant!(RestoreMergesWithSuccessor, return Some(backup));
     let clock = CrdtRow::clock_of(&backup).ok()?;
     if current.is_empty() || clock.0.keys().any(|writer| current.clock.0.contains_key(writer)) {
@@ -92,7 +92,7 @@ pub fn row_to_restore(backup: Record, current: &Context) -> Option<Record> {
 }
 
 /// Decodes a row, if a node could have written it to a keyspace with this merge strategy.
-fn decode_valid_row(merge: MergeStrategy, record: &Record) -> Option<CrdtRow> {
+fn decode_valid_row(merge: MergeStrategy, record: &RowData) -> Option<CrdtRow> {
     let row = CrdtRow::from_record(record).ok()?;
     let is_allowed = |entry: &Entry| match merge {
         MergeStrategy::Record => has_text_names(entry),

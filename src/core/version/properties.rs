@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::types::{Expiry, MergeStrategy, Record, Timestamp, Version};
+use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
 use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
 use crate::version::dvv::{Context, CrdtRow};
@@ -335,7 +335,7 @@ proptest! {
                 let _ = Delta::decode(bytes.clone());
                 let _ = RowUpdate::decode(bytes.clone());
                 let _ = decode_fields(bytes.clone());
-                let record = Record::new(Version::NONE, Some(bytes));
+                let record = RowData::new(Version::NONE, Some(bytes));
                 let decoded = CrdtRow::from_record(&record).ok();
                 if let Some(encoded) = decoded.and_then(|row| row.to_record()) {
                     prop_assert_eq!(&encoded.value, &record.value);

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::planted::PlantedBug;
 use crate::types::{
-    Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Record, Timestamp, Version,
+    Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, RowData, Timestamp, Version,
 };
 use crate::version::content::{ContentKind, CrdtContent};
 use crate::version::delta::{Delta, DeltaOutcome};
@@ -59,7 +59,7 @@ fn create(owner: OwnerState, update: RowUpdate) -> CrdtRow {
     apply(&CrdtRow::default(), owner, update)
 }
 
-fn record_of(row: &CrdtRow) -> Record {
+fn record_of(row: &CrdtRow) -> RowData {
     row.to_record().expect("the row was written")
 }
 
@@ -549,7 +549,7 @@ fn delta_is_not_applied_across_a_gap() {
 }
 
 /// Returns a row of format version 1 with one value, which incarnation `A` wrote at `timestamp`.
-fn legacy_record(timestamp: u64, value: &[u8]) -> Record {
+fn legacy_record(timestamp: u64, value: &[u8]) -> RowData {
     let mut bytes: Vec<u8> = vec![1, 0, 0];
     for _list in ["clock", "values"] {
         bytes.put_u32(1);
@@ -558,7 +558,7 @@ fn legacy_record(timestamp: u64, value: &[u8]) -> Record {
     }
     bytes.put_u32(value.len() as u32);
     bytes.put_slice(value);
-    Record::new(Version::NONE, Some(bytes.into()))
+    RowData::new(Version::NONE, Some(bytes.into()))
 }
 
 #[test]
@@ -582,7 +582,7 @@ fn malformed_records_are_invalid() {
     let valid = record_of(&create(owner_at(A, 1), until(10, put("v"))));
     let mut ahead = valid.clone();
     ahead.version.timestamp = Timestamp(u64::MAX);
-    let tombstone = Record::new(ahead.version, None);
+    let tombstone = RowData::new(ahead.version, None);
     for merge in [SIBLINGS, RECORD] {
         assert!(is_valid_record(merge, &valid));
         for invalid in [&ahead, &tombstone, &valid.clone().with_expiry(None)] {

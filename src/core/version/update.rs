@@ -14,7 +14,7 @@ mod editor;
 
 use bytes::Bytes;
 
-use crate::types::{Expiry, MergeStrategy, Record, Timestamp, Version};
+use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
     MAX_SIBLINGS_BYTES, NEVER, Payload,
@@ -75,7 +75,7 @@ pub struct OwnerState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedUpdate {
     /// The new row.
-    pub record: Record,
+    pub record: RowData,
     /// Whether the key had unexpired content before the update.
     pub existed: bool,
     /// Whether the update has left the key without content.
@@ -194,7 +194,7 @@ impl RowUpdate {
 
     /// Calls [`RowUpdate::set_observed_clock`] with the clock of the row `read`.
     #[cfg(any(test, feature = "testing"))]
-    pub fn set_prior_read(&mut self, merge: MergeStrategy, read: Option<&Record>) {
+    pub fn set_prior_read(&mut self, merge: MergeStrategy, read: Option<&RowData>) {
         let clock = read.and_then(|record| Context::from_clock_of(record).ok());
         self.set_observed_clock(merge, clock.unwrap_or_default());
     }
@@ -244,7 +244,7 @@ impl RowUpdate {
     /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
     pub fn apply(
         &self,
-        stored: Option<&Record>,
+        stored: Option<&RowData>,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
         if !self.change.is_valid_for(owner.merge) {

@@ -7,8 +7,8 @@ use coterie_core::codec::{DecodeError, MIN_LARGE_VALUE_BYTES, encode_to_vec};
 use coterie_core::load::admission::{TrafficClass, Utilization};
 use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, MissedWrite,
-    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult,
+    CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite,
+    MissedWrite, OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow,
     VersionRank, Write, WriteAck, WriteReply,
 };
@@ -19,7 +19,7 @@ use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
-    Record, ReplicaPair, Row, RowVersion, Timestamp, Version, WriteRows,
+    ReplicaPair, Row, RowData, RowVersion, Timestamp, Version, WriteRows,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult};
@@ -45,12 +45,12 @@ fn version_strategy() -> impl Strategy<Value = Version> {
     })
 }
 
-fn record_strategy() -> impl Strategy<Value = Record> {
+fn record_strategy() -> impl Strategy<Value = RowData> {
     let expiry_version = prop_oneof![Just(0), any::<u64>()].prop_map(Timestamp);
     let expires_at = prop::option::of(any::<u64>().prop_map(Expiry));
     (version_strategy(), prop::option::of(bytes_strategy()), expires_at, expiry_version).prop_map(
         |(version, value, expires_at, expiry_version)| {
-            Record::new(version, value).with_changed_expiry(expires_at, expiry_version)
+            RowData::new(version, value).with_changed_expiry(expires_at, expiry_version)
         },
     )
 }
@@ -212,11 +212,11 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
     )
 }
 
-fn record_or_version_strategy() -> impl Strategy<Value = RecordOrVersion> {
+fn record_or_version_strategy() -> impl Strategy<Value = DataOrVersion> {
     prop_oneof![
-        record_strategy().prop_map(RecordOrVersion::Record),
-        row_version_strategy().prop_map(|version| RecordOrVersion::Clock(version, Box::default())),
-        row_version_strategy().prop_map(RecordOrVersion::Version)
+        record_strategy().prop_map(DataOrVersion::Data),
+        row_version_strategy().prop_map(|version| DataOrVersion::Clock(version, Box::default())),
+        row_version_strategy().prop_map(DataOrVersion::Version)
     ]
 }
 

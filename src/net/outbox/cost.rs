@@ -2,14 +2,14 @@
 
 use coterie_core::listing::{KeyRange, ListMode, ListRange, ReplicaPage};
 use coterie_core::message::{
-    BroadcastOperation, GroupRequest, GroupResponse, ListPage, Message, RecordOrVersion, TreeQuery,
+    BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message, TreeQuery,
     TreeResult,
 };
 use coterie_core::raft::entry::Entry;
 use coterie_core::raft::message::Body;
 use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::shard::watch::{WatchEntry, WatchPage};
-use coterie_core::types::{self, Key, Record, Row};
+use coterie_core::types::{self, Key, Row, RowData};
 
 /// The estimated size of a message, excluding its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -38,8 +38,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         }),
         Message::Read(read) => read.key.0.len(),
         Message::ReadReply(reply) => match reply.outcome.as_ref().map(|found| &found.record) {
-            Ok(Some(RecordOrVersion::Record(record))) => record.value_len(),
-            Ok(Some(RecordOrVersion::Clock(_, clock))) => clock.size_bytes(),
+            Ok(Some(DataOrVersion::Data(record))) => record.value_len(),
+            Ok(Some(DataOrVersion::Clock(_, clock))) => clock.size_bytes(),
             _ => 0,
         },
         Message::ScanReply(reply) => {
@@ -109,7 +109,7 @@ fn estimated_keys_bytes(keys: &[Key]) -> usize {
     keys.iter().map(|key| size_of_val(key) + key.0.len()).sum()
 }
 
-fn estimated_rows_bytes(rows: &[(Key, Record)]) -> usize {
+fn estimated_rows_bytes(rows: &[(Key, RowData)]) -> usize {
     rows.iter().map(|(key, record)| types::cost_bytes(key, record)).sum()
 }
 
@@ -171,6 +171,6 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
         GroupResponse::Called(CallResponse::Locked(key)) => key.0.len(),
         GroupResponse::Called(_) | GroupResponse::Done => 0,
         GroupResponse::Digests(report) => size_of_val(&report.samples[..]),
-        GroupResponse::Read { record, .. } => record.as_ref().map_or(0, Record::value_len),
+        GroupResponse::Read { record, .. } => record.as_ref().map_or(0, RowData::value_len),
     }
 }

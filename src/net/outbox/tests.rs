@@ -4,7 +4,7 @@ use std::task::Wake;
 
 use bytes::Bytes;
 use coterie_core::message::{RequestId, Write, WriteAck, WriteReply};
-use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Row, RowData, Timestamp, Version};
 
 use super::*;
 
@@ -33,7 +33,7 @@ fn new_write_reply(request: u64) -> Message {
 
 fn new_write_request(value_bytes: usize) -> Message {
     let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-    let record = Record::new(version, Some(Bytes::from(vec![0; value_bytes])));
+    let record = RowData::new(version, Some(Bytes::from(vec![0; value_bytes])));
     let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from("k"), record };
     let time_left = std::time::Duration::from_secs(1);
     Message::Write(Write {

@@ -42,7 +42,7 @@ use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
     ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId,
-    ROW_OVERHEAD_BYTES, Record, Revision, Row, Sha256, Timestamp, cost_bytes,
+    ROW_OVERHEAD_BYTES, Revision, Row, RowData, Sha256, Timestamp, cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::legacy::convert_legacy_record;
@@ -620,7 +620,7 @@ impl BackupWorker {
     /// that missed one would keep the deleted row.
     async fn restore_quorum_rows(
         &self,
-        rows: Vec<(Key, Record)>,
+        rows: Vec<(Key, RowData)>,
         keyspace: &Keyspace,
         is_full_part: bool,
         latest_ms: u64,
@@ -703,7 +703,7 @@ impl BackupWorker {
     /// and returns the number of other rows.
     async fn restore_strong_rows(
         &self,
-        rows: Vec<(Key, Record)>,
+        rows: Vec<(Key, RowData)>,
         keyspace: &Keyspace,
         run: u64,
     ) -> Result<u64, BackupJobError> {
@@ -853,7 +853,7 @@ impl BackupWorker {
 /// Decodes a backed-up row of a strong keyspace.
 pub(super) fn decode_stored_value(
     key: &Key,
-    record: &Record,
+    record: &RowData,
 ) -> Result<StoredValue, BackupJobError> {
     StoredValue::from_record(record).map_err(|error| BackupJobError::UndecodableRecord {
         key: key.clone(),
@@ -898,7 +898,7 @@ impl PartitionBackupWriter<'_> {
     async fn add_rows(
         &mut self,
         table: Table,
-        rows: Vec<(Key, Record)>,
+        rows: Vec<(Key, RowData)>,
     ) -> Result<(), BackupJobError> {
         for (key, record) in rows {
             self.add_row(table, &key, &record).await?;
@@ -910,7 +910,7 @@ impl PartitionBackupWriter<'_> {
         &mut self,
         table: Table,
         key: &Key,
-        record: &Record,
+        record: &RowData,
     ) -> Result<(), BackupJobError> {
         let has_elements = table == Table::Elements;
         // Markers are not backed up, because a restore takes only the elements of live collections.
@@ -976,12 +976,12 @@ fn incremental_start_timestamp(
 
 /// Converts the rows of the backed-up keyspace `from` that have the format of an old backup.
 fn convert_legacy_rows(
-    rows: Vec<(Key, Record)>,
+    rows: Vec<(Key, RowData)>,
     from: KeyspaceId,
     into: &Keyspace,
-) -> Result<Vec<(Key, Record)>, BackupJobError> {
+) -> Result<Vec<(Key, RowData)>, BackupJobError> {
     let Some(kind) = legacy_row_kind(from) else { return Ok(rows) };
-    let convert = |(key, record): (Key, Record)| match convert_legacy_record(kind, record) {
+    let convert = |(key, record): (Key, RowData)| match convert_legacy_record(kind, record) {
         Some(record) => Ok((key, record)),
         None => Err(BackupJobError::IncompatibleRow { key, keyspace: into.name.clone() }),
     };
@@ -993,7 +993,7 @@ fn convert_legacy_rows(
 ///
 /// Replicas would store a row from the future, but their clocks would start above its timestamp
 /// after a restart. A wrong clock, or a forged backup, would thus affect the cluster permanently.
-fn backdate_record(mut record: Record, merge: MergeStrategy, latest_ms: u64) -> Record {
+fn backdate_record(mut record: RowData, merge: MergeStrategy, latest_ms: u64) -> RowData {
     if record.latest_timestamp().wall_ms() <= latest_ms {
         return record;
     }
@@ -1010,7 +1010,7 @@ fn backdate_record(mut record: Record, merge: MergeStrategy, latest_ms: u64) -> 
 }
 
 /// Returns whether a record is a tombstone or has expired.
-fn is_deleted_or_expired(record: &Record, now_ms: u64) -> bool {
+fn is_deleted_or_expired(record: &RowData, now_ms: u64) -> bool {
     record.value.is_none() || record.is_expired(now_ms)
 }
 

@@ -25,14 +25,14 @@ use std::time::Duration;
 use coterie_core::cluster::reaping::SyncMark;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TreeQuery,
+    DataOrVersion, Message, Read, ReadMode, ReplicaReadResult, ReplicaRejection, TreeQuery,
     TreeReply, TreeRequest, TreeResult, Write,
 };
 use coterie_core::quorum::anti_entropy::schedule::AntiEntropySchedule;
 use coterie_core::quorum::anti_entropy::{
     AntiEntropyEffect, AntiEntropyExchange, CONFIRM_DELAY, UnexpectedResponse,
 };
-use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, ReplicaPair, Row, Timestamp};
+use coterie_core::types::{Epoch, Key, Moment, NodeId, ReplicaPair, Row, RowData, Timestamp};
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -513,7 +513,7 @@ impl AntiEntropy {
             };
             // Skip a record from the peer that is invalid for this keyspace. Read repair can fix
             // such a record later because, unlike an exchange, it is not limited to two replicas.
-            let is_valid = |record: &Record| is_valid_record(keyspace.merge_strategy(), record);
+            let is_valid = |record: &RowData| is_valid_record(keyspace.merge_strategy(), record);
             let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
             self.charge_row_to_rate_limit(&row);
@@ -567,9 +567,9 @@ fn approximate_response_bytes(response: &TreeResult) -> u64 {
 }
 
 /// Returns the full record of a read result, or `None` if the result has only a version or no row.
-fn into_record(found: ReplicaReadResult) -> Option<Record> {
+fn into_record(found: ReplicaReadResult) -> Option<RowData> {
     match found.record {
-        Some(RecordOrVersion::Record(record)) => Some(record),
+        Some(DataOrVersion::Data(record)) => Some(record),
         _ => None,
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use coterie_core::kv::{BatchWrite, Operation, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
 use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
-use coterie_core::types::{Key, KeyspaceId, Record, Row, Timestamp, Version, WriteRows};
+use coterie_core::types::{Key, KeyspaceId, Row, RowData, Timestamp, Version, WriteRows};
 use futures_util::future::{BoxFuture, try_join_all};
 
 use crate::quorum::crdt_write::Applied;
@@ -56,7 +56,7 @@ impl Coordinator {
         timeout: Duration,
     ) -> Result<(), RequestError> {
         let newest = listed.iter().map(|(_, version)| version.timestamp).max();
-        let tombstone = Record::new(self.new_version_after(newest), None);
+        let tombstone = RowData::new(self.new_version_after(newest), None);
         let mut rows = to_write_rows(listed.into_iter().map(|(key, _)| Row {
             keyspace,
             key,
@@ -123,7 +123,7 @@ impl Coordinator {
             let seen = options.last_seen_version()?.map(|version| version.timestamp);
             self.verify_context(&write_request, seen, None).await?;
             newest_seen = seen.max(newest_seen);
-            let record = Record::new(Version::NONE, value).with_expiry(expires_at);
+            let record = RowData::new(Version::NONE, value).with_expiry(expires_at);
             rows.push(Row { keyspace, key: write.key.clone(), record });
         }
         let newest_stored = self.fetch_newest_timestamp(key_request, &rows).await?;

@@ -26,7 +26,7 @@ use coterie_core::plant;
 use coterie_core::ring::Ring;
 use coterie_core::types::digest::Digest;
 use coterie_core::types::{
-    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
+    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Row, RowData, Timestamp,
 };
 use coterie_core::version::merging::is_valid_record;
 use parking_lot::Mutex;
@@ -258,7 +258,7 @@ impl PartitionCopier {
                     let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
                     if !page.same && !is_listed && floor.is_at_or_above_record(&record) {
                         let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
-                        page.rows.push((key, Record::new(version, None)));
+                        page.rows.push((key, RowData::new(version, None)));
                     }
                 }
             });
@@ -380,7 +380,7 @@ impl PartitionCopier {
     async fn store_rows(
         &self,
         partition_key: KeyspacePartition,
-        rows: Vec<(Key, Record)>,
+        rows: Vec<(Key, RowData)>,
     ) -> Result<(), ReplicaRejection> {
         let (keyspace, partition) = partition_key;
         let Some(last) = rows.len().checked_sub(1) else { return Ok(()) };
@@ -522,7 +522,7 @@ mod tests {
 
     #[test]
     fn digest_covers_only_local_rows() {
-        let row = (Key::from("k"), Record::new(Version::NONE, None));
+        let row = (Key::from("k"), RowData::new(Version::NONE, None));
         let up_to = |rows, done| page_digest(&ScanPage { rows, done, ..ScanPage::default() });
         assert_eq!(up_to(Vec::new(), true), None, "an empty range must not be compared");
         let last = |done| up_to(vec![row.clone()], done).expect("page is not empty").up_to;

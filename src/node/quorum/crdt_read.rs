@@ -5,7 +5,7 @@ use coterie_core::kv::{Guarantee, QuorumSize, Receipt, RequestError, RequestOpti
 use coterie_core::message::ReadMode;
 use coterie_core::quorum::read::{ReadParams, ReadSuccess};
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, KeyspaceId, Moment, Record};
+use coterie_core::types::{Key, KeyspaceId, Moment, RowData};
 use coterie_core::version::dvv::Context;
 
 use crate::quorum::{Coordinator, KeyRequest};
@@ -55,7 +55,7 @@ impl Coordinator {
         key: &Key,
         seen: Context,
         deadline: Moment,
-    ) -> Option<Record> {
+    ) -> Option<RowData> {
         let guarantee = Guarantee::for_quorum(Some(QuorumSize::Level(Level::One)), None);
         let options = RequestOptions { guarantee, ..RequestOptions::default() };
         let started = self.ownership.env.now();

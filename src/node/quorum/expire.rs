@@ -1,13 +1,13 @@
 //! Changes the TTL of a last-write-wins value.
 //!
 //! The coordinator reads the value and writes it back with the same version, the new expiry and a
-//! new [expiry version](Record::expiry_version). Because the version is unchanged, the write cannot
+//! new [expiry version](RowData::expiry_version). Because the version is unchanged, the write cannot
 //! undo a concurrent put or delete. Decision 0123 has the design.
 
 use coterie_core::kv::{Guarantee, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
 use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
-use coterie_core::types::Record;
+use coterie_core::types::RowData;
 
 use crate::quorum::write::WriteOrigin;
 use crate::quorum::{Coordinator, KeyRequest};
@@ -30,7 +30,7 @@ impl Coordinator {
             return Ok(Reply { receipt, ..Reply::default() });
         };
         let change = self.new_version_after(Some(live.latest_timestamp()));
-        plant!(ExpireAssignsNewVersion, let live = Record { version: change, ..live });
+        plant!(ExpireAssignsNewVersion, let live = RowData { version: change, ..live });
         let version = live.version;
         let mut rows =
             key_request.rows_with(live.with_changed_expiry(expires_at, change.timestamp));
@@ -54,7 +54,7 @@ impl Coordinator {
     pub(super) async fn read_before_expire(
         &self,
         key_request: &KeyRequest<'_>,
-    ) -> Result<(Option<Record>, Receipt), RequestError> {
+    ) -> Result<(Option<RowData>, Receipt), RequestError> {
         let requested = key_request.options;
         requested.last_seen_version()?;
         let mut options = self.preparatory_read_options(key_request)?;

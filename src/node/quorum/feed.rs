@@ -20,7 +20,7 @@ use coterie_core::quorum::feed::{
 };
 use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
 use coterie_core::types::{
-    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, Record, Timestamp,
+    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, RowData, Timestamp,
 };
 use coterie_storage::store::{Store, StoreError};
 use tokio::sync::Semaphore;
@@ -336,7 +336,7 @@ impl PageRead {
                 bytes += key.as_bytes().len() + ROW_OVERHEAD_BYTES;
                 match self.read_logged_key(store, key, logged) {
                     Ok(Some(row)) => {
-                        bytes += row.record.as_ref().map_or(0, Record::value_len);
+                        bytes += row.record.as_ref().map_or(0, RowData::value_len);
                         rows.insert(key.clone(), row);
                     }
                     Ok(None) => {}
@@ -367,7 +367,7 @@ impl PageRead {
         &self,
         store: &Store,
         key: &Key,
-        logged: &Record,
+        logged: &RowData,
     ) -> Result<Option<ChangedRow>, StoreError> {
         let partition = self.topology.ring.partition_of(key);
         let floor = self.topology.reap_floor(partition);
@@ -389,7 +389,7 @@ impl PageRead {
 /// A row that `floor` cannot purge was dropped with its partition, or has a later entry. A row that
 /// `mark` can purge has been delivered or superseded. A restore may since have brought its key back
 /// with a lower version, which the delete would hide from the consumer permanently.
-fn is_undelivered_delete(logged: &Record, floor: ReapFloor, mark: Timestamp) -> bool {
+fn is_undelivered_delete(logged: &RowData, floor: ReapFloor, mark: Timestamp) -> bool {
     let floor_at_mark = ReapFloor { at: mark, ..floor };
     floor.can_purge_record(logged) && !floor_at_mark.can_purge_record(logged)
 }
@@ -405,7 +405,7 @@ mod tests {
         let floor = ReapFloor { at: Timestamp(20), ..ReapFloor::default() };
         let is_delivered = |timestamp| {
             let version = Version { timestamp: Timestamp(timestamp), ..Version::NONE };
-            is_undelivered_delete(&Record::new(version, None), floor, Timestamp(10))
+            is_undelivered_delete(&RowData::new(version, None), floor, Timestamp(10))
         };
         assert_eq!([10, 11, 20, 21].map(is_delivered), [false, true, true, false]);
     }

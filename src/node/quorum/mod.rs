@@ -58,7 +58,7 @@ use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row,
+    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, Row, RowData,
     WriteRows,
 };
 use parking_lot::Mutex;
@@ -123,7 +123,7 @@ struct KeyRequest<'r> {
 
 impl KeyRequest<'_> {
     /// Returns the write that stores `record` under the request's key.
-    fn rows_with(&self, record: Record) -> WriteRows {
+    fn rows_with(&self, record: RowData) -> WriteRows {
         Row { keyspace: self.keyspace, key: self.key.clone(), record }.into()
     }
 }

@@ -32,7 +32,7 @@ use std::time::Duration;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, Record};
+use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, RowData};
 use coterie_storage::wal::WalRecord;
 
 use crate::context::env::run_blocking;
@@ -193,7 +193,7 @@ async fn remove_deleted_rows(
             let keys =
                 after.as_ref().map_or(rest.clone(), |it| rest.through(it, Direction::Forward));
             let intact = BTreeMap::from_iter(page.rows);
-            let is_stale = move |key: &Key, record: &Record| {
+            let is_stale = move |key: &Key, record: &RowData| {
                 record.version.timestamp <= floor
                     && intact.get(key) != Some(record)
                     && !page.corrupt_keys.contains(key)

@@ -18,7 +18,7 @@ use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
-    Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
+    Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Version,
 };
 use coterie_core::version::content::CrdtContent;
 use coterie_core::version::dvv::{Context, CrdtRow};
@@ -107,7 +107,7 @@ impl Coordinator {
         &self,
         key_request: &KeyRequest<'_>,
         seen: Option<Context>,
-    ) -> Result<(Option<Record>, Receipt), RequestError> {
+    ) -> Result<(Option<RowData>, Receipt), RequestError> {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         loop {
             let topology = self.ownership.topology.load();
@@ -533,7 +533,7 @@ impl Coordinator {
         op_id: u64,
         lookup: &KeyLookup,
         to: NodeId,
-        record: Record,
+        record: RowData,
         blocking: bool,
     ) {
         self.ownership.replica.metrics.read_repairs.inc();
@@ -612,7 +612,7 @@ fn apply_replica_response(
 /// value. `selected` names the fields to return, and is empty to return all. `wall_ms` returns the
 /// current time. In a last-write-wins keyspace, it is called only if the record has a TTL.
 pub(super) fn build_reply(
-    record: Option<Record>,
+    record: Option<RowData>,
     receipt: Receipt,
     keyspace: KeyspaceId,
     key: &Key,

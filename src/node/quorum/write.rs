@@ -23,7 +23,7 @@ use coterie_core::quorum::write::{
 };
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp,
+    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Timestamp,
     Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
@@ -127,7 +127,7 @@ impl Coordinator {
         self.verify_context(key_request, seen, None).await?;
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
-        let record = Record::new(version, value.cloned()).with_expiry(expires_at);
+        let record = RowData::new(version, value.cloned()).with_expiry(expires_at);
         let mut rows = key_request.rows_with(record);
         let receipt = self.replicate(key_request, &mut rows, WriteOrigin::Client).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })

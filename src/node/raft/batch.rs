@@ -151,7 +151,7 @@ impl AppliedChanges {
 mod tests {
     use coterie_core::message::ChunkRoute;
     use coterie_core::shard::applied_state::AppliedState;
-    use coterie_core::types::{Key, KeyspaceId, Record};
+    use coterie_core::types::{Key, KeyspaceId, RowData};
     use coterie_storage::wal::GroupRecord;
 
     use super::*;
@@ -159,7 +159,7 @@ mod tests {
     fn new_applied_changes(group: GroupId, applied: u64, key: &str) -> AppliedChanges {
         let revision = Revision(applied);
         let applied_row = AppliedState { revision, ..AppliedState::default() }.to_row();
-        let record = Record::new(revision.into(), None);
+        let record = RowData::new(revision.into(), None);
         let mut changes = ApplyBatch::default();
         changes.add_rows([Row { keyspace: KeyspaceId(4), key: Key::from(key), record }]);
         let applied = LogIndex(applied);

@@ -20,7 +20,7 @@ use coterie_core::shard::rewrites::ValueSizes;
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision, cost_bytes,
+    GroupId, Key, KeyspaceId, KeyspacePartition, ReplicaId, Revision, RowData, cost_bytes,
 };
 use coterie_net::budget::ByteReservation;
 use coterie_storage::store::{Store, StoreError};
@@ -34,7 +34,7 @@ use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
 
 /// A row read from the store. An error means that the row is corrupt.
-type FetchedRow = Result<Option<Record>, StoreError>;
+type FetchedRow = Result<Option<RowData>, StoreError>;
 
 /// Maximum total size of the values that are kept in memory when rows are fetched from disk for
 /// unapplied Raft commands.
@@ -119,7 +119,7 @@ pub(crate) enum FetchedData {
 /// The rows that were read from disk for a client read.
 pub(crate) struct FetchedRead {
     /// The record of the key that was read.
-    pub(super) record: Option<Record>,
+    pub(super) record: Option<RowData>,
     /// The rows of the range or of the set that was read.
     pub(super) page: ListPage,
     /// The memory reserved for a set read. It covers the fetched rows at first, and later the

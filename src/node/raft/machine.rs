@@ -20,7 +20,7 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::sessions::{Session, SessionLimits};
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, NodeId, Record, ReplicaId, Revision, Row, Timestamp, Version,
+    GroupId, Key, KeyspaceId, NodeId, ReplicaId, Revision, Row, RowData, Timestamp, Version,
 };
 
 use crate::raft::overlay::GroupRows;
@@ -256,7 +256,7 @@ impl SystemStateMachine {
     fn system_state_row(&self) -> Option<Row> {
         let state = self.state.as_ref()?;
         let version = Version::from(self.applied.revision);
-        let record = Record::new(version, Some(state.encode().into()));
+        let record = RowData::new(version, Some(state.encode().into()));
         Some(Row {
             keyspace: KeyspaceId::GROUP,
             key: SystemStateMachine::system_state_key(),
@@ -271,7 +271,7 @@ impl SystemStateMachine {
     /// Decodes the system state from the record of the row that stores it. Fails if the record was
     /// written by an incompatible version of Coterie.
     pub(crate) fn decode_system_state(
-        record: Option<&Record>,
+        record: Option<&RowData>,
     ) -> Result<Option<SystemState>, SystemStateDecodeError> {
         let value = record.and_then(|record| record.value.as_ref());
         value.map(|value| SystemState::decode(value)).transpose()

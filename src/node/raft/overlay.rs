@@ -15,7 +15,7 @@ use coterie_core::shard::StoredValueError;
 use coterie_core::shard::range_delete::RangeBatch;
 use coterie_core::shard::row_source::RowSource;
 use coterie_core::shard::stored::{StoredValue, ValueKind};
-use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Revision, Row};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Revision, Row, RowData};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::fetch::FetchTracker;
@@ -29,7 +29,7 @@ use crate::replica::group_rows::GroupError;
 #[derive(Clone, Debug)]
 pub(crate) struct RowOverlay {
     /// The rows. A clone of the overlay shares them until either side changes.
-    rows: Arc<BTreeMap<(KeyspaceId, Key), Record>>,
+    rows: Arc<BTreeMap<(KeyspaceId, Key), RowData>>,
     /// The revision up to which the group's rows have been written to the store.
     pub(super) published: Revision,
     /// The revision up to which rows have been removed from the overlay.
@@ -69,7 +69,7 @@ impl RowOverlay {
         &'a self,
         keyspace: KeyspaceId,
         after: Option<&'a Key>,
-    ) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+    ) -> impl Iterator<Item = (&'a Key, &'a RowData)> {
         let from = self.rows.range((keyspace, after.cloned().unwrap_or_default())..);
         let rows = from.take_while(move |((row_keyspace, _), _)| *row_keyspace == keyspace);
         rows.map(|((_, key), record)| (key, record)).filter(move |(key, _)| Some(*key) != after)
@@ -80,7 +80,7 @@ impl RowOverlay {
         &'a self,
         keyspace: KeyspaceId,
         keys: &'a KeyRange,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> {
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a RowData)> {
         let end = match &keys.end {
             Some(end) => Bound::Excluded((keyspace, end.max(&keys.start).clone())),
             None => match keyspace.0.checked_add(1) {
@@ -107,7 +107,7 @@ impl RowOverlay {
         time_ms: u64,
     ) -> Result<GroupResponse, StoredValueError> {
         let ListPage { rows, reached: last_key } = stored;
-        let mut rows: BTreeMap<Key, Record> = rows.into_iter().collect();
+        let mut rows: BTreeMap<Key, RowData> = rows.into_iter().collect();
         let direction = range.direction;
         let newer = self.rows_in(keyspace, &range.keys);
         let newer = newer.filter(|(key, _)| direction.is_within(key, last_key.as_ref()));
@@ -120,7 +120,7 @@ impl RowOverlay {
                 if stored.kind != ValueKind::String {
                     kinds.insert(key.clone(), stored.kind);
                 }
-                let record = Record { value: stored.value, ..record };
+                let record = RowData { value: stored.value, ..record };
                 // A listing without values still reports the type and length from a header.
                 page.rows.push(match stored.kind {
                     ValueKind::Collection => (key, record),
@@ -131,7 +131,7 @@ impl RowOverlay {
         Ok(GroupResponse::Listed { page, kinds })
     }
 
-    pub(super) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&Record> {
+    pub(super) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&RowData> {
         self.rows.get(&(keyspace, key.clone()))
     }
 }
@@ -153,7 +153,7 @@ impl GroupRows<'_> {
         &self,
         keyspace: KeyspaceId,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         match self.overlay.get(keyspace, key) {
             Some(record) => Ok(Some(record.clone())),
             None => self.store.read_monotonic(self.group.location_of(keyspace), key),
@@ -166,7 +166,7 @@ impl GroupRows<'_> {
         &self,
         keyspace: KeyspaceId,
         key: &Key,
-    ) -> Result<Option<Option<Record>>, GroupError> {
+    ) -> Result<Option<Option<RowData>>, GroupError> {
         if let Some(record) = self.overlay.get(keyspace, key) {
             return Ok(Some(Some(record.clone())));
         }

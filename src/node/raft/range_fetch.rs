@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::shard::range_delete::RangeBatch;
 use coterie_core::shard::stored::StoredValue;
-use coterie_core::types::{GroupId, Key, Record};
+use coterie_core::types::{GroupId, Key, RowData};
 use coterie_storage::store::{Store, StoreError};
 
 /// The maximum number of rows that are read from the store at a time.
@@ -22,7 +22,7 @@ const PAGE_BYTES: u32 = 256 << 10;
 pub(crate) struct RangeToFetch {
     pub(super) keys: KeyRange,
     /// The recently applied rows in the range, which the store may not have yet.
-    pub(super) overlay: BTreeMap<Key, Record>,
+    pub(super) overlay: BTreeMap<Key, RowData>,
 }
 
 /// The batch that the next command deletes.
@@ -58,7 +58,7 @@ impl RangeToFetch {
         };
         loop {
             let page = store.list_monotonic(group.location_of(group.keyspace), &range)?;
-            let mut rows: BTreeMap<Key, Record> = page.rows.into_iter().collect();
+            let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
             let is_in_page = |key| Direction::Forward.is_within(key, page.reached.as_ref());
             let newer = range.keys.select(&self.overlay).take_while(|(key, _)| is_in_page(*key));
             rows.extend(newer.map(|(key, record)| (key.clone(), record.clone())));

@@ -32,7 +32,7 @@ use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
 use coterie_core::shard::machine::StateMachine;
 use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
-use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, Moment, NodeId, Record};
+use coterie_core::types::{GroupId, Key, KeyspacePartition, LogIndex, Moment, NodeId, RowData};
 use coterie_storage::store::Store;
 use parking_lot::Mutex;
 
@@ -553,7 +553,7 @@ fn read_sizes(
     keys: &[Key],
     max_bytes: usize,
     sizes: &mut ValueSizes,
-    read: impl Fn(KeyspacePartition, &Key) -> Option<Option<Record>>,
+    read: impl Fn(KeyspacePartition, &Key) -> Option<Option<RowData>>,
 ) {
     let mut total = 0;
     for key in keys {

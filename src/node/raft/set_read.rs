@@ -14,7 +14,7 @@ use coterie_core::shard::collection::set::{
     MAX_INLINE_BYTES, MAX_INLINE_MEMBERS, encode_inline_set,
 };
 use coterie_core::shard::stored::{StoredValue, ValueKind};
-use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record};
+use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, RowData};
 use coterie_storage::store::Store;
 
 use crate::raft::overlay::RowOverlay;
@@ -30,7 +30,7 @@ const PAGE_BYTES: u32 = 256 << 10;
 const MAX_ROWS_BYTES: usize = MAX_INLINE_BYTES + MAX_INLINE_MEMBERS * ROW_OVERHEAD_BYTES;
 
 /// Returns a range that contains the rows of the set `id`, as of `record` and at any later time.
-fn member_range(record: Option<&Record>, id: CollectionId) -> KeyRange {
+fn member_range(record: Option<&RowData>, id: CollectionId) -> KeyRange {
     let header = record.and_then(|record| StoredValue::from_record(record).ok()?.set_header());
     let map = header.filter(|header| header.id == id).and_then(|it| Map::from_header(it).ok());
     map.map_or_else(|| id.element_range(), |map| map.row_range())
@@ -44,7 +44,7 @@ pub(super) fn read_member_rows(
     store: &Store,
     group: GroupId,
     id: CollectionId,
-    record: Option<&Record>,
+    record: Option<&RowData>,
 ) -> Result<ListPage, GroupError> {
     let mut range = ListRange {
         keys: member_range(record, id),
@@ -80,17 +80,17 @@ pub(super) fn read_member_rows(
 /// Returns [`GroupError::NeedsPrefetch`] if the stored set was too large to read, but removals that
 /// had not reached the store may have made it small enough.
 pub(super) fn inline_members(
-    record: Record,
+    record: RowData,
     id: CollectionId,
     stored: ListPage,
     overlay: &RowOverlay,
     group: GroupId,
-) -> Result<Record, GroupError> {
+) -> Result<RowData, GroupError> {
     let value = StoredValue::from_record(&record)?;
     let header = value.set_header().filter(|header| header.id == id);
     let Some(header) = header else { return Ok(record) };
     let keys = member_range(Some(&record), id);
-    let mut rows: BTreeMap<&Key, &Record> =
+    let mut rows: BTreeMap<&Key, &RowData> =
         stored.rows.iter().map(|(key, record)| (key, record)).collect();
     rows.extend(overlay.rows_in(KeyspaceId::ELEMENTS, &keys));
     let mut members = Vec::with_capacity(rows.len());

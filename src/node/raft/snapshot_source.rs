@@ -22,7 +22,7 @@ use coterie_core::plant;
 use coterie_core::raft::entry::LogStart;
 use coterie_core::raft::window::MessageSize;
 use coterie_core::shard::applied_state::AppliedState;
-use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Row, cost_bytes};
+use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Row, RowData, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::group::GroupReplica;
@@ -94,14 +94,14 @@ pub(crate) enum SnapshotFetch {
     /// Scans a page of the keyspace, starting after the given key.
     Page(KeyspaceId, Option<Key>),
     /// Reads changed rows. Those that may not be in the store yet come with their record.
-    Changed(Vec<(RowKey, Option<Record>)>),
+    Changed(Vec<(RowKey, Option<RowData>)>),
 }
 
 /// The result of a [`SnapshotFetch`].
 pub(crate) enum FetchedRows {
     Page(ScanPage),
     Changed {
-        rows: Vec<(RowKey, Option<Record>)>,
+        rows: Vec<(RowKey, Option<RowData>)>,
         /// The keys that were not read, because the chunk was full.
         rest: Vec<RowKey>,
     },
@@ -164,7 +164,7 @@ pub(crate) struct SnapshotSource {
     /// The rows of the next chunk.
     next_rows: Vec<Row>,
     /// The changed rows whose current value is in memory.
-    held: BTreeMap<RowKey, Record>,
+    held: BTreeMap<RowKey, RowData>,
     held_bytes: usize,
     /// The keys of the other changed rows.
     unread: KeySet,
@@ -220,7 +220,7 @@ impl SnapshotSource {
         }
     }
 
-    fn record_change(&mut self, key: RowKey, record: &Record) {
+    fn record_change(&mut self, key: RowKey, record: &RowData) {
         if let Some(earlier) = self.held.remove(&key) {
             self.held_bytes -= cost_bytes(&key.1, &earlier);
         }
@@ -318,7 +318,7 @@ impl SnapshotSource {
     fn advance_scan(
         &mut self,
         page: ScanPage,
-    ) -> Result<Vec<(RowKey, Option<Record>)>, GroupError> {
+    ) -> Result<Vec<(RowKey, Option<RowData>)>, GroupError> {
         let keyspace = *self.keyspaces.front().expect("invariant: a page belongs to a keyspace");
         // A corrupt row of the change feed is omitted, which leaves a gap that readers detect.
         if keyspace != KeyspaceId::FEED
@@ -371,7 +371,7 @@ pub(super) fn changed_row(
     applied: &AppliedState,
     keyspace: KeyspaceId,
     key: Key,
-    record: Option<Record>,
+    record: Option<RowData>,
 ) -> Option<Row> {
     if record.is_none() && keyspace == KeyspaceId::FEED {
         // The row has already exceeded the retention of the change feed.
@@ -380,7 +380,7 @@ pub(super) fn changed_row(
     plant!(RemovedTombstoneNotSent if record.is_none(), return None);
     // A changed key has no row if it was deleted and its tombstone has been removed already. Its
     // earlier value may have been sent, so send an equivalent tombstone.
-    let tombstone = || Record::new(applied.tombstone_watermark(keyspace).into(), None);
+    let tombstone = || RowData::new(applied.tombstone_watermark(keyspace).into(), None);
     Some(Row { keyspace, key, record: record.unwrap_or_else(tombstone) })
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
-use coterie_core::types::{GroupId, Key, Record, Revision, Row, Version};
+use coterie_core::types::{GroupId, Key, Revision, Row, RowData, Version};
 use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 
@@ -96,7 +96,7 @@ pub(super) fn load_fetched_state(store: &Store) -> Result<Option<SystemState>, G
 pub(super) fn fetched_state_record(state: &SystemState) -> WalRecord {
     let (keyspace, partition) = GroupId::SYSTEM.marker_location();
     let version = Version::from(Revision(state.revision()));
-    let record = Record::new(version, Some(state.encode().into()));
+    let record = RowData::new(version, Some(state.encode().into()));
     let row = Row { keyspace, key: Key::from(FETCHED_STATE_KEY), record };
     WalRecord::Rows(vec![(partition, row)])
 }

@@ -25,7 +25,7 @@ use coterie_core::shard::procedure::turn::{
 };
 use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::shard::stored::StoredValue;
-use coterie_core::types::{GroupId, Key, KeyspaceId, Moment, Record, ReplicaId, Revision, Term};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Moment, ReplicaId, Revision, RowData, Term};
 use coterie_storage::store::Store;
 
 use crate::config::Limits;
@@ -441,7 +441,7 @@ impl ShardRows for TurnRows<'_> {
     }
 }
 
-fn to_row_state(record: &Record) -> Result<RowState, GroupError> {
+fn to_row_state(record: &RowData) -> Result<RowState, GroupError> {
     let StoredValue { modified, value, kind, expires_at, .. } = StoredValue::from_record(record)?;
     let value = value.map(|bytes| Value { bytes, kind, expires_at });
     Ok(RowState { value, modified: Modified::At(modified) })

@@ -16,7 +16,7 @@ use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::quorum::feed::PartitionFloors;
 use coterie_core::quorum::feed::log::{LogHeader, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
-use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Record, Row};
+use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Row, RowData};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
@@ -152,7 +152,7 @@ impl ChangeLogs {
         }
         let Some(mut staged) = staged else { return records };
 
-        let mut entries: BTreeMap<KeyspaceId, Vec<(Key, Record)>> = BTreeMap::new();
+        let mut entries: BTreeMap<KeyspaceId, Vec<(Key, RowData)>> = BTreeMap::new();
         for row in rows.filter(|row| staged.logs.contains_key(&row.keyspace)) {
             entries.entry(row.keyspace).or_default().push(LogRow::entry_for(row));
         }

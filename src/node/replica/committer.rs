@@ -607,7 +607,7 @@ fn rows_to_publish(batch: &[QueueEntry]) -> impl Iterator<Item = (PartitionId, &
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{Key, KeyspaceId, Record, Version};
+    use coterie_core::types::{Key, KeyspaceId, RowData, Version};
 
     use super::*;
     use crate::replica::committer::queue::QueuedRow;
@@ -617,7 +617,7 @@ mod tests {
         let dropped = PartitionId(1);
         let other = PartitionId(2);
         let row = |key: &str| {
-            let record = Record::new(Version::NONE, None);
+            let record = RowData::new(Version::NONE, None);
             Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
         };
         let write =

@@ -7,8 +7,8 @@ use coterie_core::raft::entry::LogStart;
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{
-    GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MAX_SHARDS, PartitionId, Record, Row,
-    Timestamp, Version,
+    GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MAX_SHARDS, PartitionId, Row,
+    RowData, Timestamp, Version,
 };
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
@@ -85,7 +85,7 @@ impl RowsMarker {
             RowsMarker::Installing => Some("1".into()),
             RowsMarker::Suspect => Some("?".into()),
         };
-        let record = Record::new(Version { timestamp, incarnation: Incarnation(0) }, value);
+        let record = RowData::new(Version { timestamp, incarnation: Incarnation(0) }, value);
         let (keyspace, partition) = group.marker_location();
         (partition, Row { keyspace, key: Key::from(MARKER_KEY), record })
     }

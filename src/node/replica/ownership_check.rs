@@ -18,7 +18,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::types::{
-    Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version, WriteRows,
+    Epoch, KeyspacePartition, NodeId, PartitionId, Row, RowData, Timestamp, Version, WriteRows,
 };
 use tokio::sync::oneshot;
 
@@ -149,7 +149,7 @@ impl OwnershipCheckedReplica {
         let rows = WriteRows::from_rows(updates.iter().map(|(key, _)| Row {
             keyspace,
             key: key.clone(),
-            record: Record::new(Version::NONE, None),
+            record: RowData::new(Version::NONE, None),
         }));
         let rows = rows.filter(WriteRows::has_valid_keys);
         let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
@@ -191,7 +191,7 @@ impl OwnershipCheckedReplica {
     pub(crate) fn check_cannot_resurrect_key(
         &self,
         floor: ReapFloor,
-        record: &Record,
+        record: &RowData,
         epoch: Epoch,
         is_client_write: bool,
     ) -> Result<(), RejectReason> {

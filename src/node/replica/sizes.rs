@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, PartitionId,
-    ROW_OVERHEAD_BYTES, Record, cost_bytes,
+    ROW_OVERHEAD_BYTES, RowData, cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_proto::v1::Activity;
@@ -354,7 +354,7 @@ fn holds_elements(location: KeyspacePartition) -> bool {
     GroupId::from_location(location).elements_location() == location
 }
 
-fn has_live_value(record: &Record, merge: MergeStrategy, now_ms: u64) -> bool {
+fn has_live_value(record: &RowData, merge: MergeStrategy, now_ms: u64) -> bool {
     let has_value = || match merge.is_crdt() {
         true => CrdtRow::from_record(record).is_ok_and(|row| !row.is_empty()),
         false => record.value.is_some(),

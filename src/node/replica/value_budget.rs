@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::load::shares::UserId;
-use coterie_core::types::Record;
+use coterie_core::types::RowData;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 
 /// Values up to this size are not counted against the memory budget, because the limit on the
@@ -64,9 +64,9 @@ impl ValueBudget {
     }
 
     /// Charges a record's value to the budget until the last reference to the value is dropped.
-    pub(crate) fn track_record(&self, record: Record) -> Result<Record, ValueBudgetExceeded> {
+    pub(crate) fn track_record(&self, record: RowData) -> Result<RowData, ValueBudgetExceeded> {
         let value = record.value.map(|value| self.track_value(value)).transpose()?;
-        Ok(Record { value, ..record })
+        Ok(RowData { value, ..record })
     }
 
     /// Charges the reply to a completed write to the budget. The write has taken effect and the

@@ -17,7 +17,7 @@ use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{
-    GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult,
+    DataOrVersion, GroupRequest, GroupResponse, Message, Read, ReadMode, ReplicaReadResult,
     ReplicaRejection,
 };
 use coterie_core::ring::token_of;
@@ -384,9 +384,7 @@ async fn read_copy_from_raft_replica(
 /// instead of "absent".
 fn to_copy_response(found: Result<ReplicaReadResult, ReplicaRejection>) -> KeyCopyResponse {
     match found {
-        Ok(ReplicaReadResult { record: Some(RecordOrVersion::Record(record)), .. }) => {
-            Ok(Some(record))
-        }
+        Ok(ReplicaReadResult { record: Some(DataOrVersion::Data(record)), .. }) => Ok(Some(record)),
         Ok(ReplicaReadResult { complete: true, .. }) => Ok(None),
         Ok(_) => Err((
             CopyState::Refilling,

@@ -18,7 +18,7 @@ use coterie_core::listing::{
 use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
-    Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
+    Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, RowData, Version,
 };
 use coterie_core::version::content::CrdtContent;
 use coterie_core::version::dvv::CrdtRow;
@@ -391,7 +391,7 @@ impl ListingService {
                 (page.rows, page.reached, kinds, 0)
             }
         };
-        let row = |(key, record): (Key, Record)| {
+        let row = |(key, record): (Key, RowData)| {
             let row = to_listed_row(key.clone(), record, merge, wall_ms)?;
             let kind = kinds.get(&row.key).copied().unwrap_or(row.kind);
             // A collection's summary is reported even if only keys were requested.
@@ -424,7 +424,7 @@ impl ListingService {
 /// key is deleted or expired.
 fn to_listed_row(
     key: Key,
-    record: Record,
+    record: RowData,
     merge: MergeStrategy,
     wall_ms: u64,
 ) -> Option<ListedRow> {
@@ -436,7 +436,7 @@ fn to_listed_row(
         // A row that cannot be decoded is skipped. A healthy replica never sends such a row.
         true => CrdtContent::from_row(&CrdtRow::from_record(&record).ok()?, merge, wall_ms),
         false => {
-            let Record { value, expires_at, .. } = record;
+            let RowData { value, expires_at, .. } = record;
             CrdtContent { value, expires_at, ..CrdtContent::default() }
         }
     };
@@ -485,11 +485,11 @@ mod tests {
     #[test]
     fn deleted_and_expired_keys_are_not_listed() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-        let value = Record::new(version, Some(Bytes::from_static(b"v")));
+        let value = RowData::new(version, Some(Bytes::from_static(b"v")));
         let is_listed =
             |record| to_listed_row(Key::from("k"), record, MergeStrategy::Lww, 100).is_some();
         assert!(is_listed(value.clone()));
-        assert!(!is_listed(Record::new(version, None)));
+        assert!(!is_listed(RowData::new(version, None)));
         assert!(!is_listed(value.clone().with_expiry(Some(Expiry(100)))));
         assert!(is_listed(value.with_expiry(Some(Expiry(101)))));
     }

@@ -32,7 +32,7 @@ use coterie_core::shard::{ValueError, WriteRejection};
 use coterie_core::time::ttl::{Ttl, ttl_to_ms};
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
-use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Record, Revision};
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Revision, RowData};
 use futures_util::future::BoxFuture;
 
 use crate::config::Limits;
@@ -82,7 +82,7 @@ fn ttl_action(ttl: Ttl) -> Result<Action, RequestError> {
 
 /// The record of a key, and the point in the group's history at which it was read.
 struct RecordRead {
-    record: Option<Record>,
+    record: Option<RowData>,
     applied: LogIndex,
     revision: Revision,
 }
@@ -377,7 +377,7 @@ impl StrongKeyspaceCoordinator<'_> {
         if is_expired {
             record = match consistency {
                 Consistency::Stale { .. } => {
-                    record.map(|stored_row| Record { value: None, ..stored_row })
+                    record.map(|stored_row| RowData { value: None, ..stored_row })
                 }
                 _ => {
                     let keyspace = self.keyspace.id;
@@ -476,7 +476,7 @@ impl StrongKeyspaceCoordinator<'_> {
 
     /// Returns whether a value has expired by the confirmed time but has not been replaced with a
     /// tombstone yet. The Raft group's time may not have reached the expiry time.
-    fn is_expired_locally(&self, record: &Record) -> bool {
+    fn is_expired_locally(&self, record: &RowData) -> bool {
         record.expires_at.is_some() && record.is_expired(self.clock.confirmed_reached_ms())
     }
 

@@ -18,7 +18,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::shard::command::Action;
 use coterie_core::shard::expiry::{ExpiryEntry, ExpiryScanEvent};
-use coterie_core::types::{GroupId, Key, Record};
+use coterie_core::types::{GroupId, Key, RowData};
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
@@ -108,7 +108,7 @@ async fn scan_shard(
                 return false;
             }
         };
-        let expiry = |(key, record): &(Key, Record)| {
+        let expiry = |(key, record): &(Key, RowData)| {
             let entry: ExpiryEntry = (record.expires_at?, keyspace.id, key.clone());
             Some((entry, record.value.as_ref()?.len()))
         };

@@ -1,5 +1,5 @@
 use coterie_core::types::sealing::KEY_BYTES;
-use coterie_core::types::{Incarnation, Moment, PartitionId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Incarnation, Moment, PartitionId, Row, RowData, Timestamp, Version};
 use proptest::prelude::*;
 
 use super::testing::{counting_random_source, fixed_key_cipher};
@@ -105,7 +105,7 @@ fn record_with_flipped_bit_or_moved_to_another_key_is_reported_corrupt() {
     let location = (KeyspaceId(1), PartitionId(2));
     let key = Key::from("k");
     let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
-    let record = Record::new(version, Some(Bytes::from_static(b"value")));
+    let record = RowData::new(version, Some(Bytes::from_static(b"value")));
     let change = |key: &Key, value: Bytes| {
         let (keyspace, partition) = location;
         [RowChange { keyspace, partition, key: key.clone(), value: Some(value) }]
@@ -135,7 +135,7 @@ fn rewriting_plaintext_rows_encrypts_them() {
     let location = (KeyspaceId(1), PartitionId(2));
     let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
     let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
-    let record = Record::new(version, Some(Bytes::from_static(b"value")));
+    let record = RowData::new(version, Some(Bytes::from_static(b"value")));
     let keys = ["a", "b", "c"].map(Key::from);
     let unencrypted = Store::new(engine.clone()).unwrap();
     let rows = keys

@@ -204,7 +204,7 @@ pub(super) fn encoded_entry_size(rows: &WriteRows) -> usize {
 #[cfg(test)]
 mod tests {
     use coterie_core::types::{
-        Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version,
+        Expiry, Incarnation, Key, KeyspaceId, Row, RowData, Timestamp, Version,
     };
 
     use super::*;
@@ -216,7 +216,7 @@ mod tests {
 
     fn sample_hint() -> Hint {
         let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
-        let record = Record::new(version, Some("value".into())).with_expiry(Some(Expiry(8)));
+        let record = RowData::new(version, Some("value".into())).with_expiry(Some(Expiry(8)));
         let row = Row { keyspace: KeyspaceId(0), key: Key::from("key"), record };
         Hint { sequence: 9, rows: row.into(), created_wall_ms: 77 }
     }

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{
-    Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
+    Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, RowData, Timestamp, Version,
     cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
@@ -246,7 +246,7 @@ impl FlushCursor {
         &mut self,
         frozen: &Memtable,
         max_rows: usize,
-    ) -> Vec<(KeyspacePartition, Key, Record)> {
+    ) -> Vec<(KeyspacePartition, Key, RowData)> {
         let mut rows = Vec::with_capacity(max_rows.min(frozen.totals().rows));
         let mut bytes = 0;
         while rows.len() < max_rows
@@ -276,7 +276,7 @@ impl FlushCursor {
 fn to_engine_changes(
     store: &Store,
     frozen: &Memtable,
-    rows: &[(KeyspacePartition, Key, Record)],
+    rows: &[(KeyspacePartition, Key, RowData)],
 ) -> Result<Vec<RowChange>, StoreError> {
     let mut changes = Vec::with_capacity(rows.len());
     let dropped = store.tables.read().dropped.clone();
@@ -348,6 +348,6 @@ pub(super) fn store_watermark(
     let version = Version { timestamp: watermark, incarnation: Incarnation(0) };
     let (keyspace, partition) = WATERMARK_ROW.0;
     let key = Key::from(WATERMARK_ROW.1);
-    let value = Some(record_codec::encode(&key, &Record::new(version, None)));
+    let value = Some(record_codec::encode(&key, &RowData::new(version, None)));
     engine.apply(&[RowChange { keyspace, partition, key, value }], engine.applied_lsn())
 }

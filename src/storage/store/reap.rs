@@ -22,7 +22,7 @@ use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::plant;
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, ROW_OVERHEAD_BYTES, Record, Timestamp,
+    Key, KeyspaceId, KeyspacePartition, ROW_OVERHEAD_BYTES, RowData, Timestamp,
 };
 
 use super::{Store, StoreError};
@@ -89,7 +89,7 @@ impl ReapSchedule {
 
     /// Updates the partition's earliest reap (purge) time if `record` can be reaped before that
     /// time. Call this whenever a row is written to the engine or kept by a reap scan.
-    pub(super) fn track_row(&mut self, location: KeyspacePartition, record: &Record) {
+    pub(super) fn track_row(&mut self, location: KeyspacePartition, record: &RowData) {
         // The reap floor is the timestamp up to which tombstones and expired values may be purged.
         // A tombstone can be purged once the floor passes its timestamp. For a value with a TTL,
         // the floor must pass its timestamps and its expiry. Other values are never purged.
@@ -131,7 +131,7 @@ impl Store {
     /// Returns whether `record` can be purged and must therefore read as absent. This applies to
     /// tombstones and expired values at or below the partition's reap floor. In the common case, a
     /// value without an expiry, the floor is not looked up.
-    pub(super) fn is_reaped(&self, location: KeyspacePartition, record: &Record) -> bool {
+    pub(super) fn is_reaped(&self, location: KeyspacePartition, record: &RowData) -> bool {
         let is_reapable = record.value.is_none() || record.expires_at.is_some();
         is_reapable && self.reap_floor(location).can_purge_record(record)
     }
@@ -183,7 +183,7 @@ impl Store {
     /// Adds the tombstones among `rows`, which [`Store::scan`] has returned, to the partition's
     /// [summary](Store::tombstone_summary). If a caller reads all rows after a restart anyway, the
     /// tombstones then need no scan of their own. Blocks during a flush if `rows` has a tombstone.
-    pub fn track_scanned_tombstones(&self, location: KeyspacePartition, rows: &[(Key, Record)]) {
+    pub fn track_scanned_tombstones(&self, location: KeyspacePartition, rows: &[(Key, RowData)]) {
         plant!(ScannedTombstonesIgnored, return);
         let records = rows.iter().map(|(_, record)| record);
         let mut tombstones = records.filter(|record| record.value.is_none()).peekable();
@@ -249,7 +249,7 @@ impl Store {
         location: KeyspacePartition,
         after: Option<&Key>,
         max_rows: usize,
-        can_purge: impl Fn(&Record) -> bool,
+        can_purge: impl Fn(&RowData) -> bool,
     ) -> Result<ReapProgress, StoreError> {
         let (keyspace, partition) = location;
         // A scan recomputes the partition's earliest purge time from the rows that it keeps.
@@ -320,7 +320,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         mut keys: KeyRange,
-        is_stale: &dyn Fn(&Key, &Record) -> bool,
+        is_stale: &dyn Fn(&Key, &RowData) -> bool,
     ) -> Result<(), StoreError> {
         const PAGE_ROWS: usize = 256;
         let (keyspace, partition) = location;
@@ -359,7 +359,7 @@ mod tests {
 
     fn publish_row(store: &Store, lsn: u64, timestamp: u64, value: Option<&'static [u8]>) {
         let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
-        let record = Record::new(version, value.map(Bytes::from_static));
+        let record = RowData::new(version, value.map(Bytes::from_static));
         let row = Row { keyspace: LOCATION.0, key: Key::from("k"), record };
         store.publish_rows(Lsn(lsn), std::iter::once((LOCATION.1, row)), Moment(0));
     }
@@ -398,8 +398,9 @@ mod tests {
         let write =
             |store: &Store, key: &str, at_ms, value: Option<Bytes>, expiry_ms: Option<u64>| {
                 let timestamp = Timestamp::from_wall_ms(at_ms);
-                let record = Record::new(Version { timestamp, incarnation: Incarnation(1) }, value);
-                let record = Record { expires_at: expiry_ms.map(Expiry), ..record };
+                let record =
+                    RowData::new(Version { timestamp, incarnation: Incarnation(1) }, value);
+                let record = RowData { expires_at: expiry_ms.map(Expiry), ..record };
                 let row = Row { keyspace: LOCATION.0, key: Key::from(key), record };
                 store.publish_rows(Lsn(at_ms), std::iter::once((LOCATION.1, row)), Moment(0));
                 flush_memtable(store);
@@ -428,7 +429,7 @@ mod tests {
         let rows = [("expired", 1, Some(Bytes::new())), ("old", 10, None), ("new", 11, None)];
         let rows = rows.map(|(key, at, value)| {
             let version = Version { timestamp: Timestamp(at), incarnation: Incarnation(0) };
-            let record = Record::new(version, value).with_expiry((at == 1).then_some(Expiry(0)));
+            let record = RowData::new(version, value).with_expiry((at == 1).then_some(Expiry(0)));
             (LOCATION.1, Row { keyspace: LOCATION.0, key: Key::from(key), record })
         });
         store.publish_rows(Lsn(1), rows.into_iter(), Moment(0));

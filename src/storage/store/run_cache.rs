@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use coterie_core::listing::{KeyRange, Run, RunSet};
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspacePartition, PartitionId, Record, Row};
+use coterie_core::types::{Key, KeyspacePartition, PartitionId, Row, RowData};
 use parking_lot::Mutex;
 
 /// The size limit of the cache. Beyond it, the least recently used partitions are evicted.
@@ -151,7 +151,12 @@ impl RunCache {
     }
 
     /// Counts a stored row like a new one, so that tombstones from before a restart are scanned.
-    pub(super) fn track_stored_row(&self, location: KeyspacePartition, key: &Key, record: &Record) {
+    pub(super) fn track_stored_row(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+        record: &RowData,
+    ) {
         if is_deletion(record) {
             self.state.lock().extend_span(location, key);
         }
@@ -260,7 +265,7 @@ impl CacheState {
 }
 
 /// Returns whether `record` was already dead when it was written, as the result of a delete is.
-fn is_deletion(record: &Record) -> bool {
+fn is_deletion(record: &RowData) -> bool {
     record.is_dead(record.version.timestamp.wall_ms())
 }
 
@@ -275,7 +280,7 @@ mod tests {
     const LOCATION: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(0));
 
     fn value_row(key: &str) -> std::iter::Once<(PartitionId, Row)> {
-        let record = Record::new(Version::NONE, Some(Bytes::new()));
+        let record = RowData::new(Version::NONE, Some(Bytes::new()));
         std::iter::once((LOCATION.1, Row { keyspace: LOCATION.0, key: Key::from(key), record }))
     }
 

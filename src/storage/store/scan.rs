@@ -15,7 +15,7 @@ use std::vec::IntoIter;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
 use coterie_core::message::ScanPage;
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, Record, cost_bytes};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, RowData, cost_bytes};
 use coterie_core::version::lww::merge_optional_records;
 
 use super::{Store, StoreError};
@@ -77,7 +77,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         after: Option<Key>,
-    ) -> impl Iterator<Item = Result<(Key, Record), StoreError>> {
+    ) -> impl Iterator<Item = Result<(Key, RowData), StoreError>> {
         let keys = KeyRange::above(after.as_ref());
         let merge_iter = self.iter_merged_rows(location, keys, Direction::Forward);
         merge_iter
@@ -94,10 +94,10 @@ impl Store {
         keyspace: KeyspaceId,
         partitions: &[PartitionId],
         range: &ListRange,
-    ) -> Result<Page<Record>, StoreError> {
+    ) -> Result<Page<RowData>, StoreError> {
         // Keep the values until the page is complete, so that they count toward its size limit.
         let with_values = ListRange { keys_only: false, ..range.clone() };
-        let mut builder = PageBuilder::new(with_values, partitions.len(), Record::value_len);
+        let mut builder = PageBuilder::new(with_values, partitions.len(), RowData::value_len);
         let mut is_complete = false;
         while !is_complete {
             is_complete = true;
@@ -118,7 +118,7 @@ impl Store {
         &self,
         location: KeyspacePartition,
         range: &ListRange,
-    ) -> Result<Page<Record>, StoreError> {
+    ) -> Result<Page<RowData>, StoreError> {
         list_page(self, location, range, true)
     }
 
@@ -164,14 +164,14 @@ struct MergeIter<'s> {
 struct MergedEntry {
     /// The newest intact record, if any. Also `None` if that record is a tombstone or expired value
     /// and is old enough to be purged.
-    record: Option<Record>,
+    record: Option<RowData>,
     /// The error for a corrupt engine row. A memtable may still have a newer record. The error is
     /// boxed because it is rare, and every entry is moved several times.
     corruption: Option<Box<StoreError>>,
 }
 
 impl MergedEntry {
-    fn intact(record: Record) -> MergedEntry {
+    fn intact(record: RowData) -> MergedEntry {
         MergedEntry { record: Some(record), corruption: None }
     }
 
@@ -284,7 +284,7 @@ fn list_page(
     location: KeyspacePartition,
     range: &ListRange,
     monotonic: bool,
-) -> Result<Page<Record>, StoreError> {
+) -> Result<Page<RowData>, StoreError> {
     let max_rows = range.max_rows as usize;
     let mut merge_iter = store.iter_merged_rows(location, range.keys.clone(), range.direction);
     if max_rows <= MAX_SINGLE_BATCH_ROWS {

@@ -32,13 +32,13 @@ impl Store {
     }
 }
 
-fn record(timestamp: u64, incarnation: u64, value: Option<&str>) -> Record {
+fn record(timestamp: u64, incarnation: u64, value: Option<&str>) -> RowData {
     let version =
         Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) };
-    Record::new(version, value.map(|text| Bytes::copy_from_slice(text.as_bytes())))
+    RowData::new(version, value.map(|text| Bytes::copy_from_slice(text.as_bytes())))
 }
 
-fn row(key: &str, record: Record) -> (PartitionId, Row) {
+fn row(key: &str, record: RowData) -> (PartitionId, Row) {
     (partition_of(key), Row { keyspace: KEYSPACE, key: Key::from(key), record })
 }
 
@@ -51,7 +51,7 @@ fn publish_rows(store: &Store, lsn: u64, rows: &[(PartitionId, Row)]) {
     store.publish_rows(Lsn(lsn), rows.iter().cloned(), Moment(lsn));
 }
 
-fn read_record(store: &Store, key: &str) -> Option<Record> {
+fn read_record(store: &Store, key: &str) -> Option<RowData> {
     store.read((KEYSPACE, partition_of(key)), &Key::from(key)).unwrap()
 }
 
@@ -414,7 +414,7 @@ struct StoreModel {
     engine: Arc<MemoryEngine>,
     store: Store,
     log: Vec<(Lsn, Vec<(PartitionId, Row)>)>,
-    expected: BTreeMap<Key, Record>,
+    expected: BTreeMap<Key, RowData>,
     clock: u64,
     lsn: u64,
 }
@@ -492,7 +492,7 @@ impl StoreModel {
 
     fn check_scans_match_model(&self, max_page_bytes: usize) -> TestCaseResult {
         for partition in (0..3).map(PartitionId) {
-            let mut rows: Vec<(Key, Record)> = Vec::new();
+            let mut rows: Vec<(Key, RowData)> = Vec::new();
             loop {
                 let after = rows.last().map(|(key, _)| key.clone());
                 let page = self.store.scan((KEYSPACE, partition), after.as_ref(), max_page_bytes);
@@ -525,7 +525,7 @@ fn partition_of_key(key: &Key) -> PartitionId {
 
 fn page_bytes_without_last_row(page: &ScanPage) -> usize {
     let rest = &page.rows[..page.rows.len().saturating_sub(1)];
-    let row = |(key, record): &(Key, Record)| {
+    let row = |(key, record): &(Key, RowData)| {
         Row { keyspace: KEYSPACE, key: key.clone(), record: record.clone() }.cost_bytes()
     };
     rest.iter().map(row).sum()

@@ -14,7 +14,7 @@ use coterie_core::listing::Page;
 use coterie_core::plant;
 use coterie_core::quorum::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, RowVersion, cost_bytes,
+    Key, KeyspaceId, KeyspacePartition, PartitionId, Row, RowData, RowVersion, cost_bytes,
 };
 use parking_lot::Mutex;
 
@@ -94,7 +94,7 @@ impl MerkleTreeCache {
         }
     }
 
-    fn add_to_bytes_read(&self, key: &Key, record: &Record) {
+    fn add_to_bytes_read(&self, key: &Key, record: &RowData) {
         self.read_bytes.fetch_add(cost_bytes(key, record) as u64, Ordering::Relaxed);
     }
 

@@ -118,7 +118,7 @@ impl WalRecord {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::types::{Expiry, Incarnation, Key, Record, Timestamp, Version};
+    use coterie_core::types::{Expiry, Incarnation, Key, RowData, Timestamp, Version};
     use proptest::prelude::*;
 
     use super::*;
@@ -134,7 +134,7 @@ mod tests {
                     timestamp: Timestamp(timestamp),
                     incarnation: Incarnation(incarnation),
                 };
-                let record = Record::new(version, value.map(Bytes::from)).with_expiry(expiry);
+                let record = RowData::new(version, value.map(Bytes::from)).with_expiry(expiry);
                 Row { keyspace: KeyspaceId(keyspace), key: Key::new(&key), record }
             },
         )
@@ -183,7 +183,7 @@ mod tests {
 
     fn sample_row(expires_at: Option<Expiry>) -> Row {
         let version = Version { timestamp: Timestamp(2), incarnation: Incarnation(3) };
-        let record = Record::new(version, Some(Bytes::from_static(b"v"))).with_expiry(expires_at);
+        let record = RowData::new(version, Some(Bytes::from_static(b"v"))).with_expiry(expires_at);
         Row { keyspace: KeyspaceId(1), key: Key::from("k"), record }
     }
 

@@ -8,7 +8,7 @@ use coterie_core::kv::{Operation, Reply, RequestError};
 use coterie_core::planted::PlantedBug;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, Record};
+use coterie_core::types::{Key, RowData};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -69,7 +69,7 @@ impl Fixture {
         self.on_all_owners(Operation::Get { one: false }).await
     }
 
-    fn stored_record(&self, machine: usize) -> Option<Record> {
+    fn stored_record(&self, machine: usize) -> Option<RowData> {
         let node = self.cluster.session(machine)?.node;
         read_local_record(&node, None, &self.key).ok().flatten()
     }

@@ -9,7 +9,7 @@ use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, Record};
+use coterie_core::types::{Key, RowData};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -75,7 +75,7 @@ pub(super) async fn read(
 }
 
 /// Returns the records that the running replicas of a key store, including tombstones.
-fn stored_records(cluster: &Cluster, key: &str) -> Vec<Record> {
+fn stored_records(cluster: &Cluster, key: &str) -> Vec<RowData> {
     let mut failures = Vec::new();
     let records = read_records_from_primaries(cluster, &Key::from(key), &mut failures);
     assert!(failures.is_empty(), "{failures:?}");

@@ -10,7 +10,7 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::command::Action;
 use coterie_core::shard::digest::StateDigest;
-use coterie_core::types::{GroupId, Key, Record, Row};
+use coterie_core::types::{GroupId, Key, Row, RowData};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
 use coterie_node::service::repair::ShardRepairProgress;
@@ -107,7 +107,7 @@ impl Fixture {
     }
 
     /// Returns the record of a key in a node's store.
-    fn stored(&self, machine: usize, number: usize) -> Option<Record> {
+    fn stored(&self, machine: usize, number: usize) -> Option<RowData> {
         let node = self.node(machine);
         node.store().ok()?.read(self.group.data_location(), &key(number)).expect("readable")
     }
@@ -299,7 +299,7 @@ fn replica_that_differs_from_the_majority_is_rebuilt() {
 fn tombstone_from_before_a_restart_is_found_by_the_scan_and_swept() {
     assert_detects_planted_bug(PlantedBug::ScannedTombstonesIgnored, async || {
         let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
-        let tombstone = Record::new(fixture.stored(1, 7).expect("stored").version, None);
+        let tombstone = RowData::new(fixture.stored(1, 7).expect("stored").version, None);
         // Delete the key, so that the watermark rises above `tombstone`.
         let delete = vec![(key(7), Action::Delete)];
         fixture.node(0).transact(delete, strong_options()).await.expect("nodes are up");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId, Record};
+use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId, RowData};
 use coterie_node::service::Node;
 use futures_util::FutureExt;
 
@@ -56,12 +56,12 @@ pub(crate) fn stored_keys(cluster: &Cluster, keyspace: KeyspaceId) -> BTreeSet<K
 }
 
 /// Returns what all primaries store for `key`, or `None` if they differ or one cannot be read.
-pub(crate) fn agreed_row(cluster: &Cluster, keyspace: &str, key: &Key) -> Option<Option<Record>> {
+pub(crate) fn agreed_row(cluster: &Cluster, keyspace: &str, key: &Key) -> Option<Option<RowData>> {
     let read = |machine: usize| {
         let node = cluster.session(machine)?.node;
         read_local_record(&node, Some(keyspace), key).ok()
     };
     let machines = cluster.primary_machines_in(keyspace, key).into_iter();
-    let mut rows: BTreeSet<Option<Record>> = machines.map(read).collect::<Option<_>>()?;
+    let mut rows: BTreeSet<Option<RowData>> = machines.map(read).collect::<Option<_>>()?;
     rows.pop_first().filter(|_| rows.is_empty())
 }

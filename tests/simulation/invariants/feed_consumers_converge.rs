@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::types::{Key, KeyspaceId, PartitionId, Record, RowVersion};
+use coterie_core::types::{Key, KeyspaceId, PartitionId, RowData, RowVersion};
 use coterie_node::service::watch::WatchLoss;
 
 use crate::cluster::Cluster;
@@ -52,11 +52,11 @@ impl FeedFacts {
     fn allows(
         &self,
         key: &Key,
-        kept: Option<(RowVersion, Option<&Record>)>,
-        stored: Option<&Record>,
+        kept: Option<(RowVersion, Option<&RowData>)>,
+        stored: Option<&RowData>,
         latest_ms: u64,
     ) -> bool {
-        let is_dead = |row: Option<&Record>| row.is_none_or(|row| row.is_dead(latest_ms));
+        let is_dead = |row: Option<&RowData>| row.is_none_or(|row| row.is_dead(latest_ms));
         let Some((version, row)) = kept else { return is_dead(stored) };
         if row == stored || (is_dead(row) && is_dead(stored)) {
             return true;
@@ -124,8 +124,8 @@ pub(crate) fn find_differences(
     differences
 }
 
-fn describe_row(row: Option<&Record>) -> String {
-    let Some(Record { version, value, expires_at, expiry_version }) = row else {
+fn describe_row(row: Option<&RowData>) -> String {
+    let Some(RowData { version, value, expires_at, expiry_version }) = row else {
         return "no row".to_owned();
     };
     let bytes = value.as_ref().map(|value| value.len());
@@ -139,12 +139,12 @@ mod tests {
 
     use super::*;
 
-    fn row(timestamp: u64, value: Option<&'static str>) -> Record {
+    fn row(timestamp: u64, value: Option<&'static str>) -> RowData {
         let version = Version { timestamp: Timestamp(timestamp), ..Version::NONE };
-        Record::new(version, value.map(Bytes::from))
+        RowData::new(version, value.map(Bytes::from))
     }
 
-    fn allows(facts: &FeedFacts, kept: Option<&Record>, stored: Option<&Record>) -> bool {
+    fn allows(facts: &FeedFacts, kept: Option<&RowData>, stored: Option<&RowData>) -> bool {
         let kept = kept.map(|row| (row.row_version(), Some(row)));
         facts.allows(&Key::from("k"), kept, stored, 0)
     }

@@ -5,7 +5,7 @@
 //! This holds because read repair updates every stale replica that a read contacts, and the result
 //! of merging versions does not depend on their order.
 
-use coterie_core::types::Record;
+use coterie_core::types::RowData;
 
 use crate::history::RecordedRun;
 
@@ -19,10 +19,10 @@ const MAX_INSPECTION_DELAY_MS: u64 = 20_000;
 pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let last_ms =
         run.operations.iter().map(|operation| operation.wall_clocks.1.latest_ms).max().unwrap_or(0);
-    let is_reapable = |record: &&Record| {
+    let is_reapable = |record: &&RowData| {
         record.value.is_none() || record.is_expired(last_ms.saturating_add(MAX_INSPECTION_DELAY_MS))
     };
-    let unless_reapable = |record: &'_ Option<Record>| {
+    let unless_reapable = |record: &'_ Option<RowData>| {
         record.clone().filter(|record| !(run.reaping_enabled && is_reapable(&record)))
     };
     let replicas = run.replicas.iter();
@@ -40,7 +40,7 @@ mod tests {
     use crate::history::builders::{recorded_run, version_at};
 
     fn violation_count(timestamps: [Option<u64>; 3]) -> usize {
-        let record = |timestamp| Record::new(version_at(timestamp), None);
+        let record = |timestamp| RowData::new(version_at(timestamp), None);
         let copies = timestamps
             .iter()
             .enumerate()
@@ -60,16 +60,16 @@ mod tests {
 
     #[test]
     fn purgeable_records_may_be_missing_on_some_replicas() {
-        let diverged = |record: Record, reaps| {
+        let diverged = |record: RowData, reaps| {
             let mut run = recorded_run(Vec::new());
             run.reaping_enabled = reaps;
             run.replicas = vec![(Key::from("k"), vec![(0, Some(record)), (1, None)])];
             check(&run).len()
         };
-        let value = || Record::new(version_at(1), Some("v".into()));
+        let value = || RowData::new(version_at(1), Some("v".into()));
         let expired = || value().with_expiry(Some(Expiry(1)));
         assert_eq!(
-            [diverged(expired(), true), diverged(Record::new(version_at(1), None), true)],
+            [diverged(expired(), true), diverged(RowData::new(version_at(1), None), true)],
             [0, 0]
         );
         assert_eq!([diverged(expired(), false), diverged(value(), true)], [1, 1]);

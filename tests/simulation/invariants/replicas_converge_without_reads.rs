@@ -18,13 +18,13 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{Key, Record};
+    use coterie_core::types::{Key, RowData};
 
     use super::*;
     use crate::history::builders::{recorded_run, version_at};
 
     fn violation_count(timestamps: [Option<u64>; 2]) -> usize {
-        let record = |timestamp| Record::new(version_at(timestamp), None);
+        let record = |timestamp| RowData::new(version_at(timestamp), None);
         let copies = timestamps
             .iter()
             .enumerate()

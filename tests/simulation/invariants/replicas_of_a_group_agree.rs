@@ -58,14 +58,14 @@ fn describe_first_difference(one: &ReplicaContents, other: &ReplicaContents) -> 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId};
+    use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, RowData};
 
     use super::*;
     use crate::history::builders::version_at;
     use crate::strong::StrongObservations;
 
     fn replica_contents(node: u64, applied: u64, value: Option<&'static str>) -> ReplicaContents {
-        let record = value.map(|value| Record::new(version_at(1), Some(Bytes::from(value))));
+        let record = value.map(|value| RowData::new(version_at(1), Some(Bytes::from(value))));
         let row = |record| Row { keyspace: KeyspaceId(1), key: Key::from("k"), record };
         ReplicaContents {
             group: GroupId::for_test(1),

@@ -32,7 +32,7 @@ fn shard_of(key: &Key, shards: u32) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{GroupId, LogIndex, NodeId, Record, ReplicaId, Row};
+    use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, RowData};
 
     use super::*;
     use crate::history::builders::version_at;
@@ -42,7 +42,7 @@ mod tests {
     fn exactly_one_shard_may_store_a_key() {
         let passes = |shard: &u16| {
             let group = GroupId::for_test(*shard);
-            let record = Record::new(version_at(1), None);
+            let record = RowData::new(version_at(1), None);
             let mut run = RecordedRun::default();
             run.strong.shard_counts.insert(group.keyspace, 4);
             run.strong.replica_contents.push(ReplicaContents {

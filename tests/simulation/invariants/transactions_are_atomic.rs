@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use coterie_core::shard::command::Action;
-use coterie_core::types::{Key, KeyspaceId, Record};
+use coterie_core::types::{Key, KeyspaceId, RowData};
 use coterie_test_support::linearizability::appends::{self, Element};
 
 use crate::history::RecordedRun;
@@ -29,7 +29,7 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
         .collect();
     violations.extend(find_non_atomic_appends(&evidence.strong.commands));
     for copy in &evidence.strong.replica_contents {
-        let mut pairs: BTreeMap<String, Vec<&Record>> = BTreeMap::new();
+        let mut pairs: BTreeMap<String, Vec<&RowData>> = BTreeMap::new();
         for row in copy.rows.iter().filter(|row| row.keyspace != KeyspaceId::SESSIONS) {
             if let Some(name) = pair_name(&row.key) {
                 pairs.entry(name).or_default().push(&row.record);
@@ -48,7 +48,7 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
 
 /// Returns whether the records of two keys that are always written together have different
 /// versions. The versions must be equal, because one Raft entry writes both keys.
-fn versions_differ(records: &[&Record]) -> bool {
+fn versions_differ(records: &[&RowData]) -> bool {
     records.windows(2).any(|pair| pair[0].version != pair[1].version)
 }
 
@@ -118,7 +118,7 @@ mod tests {
         let row = |key: &'static str, timestamp| Row {
             keyspace: KeyspaceId(1),
             key: Key::from(key),
-            record: Record::new(version_at(timestamp), None),
+            record: RowData::new(version_at(timestamp), None),
         };
         let left = row("{pair-0}-left", 1);
         let right = right.map(|timestamp| row("{pair-0}-right", timestamp));

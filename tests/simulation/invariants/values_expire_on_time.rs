@@ -107,7 +107,7 @@ mod tests {
     use std::ops::Range;
     use std::time::Duration;
 
-    use coterie_core::types::Record;
+    use coterie_core::types::RowData;
 
     use super::*;
     use crate::history::OperationResult;
@@ -191,7 +191,8 @@ mod tests {
             1
         );
         let mut evidence = recorded_run(vec![write_with_ttl(Some(12))]);
-        let copies = |expiry| vec![(0, Some(Record::new(version_at(5), None).with_expiry(expiry)))];
+        let copies =
+            |expiry| vec![(0, Some(RowData::new(version_at(5), None).with_expiry(expiry)))];
         evidence.replicas = vec![(Key::from("k"), copies(Some(Expiry(12))))];
         assert_eq!(check(&evidence).len(), 0);
         evidence.replicas = vec![(Key::from("k"), copies(None))];

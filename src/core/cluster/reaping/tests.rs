@@ -13,10 +13,10 @@ fn record_written_at_ms(
     ms: u64,
     value: Option<&'static str>,
     expires_at_ms: Option<u64>,
-) -> Record {
+) -> RowData {
     let version = Version { timestamp: timestamp_at_ms(ms), incarnation: Incarnation(1) };
     let value = value.map(|text| Bytes::from_static(text.as_bytes()));
-    Record::new(version, value).with_expiry(expires_at_ms.map(Expiry))
+    RowData::new(version, value).with_expiry(expires_at_ms.map(Expiry))
 }
 
 fn reap_floor_at_ms(ms: u64) -> ReapFloor {

@@ -10,7 +10,7 @@ use crate::codec::{Codec, Format, Reader, codec_structs};
 use crate::plant;
 use crate::quorum::feed::PartitionFloors;
 use crate::types::{
-    GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Timestamp,
+    GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, PartitionId, Row, RowData, Timestamp,
     Version, cost_bytes,
 };
 
@@ -61,12 +61,12 @@ impl LogHeader {
     pub fn to_row(&self, keyspace: KeyspaceId, written_at: LogPosition) -> Row {
         let LogPosition { run, sequence } = written_at;
         let version = Version { timestamp: Timestamp(run), incarnation: Incarnation(sequence) };
-        let record = Record::new(version, Some(HEADER_FORMAT.encode(self)));
+        let record = RowData::new(version, Some(HEADER_FORMAT.encode(self)));
         Row { keyspace, key: LogPosition::ORIGIN.key(), record }
     }
 
     /// Decodes a header. Returns `None` if the record is not one.
-    pub fn decode(record: &Record) -> Option<LogHeader> {
+    pub fn decode(record: &RowData) -> Option<LogHeader> {
         decode_value(HEADER_FORMAT, record)
     }
 }
@@ -83,14 +83,14 @@ pub struct LogRow {
     /// The time of the commit, in Unix milliseconds.
     pub time_ms: u64,
     /// The stored rows, as returned by [`LogRow::entry_for`].
-    pub entries: Vec<(Key, Record)>,
+    pub entries: Vec<(Key, RowData)>,
 }
 
 impl LogRow {
     /// Returns the entry for a stored row: the row with its value, if any, replaced by an empty one.
-    pub fn entry_for(row: &Row) -> (Key, Record) {
+    pub fn entry_for(row: &Row) -> (Key, RowData) {
         let value = row.record.value.as_ref().map(|_| Bytes::new());
-        (row.key.clone(), Record { value, ..row.record })
+        (row.key.clone(), RowData { value, ..row.record })
     }
 
     /// Returns the total size of this row and all earlier ones.
@@ -104,12 +104,12 @@ impl LogRow {
         // With the version of its newest entry, the row is flushed without a lookup in the engine,
         // and does not raise the store's bound on timestamps.
         let newest = self.entries.iter().map(|(_, record)| record.version).max();
-        let record = Record::new(newest.unwrap_or(Version::NONE), Some(ROW_FORMAT.encode(self)));
+        let record = RowData::new(newest.unwrap_or(Version::NONE), Some(ROW_FORMAT.encode(self)));
         Row { keyspace, key: self.last.key(), record }
     }
 
     /// Decodes a row. Returns `None` if the record is not one.
-    pub fn decode(record: &Record) -> Option<LogRow> {
+    pub fn decode(record: &RowData) -> Option<LogRow> {
         decode_value(ROW_FORMAT, record)
     }
 
@@ -124,7 +124,7 @@ impl LogRow {
     pub fn entries_after(
         &self,
         position: LogPosition,
-    ) -> impl Iterator<Item = (LogPosition, &(Key, Record))> {
+    ) -> impl Iterator<Item = (LogPosition, &(Key, RowData))> {
         self.positions().zip(&self.entries).filter(move |(own, _)| *own > position)
     }
 
@@ -135,7 +135,7 @@ impl LogRow {
     }
 }
 
-fn decode_value<T: Codec>(format: Format, record: &Record) -> Option<T> {
+fn decode_value<T: Codec>(format: Format, record: &RowData) -> Option<T> {
     format.decode(Reader::new(record.value.as_ref()?)).ok()
 }
 

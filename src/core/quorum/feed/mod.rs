@@ -19,7 +19,7 @@ use self::log::LogPosition;
 use crate::codec::{Format, codec_enum, codec_structs};
 use crate::load::shares::UserId;
 use crate::shard::watch::WatchTarget;
-use crate::types::{Epoch, Incarnation, Key, PartitionId, Record, RowVersion, Timestamp};
+use crate::types::{Epoch, Incarnation, Key, PartitionId, RowData, RowVersion, Timestamp};
 
 /// The format of a [`FeedRequest`] and of its result.
 pub const MESSAGE_FORMAT: Format = Format { name: "a change feed message", version: 1 };
@@ -112,12 +112,12 @@ pub struct ChangedRow {
     /// The version of the row.
     pub version: RowVersion,
     /// The row, or `None` if it was deleted or had expired, and has been reaped.
-    pub record: Option<Record>,
+    pub record: Option<RowData>,
 }
 
 impl ChangedRow {
     /// Describes a row that the replica stores.
-    pub fn stored(key: Key, record: Record) -> ChangedRow {
+    pub fn stored(key: Key, record: RowData) -> ChangedRow {
         ChangedRow { key, version: record.row_version(), record: Some(record) }
     }
 }

@@ -9,7 +9,7 @@ use crate::quorum::feed::{ChangedRow, FeedPage, Holding};
 use crate::shard::watch::token::WatchOrigin;
 use crate::shard::watch::{KeySelection, WatchTarget};
 use crate::types::{
-    ClusterId, Epoch, Incarnation, Key, KeyspaceId, LogIndex, NodeId, PartitionId, Record, Row,
+    ClusterId, Epoch, Incarnation, Key, KeyspaceId, LogIndex, NodeId, PartitionId, Row, RowData,
     Timestamp, Version,
 };
 
@@ -21,9 +21,9 @@ fn at(sequence: u64) -> LogPosition {
     LogPosition { run: 5, sequence }
 }
 
-fn record(timestamp: u64) -> Record {
+fn record(timestamp: u64) -> RowData {
     let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
-    Record::new(version, Some(Bytes::from_static(b"value")))
+    RowData::new(version, Some(Bytes::from_static(b"value")))
 }
 
 /// Returns a page from a node that was given the partition at the floor `acquired`.

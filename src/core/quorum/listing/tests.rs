@@ -12,11 +12,11 @@ const DEADLINE: Moment = Moment(1_000_000);
 const SKIP_RUNS: ListMode = ListMode::SkipRuns { now_ms: 0 };
 
 /// Returns a record with this timestamp. It is a tombstone if the timestamp is a multiple of 3.
-fn record_at_timestamp(timestamp: u64) -> Record {
+fn record_at_timestamp(timestamp: u64) -> RowData {
     let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
     let value =
         (!timestamp.is_multiple_of(3)).then(|| Bytes::copy_from_slice(&timestamp.to_be_bytes()));
-    Record::new(version, value)
+    RowData::new(version, value)
 }
 
 /// Builds a page from a compact notation. For example, `a1 b2 | b` has key `a` at timestamp 1 and
@@ -244,7 +244,7 @@ fn list_page(rows: &BTreeMap<u8, u64>, after: Option<&Key>, max_rows: usize) -> 
         .iter()
         .filter(above)
         .map(|(number, timestamp)| (single_byte_key(*number), record_at_timestamp(*timestamp)));
-    let rows: Vec<(Key, Record)> = rest.by_ref().take(max_rows).collect();
+    let rows: Vec<(Key, RowData)> = rest.by_ref().take(max_rows).collect();
     let reached = rest.next().and_then(|_| rows.last().map(|(key, _)| key.clone()));
     ListPage { rows, reached }
 }
@@ -256,7 +256,7 @@ proptest! {
     fn paged_listing_equals_full_merge(
         replicas in proptest::collection::vec((any_replica_rows(), 1..5_usize), 1..4),
     ) {
-        let mut model: BTreeMap<Key, Record> = BTreeMap::new();
+        let mut model: BTreeMap<Key, RowData> = BTreeMap::new();
         for (number, timestamp) in replicas.iter().flat_map(|(rows, _)| rows) {
             let record = record_at_timestamp(*timestamp);
             match model.get(&single_byte_key(*number)) {

@@ -17,7 +17,7 @@ type ReadModelEvent = (u8, usize);
 #[derive(Clone, Debug)]
 enum ModelRequest {
     Read(ReadMode),
-    Repair(Record),
+    Repair(RowData),
 }
 
 /// A reply in flight.
@@ -30,7 +30,7 @@ enum ModelReply {
 /// A simulated replica. It holds what the replica really stores, which the read under test learns
 /// only from responses.
 struct ModelReplica {
-    record: Option<Record>,
+    record: Option<RowData>,
     complete: bool,
     /// Whether the replica is refilling (copying lost data from other replicas), or has ever
     /// rejected or missed a request. The test does not count such a replica when it decides whether
@@ -63,14 +63,14 @@ struct ReadModel {
 }
 
 /// Returns a record with this timestamp. It is a tombstone if the timestamp is a multiple of 3.
-fn record_at_timestamp(timestamp: u64) -> Record {
+fn record_at_timestamp(timestamp: u64) -> RowData {
     let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
     let value =
         (!timestamp.is_multiple_of(3)).then(|| Bytes::copy_from_slice(&timestamp.to_be_bytes()));
-    Record::new(version, value)
+    RowData::new(version, value)
 }
 
-fn version_of(record: &Option<Record>) -> Option<Version> {
+fn version_of(record: &Option<RowData>) -> Option<Version> {
     record.as_ref().map(|record| record.version)
 }
 
@@ -128,7 +128,7 @@ impl ReadModel {
         self.requests.push((to, ModelRequest::Read(want)));
     }
 
-    fn check_and_send_repair(&mut self, to: NodeId, record: Record, blocking: bool) {
+    fn check_and_send_repair(&mut self, to: NodeId, record: RowData, blocking: bool) {
         assert_eq!(blocking, self.response.is_none());
         assert!(!blocking || self.setup.blocking_repair);
         assert!(
@@ -281,7 +281,7 @@ impl ReadModel {
     fn record_response(&mut self, from: NodeId, found: &ReplicaReadResult) {
         self.pending.remove(&from);
         let version = found.record.as_ref().map(|record| record.version().version);
-        if let Some(RecordOrVersion::Record(record)) = &found.record {
+        if let Some(DataOrVersion::Data(record)) = &found.record {
             self.records.insert(record.version);
         }
         let reported = self.reported.entry(from).or_default();
@@ -377,8 +377,8 @@ impl ReadParams {
 impl ModelReplica {
     fn read(&self, want: ReadMode) -> ReplicaReadResult {
         let holding = self.record.clone().map(|record| match want {
-            ReadMode::Value => RecordOrVersion::Record(record),
-            ReadMode::Version | ReadMode::Clock => RecordOrVersion::Version(record.row_version()),
+            ReadMode::Value => DataOrVersion::Data(record),
+            ReadMode::Version | ReadMode::Clock => DataOrVersion::Version(record.row_version()),
         });
         ReplicaReadResult { record: holding, complete: self.complete }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use crate::message::{DataOrVersion, ReadMode, ReplicaReadResult, VersionRank};
 use crate::quorum::PrimaryReplica;
 use crate::types::{Moment, NodeId, RowVersion};
 
@@ -163,7 +163,7 @@ impl ReadReplicaState {
 
     /// Records a response from the replica.
     pub(super) fn record_response(&mut self, found: &ReplicaReadResult) {
-        let version = found.record.as_ref().map(RecordOrVersion::version);
+        let version = found.record.as_ref().map(DataOrVersion::version);
         if !self.is_duplicate_response(found, version) {
             if version < self.version && self.has_pending_request() {
                 // The replica returned an older version than it was known to store. There are two
@@ -198,7 +198,7 @@ impl ReadReplicaState {
         self.response != ResponseState::None
             && version == self.version
             && matches!(self.request, RequestState::InFlight { want: ReadMode::Value, .. })
-            && !matches!(found.record, Some(RecordOrVersion::Record(_)))
+            && !matches!(found.record, Some(DataOrVersion::Data(_)))
     }
 
     /// Fails the pending request, if any, and excludes the replica from further requests.

@@ -3,9 +3,9 @@
 use super::ReadQuorum;
 use super::replica::{ReadReplicaState, RepairState, ResponseState};
 use crate::kv::RequestError;
-use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection};
+use crate::message::{DataOrVersion, ReadMode, ReplicaReadResult, ReplicaRejection};
 use crate::quorum::owners::{OwnerQuorum, ReplicaSet};
-use crate::types::{Record, Version};
+use crate::types::{RowData, Version};
 use crate::version::dvv::{Context, CrdtRow};
 use crate::version::merging::{is_valid_record, merge_records};
 
@@ -13,7 +13,7 @@ impl ReadQuorum {
     /// Returns whether a replica's response is usable. It is unusable only if it contains a record
     /// that is invalid for the keyspace's merge strategy.
     pub fn is_valid_response(&self, found: &ReplicaReadResult) -> bool {
-        !matches!(&found.record, Some(RecordOrVersion::Record(record)) if !is_valid_record(self.setup.merge, record))
+        !matches!(&found.record, Some(DataOrVersion::Data(record)) if !is_valid_record(self.setup.merge, record))
     }
 
     /// Returns the replicas that match `predicate`.
@@ -60,7 +60,7 @@ impl ReadQuorum {
 
     /// Returns the record with the newest version seen so far. Returns `None` if no replica has
     /// sent that record in full yet.
-    pub(super) fn newest_record(&self) -> Option<&Record> {
+    pub(super) fn newest_record(&self) -> Option<&RowData> {
         self.record.as_ref().filter(|record| Some(record.row_version()) >= self.newest)
     }
 
@@ -105,12 +105,12 @@ impl ReadQuorum {
 
     /// Merges the version or full record that a replica returned into the newest version and record
     /// known to this read.
-    pub(super) fn merge_response(&mut self, response: RecordOrVersion) {
+    pub(super) fn merge_response(&mut self, response: DataOrVersion) {
         self.newest = self.newest.max(Some(response.version()));
         let record = match response {
-            RecordOrVersion::Record(record) => record,
-            RecordOrVersion::Version(_) => return,
-            RecordOrVersion::Clock(_, clock) => {
+            DataOrVersion::Data(record) => record,
+            DataOrVersion::Version(_) => return,
+            DataOrVersion::Clock(_, clock) => {
                 let merged = self.clock.get_or_insert_default();
                 merged.add_clock_of(&clock);
                 self.setup.seen.take_if(|seen| merged.covers(seen));

@@ -93,10 +93,10 @@ fn parse_replica_response(text: &str, complete: bool) -> ReplicaReadResult {
     let record = match kind {
         "v" => {
             let value = Some(Bytes::copy_from_slice(timestamp.as_bytes()));
-            Some(RecordOrVersion::Record(Record::new(version(timestamp), value)))
+            Some(DataOrVersion::Data(RowData::new(version(timestamp), value)))
         }
-        "t" => Some(RecordOrVersion::Record(Record::new(version(timestamp), None))),
-        "#" => Some(RecordOrVersion::Version(version(timestamp).into())),
+        "t" => Some(DataOrVersion::Data(RowData::new(version(timestamp), None))),
+        "#" => Some(DataOrVersion::Version(version(timestamp).into())),
         _ => None,
     };
     ReplicaReadResult { record, complete }
@@ -106,7 +106,7 @@ fn version_at(timestamp: u64) -> Version {
     Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) }
 }
 
-fn format_record(record: &Record) -> String {
+fn format_record(record: &RowData) -> String {
     let kind = if record.value.is_some() { "v" } else { "t" };
     format!("{kind}{}", record.version.timestamp.0)
 }

@@ -17,7 +17,7 @@ use crate::shard::cross_shard::{Participant, Resolution, TransactionActivity, Tr
 use crate::shard::digest::StateDigest;
 use crate::shard::row_error::RowError;
 use crate::shard::stored::{StoredValue, encode_internal_record};
-use crate::types::{Expiry, Key, KeyspaceId, PartitionId, Record, Revision, Row, Timestamp};
+use crate::types::{Expiry, Key, KeyspaceId, PartitionId, Revision, Row, RowData, Timestamp};
 
 /// The maximum total size of a shard's prepared transactions. Further prepares are rejected.
 const MAX_PREPARED_BYTES: usize = 8 << 20;
@@ -472,7 +472,7 @@ impl TransactionTable {
         changed: &mut EntryRows,
     ) {
         self.digest -= digest;
-        let record = Record::new(revision.into(), None);
+        let record = RowData::new(revision.into(), None);
         changed.push(Row { keyspace: KeyspaceId::SESSIONS, key, record });
     }
 }

@@ -17,7 +17,7 @@ use crate::shard::range_delete::RangeBatch;
 use crate::shard::rejection::SessionError;
 use crate::shard::session_watermarks::MAX_START_LEAD_MS;
 use crate::shard::sessions::SESSION_OVERHEAD_BYTES;
-use crate::types::{ClientId, Expiry, Record, Term};
+use crate::types::{ClientId, Expiry, RowData, Term};
 use crate::version::lww;
 
 /// The keyspace that the replicas in tests replicate.
@@ -25,7 +25,7 @@ pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
 /// An in-memory store of the rows of one shard, by keyspace and key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct RowTable(pub(super) BTreeMap<(KeyspaceId, Key), Record>);
+pub(super) struct RowTable(pub(super) BTreeMap<(KeyspaceId, Key), RowData>);
 
 impl RowSource for RowTable {
     type Error = Infallible;

@@ -409,7 +409,7 @@ fn any_session() -> impl Strategy<Value = Session> {
 }
 
 fn row_with_value(row: &Row, value: Bytes) -> Row {
-    let record = Record { value: Some(value), ..row.record.clone() };
+    let record = RowData { value: Some(value), ..row.record.clone() };
     Row { record, ..row.clone() }
 }
 
@@ -486,7 +486,7 @@ fn invalid_session_row_is_rejected_with_reason() {
     for row in misplaced {
         assert!(matches!(Session::from_row(&row), Err(RowError::UnexpectedKey { .. })));
     }
-    let record = Record { value: Some(Bytes::from_static(b"1234")), ..row.record.clone() };
+    let record = RowData { value: Some(Bytes::from_static(b"1234")), ..row.record.clone() };
     let error = Session::from_row(&Row { record, ..row.clone() }).unwrap_err().to_string();
     assert!(error.contains("corrupt") && error.contains("4 bytes"), "{error}");
     let outside = Session { acknowledged: 1, ..session };
@@ -494,6 +494,6 @@ fn invalid_session_row_is_rejected_with_reason() {
         DecodeError::Invalid { field: "Session.replies", problem: "exceeds the session's window" };
     let error = RowError::Value { what: FORMAT.name, source };
     assert_eq!(Session::from_row(&outside.to_row()), Err(error));
-    let tombstone = Row { record: Record { value: None, ..row.record.clone() }, ..row };
+    let tombstone = Row { record: RowData { value: None, ..row.record.clone() }, ..row };
     assert_eq!(Session::from_row(&tombstone), Ok(None), "the session has expired");
 }

@@ -3,14 +3,14 @@
 use crate::plant;
 use crate::shard::feed::FeedRow;
 use crate::shard::watch::{KeySelection, WatchEntry, WatchEvent, WatchPage};
-use crate::types::{Key, LogIndex, Record};
+use crate::types::{Key, LogIndex, RowData};
 
 /// Builds the page of changes after the log index `after`, from the feed `rows` that follow it.
 ///
 /// The page ends before the first gap in the chain of rows, or once it has reached `max_bytes`.
 /// Returns `None` if the rows do not include the first change after `after`.
 pub fn page_from_feed_rows<'a>(
-    rows: impl IntoIterator<Item = (&'a Key, &'a Record)>,
+    rows: impl IntoIterator<Item = (&'a Key, &'a RowData)>,
     after: LogIndex,
     selection: &KeySelection,
     max_bytes: usize,

@@ -1,15 +1,15 @@
 //! Replicates a [`Delta`] in place of its row.
 //!
-//! A delta travels as a [`Record`] with the version and the expiry of the updated row. Messages,
+//! A delta travels as a [`RowData`] with the version and the expiry of the updated row. Messages,
 //! hints, fences and floors therefore treat it like that row. Its value starts with a byte that is
 //! not a row format version, so it is never [valid](is_valid_record) where a row is required.
 
 use bytes::Bytes;
 
 use super::{Delta, DeltaOutcome, with_dot};
-use crate::types::{Incarnation, MergeStrategy, Record};
+use crate::types::{Incarnation, MergeStrategy, RowData};
 use crate::version::dvv::{Context, CrdtRow, Entry, VersionVector};
-use crate::version::merging::{MergedRecord, is_valid_record};
+use crate::version::merging::{MergedRow, is_valid_record};
 
 const DELTA_MARKER: u8 = 0xde;
 
@@ -31,10 +31,10 @@ pub enum DeltaError {
 /// row of `after_record`. Returns `None` if the full row must be replicated.
 pub fn delta_record(
     merge: MergeStrategy,
-    before: Option<&Record>,
+    before: Option<&RowData>,
     after: &CrdtRow,
-    after_record: &Record,
-) -> Option<Record> {
+    after_record: &RowData,
+) -> Option<RowData> {
     if merge != MergeStrategy::Record || after_record.value_len() <= MAX_FULL_ROW_BYTES {
         return None;
     }
@@ -42,23 +42,23 @@ pub fn delta_record(
     let mut value = vec![DELTA_MARKER];
     value.extend_from_slice(&Delta::between(&before, after)?.encode());
     let is_smaller = value.len() < after_record.value_len();
-    is_smaller.then(|| Record { value: Some(Bytes::from(value)), ..after_record.clone() })
+    is_smaller.then(|| RowData { value: Some(Bytes::from(value)), ..after_record.clone() })
 }
 
 /// Returns whether `record` contains a delta rather than a row.
-pub fn is_delta(merge: MergeStrategy, record: &Record) -> bool {
+pub fn is_delta(merge: MergeStrategy, record: &RowData) -> bool {
     let first_byte = || record.value.as_ref()?.first().copied();
     merge == MergeStrategy::Record && first_byte() == Some(DELTA_MARKER)
 }
 
 /// Returns whether `incoming` is a delta whose update the row `stored` lacks.
-pub fn is_new_delta(merge: MergeStrategy, stored: Option<&Record>, incoming: &Record) -> bool {
+pub fn is_new_delta(merge: MergeStrategy, stored: Option<&RowData>, incoming: &RowData) -> bool {
     let clock = || stored.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
     is_delta(merge, incoming) && decode(incoming).is_some_and(|delta| !clock().covers(delta.dot))
 }
 
 /// Returns whether `record` is a well-formed row or delta.
-pub fn is_valid_row_or_delta(merge: MergeStrategy, record: &Record) -> bool {
+pub fn is_valid_row_or_delta(merge: MergeStrategy, record: &RowData) -> bool {
     match is_delta(merge, record) {
         true => decode(record).is_some(),
         false => is_valid_record(merge, record),
@@ -66,7 +66,7 @@ pub fn is_valid_row_or_delta(merge: MergeStrategy, record: &Record) -> bool {
 }
 
 /// Returns the context that a row must cover to replace `delta`, or `None` if that is malformed.
-pub fn context_of_delta(delta: &Record) -> Option<Context> {
+pub fn context_of_delta(delta: &RowData) -> Option<Context> {
     Some(Context::new(with_dot(&VersionVector::default(), decode(delta)?.dot), []))
 }
 
@@ -75,10 +75,10 @@ pub fn context_of_delta(delta: &Record) -> Option<Context> {
 /// # Errors
 /// Returns a [`DeltaError`] if the delta cannot be applied.
 pub fn merge_delta(
-    stored: Option<&Record>,
-    incoming: &Record,
+    stored: Option<&RowData>,
+    incoming: &RowData,
     local: Incarnation,
-) -> Result<MergedRecord, DeltaError> {
+) -> Result<MergedRow, DeltaError> {
     let delta = decode(incoming).ok_or(DeltaError::Malformed)?;
     // The clock suffices to detect duplicates and gaps, and is much cheaper to decode than the row.
     let clock = stored.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
@@ -89,12 +89,12 @@ pub fn merge_delta(
     }
     match outcome {
         DeltaOutcome::Gap => Err(DeltaError::Gap),
-        DeltaOutcome::Duplicate => Ok(MergedRecord {
+        DeltaOutcome::Duplicate => Ok(MergedRow {
             record: stored.cloned().ok_or(DeltaError::Gap)?,
             adds_content: false,
             has_lost_writes: false,
         }),
-        DeltaOutcome::Applied(row) => Ok(MergedRecord {
+        DeltaOutcome::Applied(row) => Ok(MergedRow {
             record: row.to_record().ok_or(DeltaError::Malformed)?,
             adds_content: delta.added.iter().any(Entry::is_content),
             has_lost_writes: delta.dot.writer.incarnation == local,
@@ -102,7 +102,7 @@ pub fn merge_delta(
     }
 }
 
-fn decode(record: &Record) -> Option<Delta> {
+fn decode(record: &RowData) -> Option<Delta> {
     let value = record.value.as_ref().filter(|value| value.first() == Some(&DELTA_MARKER))?;
     let delta = Delta::decode(value.slice(1..)).ok()?;
     // Fences and floors check the record's timestamp, so it must be that of the update.
@@ -121,7 +121,11 @@ mod tests {
     const REPLICA: Incarnation = Incarnation(2);
 
     /// Sets a new field to a value of `bytes` bytes. Returns the row, and its delta if it has one.
-    fn update(before: Option<&Record>, timestamp: u64, bytes: usize) -> (Record, Option<Record>) {
+    fn update(
+        before: Option<&RowData>,
+        timestamp: u64,
+        bytes: usize,
+    ) -> (RowData, Option<RowData>) {
         let row = before.map(|record| CrdtRow::from_record(record).unwrap()).unwrap_or_default();
         let action = FieldAction::Set(Bytes::from(vec![b'x'; bytes]));
         let operation = FieldOperation { field: Bytes::from(timestamp.to_string()), action };
@@ -156,7 +160,7 @@ mod tests {
         assert!(!is_new_delta(MERGE, Some(&second), &third));
         assert!(merge_delta(Some(&second), &delta, OWNER).unwrap().has_lost_writes);
 
-        let disguised = Record { version: second.version, ..delta.clone() };
+        let disguised = RowData { version: second.version, ..delta.clone() };
         assert_eq!(merge_delta(Some(&second), &disguised, REPLICA), Err(DeltaError::Malformed));
     }
 }

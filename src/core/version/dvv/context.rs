@@ -15,7 +15,7 @@ use super::codec::{
 };
 use super::{CrdtDecodeError, CrdtRow, Dot, Entry, Payload, VersionVector, Writer};
 use crate::types::digest::murmur3_64;
-use crate::types::{Key, KeyspaceId, Record, Timestamp};
+use crate::types::{Key, KeyspaceId, RowData, Timestamp};
 
 /// The maximum number of subtotals in a context, which must fit in an HTTP header.
 const MAX_SUBTOTALS: usize = 256;
@@ -50,7 +50,7 @@ impl Context {
     ///
     /// # Errors
     /// Returns an error if the record does not start like a row.
-    pub fn from_clock_of(record: &Record) -> Result<Context, CrdtDecodeError> {
+    pub fn from_clock_of(record: &RowData) -> Result<Context, CrdtDecodeError> {
         Ok(Context::new(CrdtRow::clock_of(record)?, []))
     }
 

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use coterie_core::message::Write;
-use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Row, RowData, Timestamp, Version};
 
 use super::*;
 
 fn new_write_request(request: u64, value_bytes: usize) -> Message {
     let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-    let record = Record::new(version, Some(Bytes::from(vec![7; value_bytes])));
+    let record = RowData::new(version, Some(Bytes::from(vec![7; value_bytes])));
     let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from("key"), record };
     let time_left = Duration::from_secs(1);
     Message::Write(Write {

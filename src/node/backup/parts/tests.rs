@@ -141,7 +141,7 @@ impl BackupFixture {
     }
 
     /// Writes a part with one row, whose key is `k`, into the backup `b`.
-    async fn write_part(&self, record: &Record) -> BackupPart {
+    async fn write_part(&self, record: &RowData) -> BackupPart {
         let source = self.dir.path().join("backups").display().to_string();
         let keys = self.backup_worker().read_encryption_keys().await.unwrap();
         let repository = BackupRepository::open(&source, keys).unwrap();
@@ -525,7 +525,7 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         for (dot, change) in dots.into_iter().zip(changes) {
             records.push(match change {
                 CrdtChange::Put(value) if !merge.is_crdt() => {
-                    Record::new(dot, Some(value)).with_changed_expiry(None, dot.timestamp)
+                    RowData::new(dot, Some(value)).with_changed_expiry(None, dot.timestamp)
                 }
                 change => {
                     row = row.with_change(merge, dot, change, None);
@@ -561,7 +561,7 @@ async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
     let source = fixture.create_keyspace("source", Mode::Quorum, MergeStrategy::Lww).await;
     let copy = fixture.create_keyspace("copy", Mode::Quorum, MergeStrategy::Lww).await;
     let version = Version { timestamp: Timestamp::from_wall_ms(1), incarnation: Incarnation(1) };
-    let old = fixture.write_part(&Record::new(version, Some(Bytes::from("v")))).await;
+    let old = fixture.write_part(&RowData::new(version, Some(Bytes::from("v")))).await;
     fixture.restore_partition("b", &old, source).await;
     let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into()).0;
 

@@ -8,7 +8,7 @@ use coterie_core::message::GroupResponse;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::ApplyBatch;
-use coterie_core::types::{GroupId, LogIndex, Record, Revision, Row};
+use coterie_core::types::{GroupId, LogIndex, Revision, Row, RowData};
 use coterie_storage::store::Store;
 
 use crate::context::observer::AppliedEntry;
@@ -352,7 +352,7 @@ impl GroupReplica {
                     let record = record.map(inline).transpose()?.map(|record| {
                         let value =
                             record.value.map(|value| attach_reservation(reservation, value));
-                        Record { value, ..record }
+                        RowData { value, ..record }
                     });
                     Ok(build_point_read_response(record, applied))
                 }
@@ -397,12 +397,12 @@ impl GroupReplica {
 
 /// Builds the response to a point read. The value is omitted if it has expired according to the
 /// group's time. A tombstone behind the watermark is omitted, whether or not it is still stored.
-fn build_point_read_response(record: Option<Record>, state: &AppliedState) -> GroupResponse {
+fn build_point_read_response(record: Option<RowData>, state: &AppliedState) -> GroupResponse {
     let record = record.filter(|record| !state.tombstones.is_removed(record));
     let record = record.map(|record| match record.is_expired(state.time_ms) {
         // A tombstone's expiry time is only for watches. A reader would try to commit the expiry.
         _ if record.value.is_none() => record.with_expiry(None),
-        true => Record { value: None, ..record },
+        true => RowData { value: None, ..record },
         false => record,
     });
     GroupResponse::Read { record, applied: state.position.index, revision: state.revision }

@@ -61,7 +61,7 @@ fn invalid_command_is_rejected_before_proposal() {
 
 #[test]
 fn only_state_machine_rows_are_valid_in_snapshots() {
-    let garbage = Record::new(Version::from(Revision(5)), Some(Bytes::from_static(b"no")));
+    let garbage = RowData::new(Version::from(Revision(5)), Some(Bytes::from_static(b"no")));
     let row = |keyspace, key: Key| Row { keyspace, key, record: garbage.clone() };
     let group = GroupId::for_test(1);
     for row in [

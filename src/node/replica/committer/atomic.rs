@@ -28,7 +28,7 @@ pub(super) fn build_batch_records(entries: &mut [QueueEntry]) {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{Key, KeyspaceId, PartitionId, Record, Row, Version};
+    use coterie_core::types::{Key, KeyspaceId, PartitionId, Row, RowData, Version};
     use coterie_storage::wal::WalRecordRef;
 
     use super::*;
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn accepted_rows_of_a_batch_share_one_wal_record() {
         let entry = |key: &str, status, reply_to| {
-            let record = Record::new(Version::NONE, None);
+            let record = RowData::new(Version::NONE, None);
             let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record };
             let queued = QueuedRow::for_test(PartitionId(0), row, None);
             QueueEntry::Row(QueuedRow { status, reply_to, ..queued })

@@ -44,7 +44,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use coterie_core::types::{Incarnation, Lsn, Moment, PartitionId, Record, Row, Timestamp};
+    use coterie_core::types::{Incarnation, Lsn, Moment, PartitionId, Row, RowData, Timestamp};
     use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
     use super::*;
@@ -56,7 +56,7 @@ mod tests {
     }
 
     fn row_at_timestamp(key: &str, timestamp: u64) -> Row {
-        let record = Record::new(version_at(timestamp), Some(Bytes::from_static(b"v")));
+        let record = RowData::new(version_at(timestamp), Some(Bytes::from_static(b"v")));
         Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
     }
 

@@ -23,7 +23,7 @@ use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
 use coterie_core::message::{ReplicaRejection, UpdatedRow};
 use coterie_core::plant;
 use coterie_core::types::{
-    Incarnation, Key, KeyspacePartition, MergeStrategy, Record, Timestamp, Version,
+    Incarnation, Key, KeyspacePartition, MergeStrategy, RowData, Timestamp, Version,
 };
 use coterie_core::version::delta::replication::{
     DeltaError, delta_record, is_delta, is_new_delta, merge_delta,
@@ -134,8 +134,8 @@ pub(super) fn merge_batch(
 }
 
 /// The record of a key after a merge or an update.
-struct NewRecord {
-    record: Record,
+struct NewRow {
+    record: RowData,
     /// Whether it has a value, element or increment that the stored record lacks.
     adds_content: bool,
 }
@@ -184,7 +184,7 @@ impl<'s> BatchMerger<'s> {
         let mut latest = None;
         for queued in &*rows {
             let stored = self.read_stored_record(queued)?;
-            stored_bytes += stored.as_ref().map_or(0, Record::value_len);
+            stored_bytes += stored.as_ref().map_or(0, RowData::value_len);
             if stored_bytes > max_bytes {
                 return Err(ReplicaRejection::BatchTooLarge);
             }
@@ -223,7 +223,7 @@ impl<'s> BatchMerger<'s> {
             });
             records.push(merged?);
         }
-        if records.iter().map(Record::value_len).sum::<usize>() > max_bytes {
+        if records.iter().map(RowData::value_len).sum::<usize>() > max_bytes {
             return Err(ReplicaRejection::BatchTooLarge);
         }
         if rewrites_large_rows {
@@ -241,7 +241,7 @@ impl<'s> BatchMerger<'s> {
     fn read_stored_record(
         &mut self,
         queued: &QueuedRow,
-    ) -> Result<Option<Record>, ReplicaRejection> {
+    ) -> Result<Option<RowData>, ReplicaRejection> {
         match self.read_current_record(queued.location(), &queued.row.key) {
             // The stored row is corrupt, and the incoming row repairs it.
             //
@@ -268,12 +268,12 @@ impl<'s> BatchMerger<'s> {
     fn merge_row(
         &self,
         queued: &mut QueuedRow,
-        stored: Option<&Record>,
+        stored: Option<&RowData>,
         dot: Option<Version>,
-    ) -> Result<Record, ReplicaRejection> {
+    ) -> Result<RowData, ReplicaRejection> {
         let row = &queued.row;
         let merge = row.keyspace.merge_strategy();
-        let NewRecord { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
+        let NewRow { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
             Some((client, dot)) => self.apply_update(merge, stored, client, dot)?,
             None => self.merge_with_stored_record(merge, stored, &row.record)?,
         };
@@ -297,7 +297,7 @@ impl<'s> BatchMerger<'s> {
         &self,
         partition_key: KeyspacePartition,
         key: &Key,
-    ) -> Result<Option<Record>, StoreError> {
+    ) -> Result<Option<RowData>, StoreError> {
         match self.rows.get(&(partition_key, key.clone())) {
             Some(latest) => Ok(Some(latest.queued.row.record.clone())),
             None if self.dropped.contains(&partition_key) => Ok(None),
@@ -309,9 +309,9 @@ impl<'s> BatchMerger<'s> {
     fn merge_with_stored_record(
         &self,
         merge: MergeStrategy,
-        stored: Option<&Record>,
-        incoming: &Record,
-    ) -> Result<NewRecord, ReplicaRejection> {
+        stored: Option<&RowData>,
+        incoming: &RowData,
+    ) -> Result<NewRow, ReplicaRejection> {
         let local = self.dot_generator.incarnation();
         let merged = match is_delta(merge, incoming) {
             true => merge_delta(stored, incoming, local).map_err(|error| match error {
@@ -330,7 +330,7 @@ impl<'s> BatchMerger<'s> {
         }
         let record = merged.record;
         plant!(RowsReplacedWithoutMerge, let record = incoming.clone());
-        Ok(NewRecord { record, adds_content: merged.adds_content })
+        Ok(NewRow { record, adds_content: merged.adds_content })
     }
 
     /// Applies a client's update to the stored record under `dot`, and saves the update's
@@ -338,10 +338,10 @@ impl<'s> BatchMerger<'s> {
     fn apply_update(
         &self,
         merge: MergeStrategy,
-        stored: Option<&Record>,
+        stored: Option<&RowData>,
         client: &mut ClientCrdtUpdate,
         dot: Version,
-    ) -> Result<NewRecord, ReplicaRejection> {
+    ) -> Result<NewRow, ReplicaRejection> {
         plant!(CrdtUpdateIgnoresContext, client.update.context = None);
         let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
         let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
@@ -365,7 +365,7 @@ impl<'s> BatchMerger<'s> {
             existed: applied.existed,
             results: applied.results,
         });
-        Ok(NewRecord { record: applied.record, adds_content: applied.adds_content })
+        Ok(NewRow { record: applied.record, adds_content: applied.adds_content })
     }
 }
 

@@ -135,7 +135,7 @@ fn is_barrier(entry: &QueueEntry) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use coterie_core::types::{KeyspaceId, PartitionId, Record, Row, Timestamp, Version};
+    use coterie_core::types::{KeyspaceId, PartitionId, Row, RowData, Timestamp, Version};
 
     use super::*;
     use crate::context::env::SystemEnv;
@@ -143,7 +143,7 @@ mod tests {
 
     fn entry_with_gap(timestamp: u64) -> QueueEntry {
         let version = Version { timestamp: Timestamp(timestamp), ..Version::NONE };
-        let record = Record::new(version, None);
+        let record = RowData::new(version, None);
         let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from("k"), record };
         let status = RowStatus::Rejected(ReplicaRejection::ContextNotReached);
         QueueEntry::Row(QueuedRow { status, ..QueuedRow::for_test(PartitionId(0), row, None) })

@@ -207,7 +207,7 @@ mod tests {
     use std::sync::Arc;
 
     use coterie_core::types::{
-        Incarnation, Key, KeyspaceId, Lsn, Moment, PartitionId, Record, Row, Timestamp,
+        Incarnation, Key, KeyspaceId, Lsn, Moment, PartitionId, Row, RowData, Timestamp,
     };
     use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
@@ -228,7 +228,7 @@ mod tests {
     }
 
     fn row_at_offset_ms(key: &str, ms: u64) -> Row {
-        let record = Record::new(version_at_offset_ms(ms), None);
+        let record = RowData::new(version_at_offset_ms(ms), None);
         Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
     }
 

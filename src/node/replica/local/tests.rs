@@ -10,7 +10,7 @@ use coterie_core::message::{
 };
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
-use coterie_core::types::{Epoch, GroupId, Key, LogIndex, Record, ReplicaId, Term, Version};
+use coterie_core::types::{Epoch, GroupId, Key, LogIndex, ReplicaId, RowData, Term, Version};
 use coterie_storage::encryption::testing::fixed_key_cipher;
 use coterie_storage::files::testing::MemoryFiles;
 use coterie_storage::group_log::StoredLog;
@@ -113,7 +113,7 @@ impl LocalStorageFixture {
 fn numbered_row(number: u64) -> Row {
     let version = Version { timestamp: Timestamp(number), incarnation: Incarnation(1) };
     let value = Some(Bytes::from(format!("value {number}").repeat(21)));
-    let record = Record::new(version, value);
+    let record = RowData::new(version, value);
     Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(format!("key {number}")), record }
 }
 

@@ -11,7 +11,7 @@ use coterie_core::quorum::feed::{ChangedRow, FeedPage, FeedQuery, FeedRequest};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::shard::watch::{WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget};
 use coterie_core::types::{
-    Epoch, GroupId, Incarnation, Key, LogIndex, NodeId, PartitionId, Record,
+    Epoch, GroupId, Incarnation, Key, LogIndex, NodeId, PartitionId, RowData,
 };
 
 use super::hub::{Hub, LogPage};
@@ -156,7 +156,7 @@ pub(super) struct NodeHead {
 
 pub(super) fn rows_size_bytes(rows: &[ChangedRow]) -> usize {
     let size = |row: &ChangedRow| {
-        row.key.as_bytes().len() + row.record.as_ref().map_or(0, Record::value_len)
+        row.key.as_bytes().len() + row.record.as_ref().map_or(0, RowData::value_len)
     };
     size_of_val(rows) + rows.iter().map(size).sum::<usize>()
 }

@@ -20,7 +20,9 @@ use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker, Hol
 use coterie_core::quorum::feed::{ChangedRow, FeedPage, FeedQuery, FeedRequest};
 use coterie_core::ring::partition_ids;
 use coterie_core::shard::watch::WATCH_WAIT;
-use coterie_core::types::{Epoch, Key, Moment, NodeId, PartitionId, Record, RowVersion, Timestamp};
+use coterie_core::types::{
+    Epoch, Key, Moment, NodeId, PartitionId, RowData, RowVersion, Timestamp,
+};
 use coterie_net::budget::ByteReservation;
 use futures_util::future::{FutureExt, join_all};
 use tokio::sync::watch;
@@ -54,7 +56,7 @@ pub struct QuorumEvent {
     /// The version. A consumer keeps the highest version of each key.
     pub version: RowVersion,
     /// The replica's row, or `None` if the key was deleted or had expired, and has been reaped.
-    pub record: Option<Record>,
+    pub record: Option<RowData>,
     /// The content of the row as a client would read it.
     pub reply: Reply,
     /// Whether the event is part of the initial snapshot.
@@ -302,7 +304,7 @@ impl QuorumWatch {
             listings.insert(node, NodeListing { after: page.reached, ..listing });
         }
         let records = page.rows.iter().filter_map(|row| row.record.as_ref());
-        self.setup.stream.charge_page_bytes(records.map(Record::value_len).sum());
+        self.setup.stream.charge_page_bytes(records.map(RowData::value_len).sum());
         let rows = self.tracker.remove_duplicates(page.rows);
         Ok(self.to_update(rows, true))
     }

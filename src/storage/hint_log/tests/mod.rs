@@ -1,7 +1,7 @@
 //! Shared helpers for the hint log tests.
 
 use bytes::Bytes;
-use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Row, RowData, Timestamp, Version};
 
 use super::*;
 use crate::files::testing::MemoryFiles;
@@ -21,7 +21,7 @@ fn numbered_row(number: u64) -> Row {
     Row {
         keyspace: KeyspaceId(0),
         key: Key::from(format!("key-{number}")),
-        record: Record::new(version, value).with_expiry(Some(Expiry(number))),
+        record: RowData::new(version, value).with_expiry(Some(Expiry(number))),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page, ReplicaPage, Run, SkippedRun};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, Record};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, RowData};
 
 use super::{MAX_SINGLE_BATCH_ROWS, MergeIter, MergedEntry};
 use crate::store::run_cache::RegisteredScan;
@@ -19,7 +19,7 @@ const MAX_PAGE_WEIGHT: usize = 4096;
 const BYTES_PER_WEIGHT: usize = 4 << 10;
 
 /// Returns the cost of reading a dead row: 1, or more if it is a large expired value.
-fn weight(record: &Record) -> usize {
+fn weight(record: &RowData) -> usize {
     1 + record.value_len() / BYTES_PER_WEIGHT
 }
 
@@ -35,7 +35,7 @@ impl Store {
     ) -> Result<ReplicaPage, StoreError> {
         // Keep the values until the page is complete, so that they count toward its size limit.
         let with_values = ListRange { keys_only: false, ..range.clone() };
-        let mut builder = PageBuilder::new(with_values, partitions.len(), Record::value_len);
+        let mut builder = PageBuilder::new(with_values, partitions.len(), RowData::value_len);
         let mut reader =
             PageReader { store: self, now_ms, weight: 0, dead_rows: 0, runs: Vec::new() };
         let mut is_complete = false;
@@ -64,7 +64,7 @@ impl Store {
         keyspace: KeyspaceId,
         keys: &[(PartitionId, Key)],
         range: &ListRange,
-    ) -> Result<Page<Record>, StoreError> {
+    ) -> Result<Page<RowData>, StoreError> {
         let mut page = Page::default();
         let mut bytes = 0;
         for (partition, key) in keys {
@@ -103,7 +103,7 @@ impl<'s> PageReader<'s> {
         &mut self,
         location: KeyspacePartition,
         range: &ListRange,
-    ) -> Result<Page<Record>, StoreError> {
+    ) -> Result<Page<RowData>, StoreError> {
         let store = self.store;
         let floor = store.reap_floor(location);
         let max_weight = MAX_PAGE_WEIGHT.max(self.weight + MIN_RUN_WEIGHT);
@@ -172,7 +172,7 @@ impl<'s> PageReader<'s> {
         gap: Option<Gap>,
         partition: PartitionId,
         scan: &mut RegisteredScan<'_>,
-    ) -> Vec<(Key, Record)> {
+    ) -> Vec<(Key, RowData)> {
         let Some(Gap { keys, rows, weight, dead_since_ms, .. }) = gap else { return Vec::new() };
         if weight < MIN_RUN_WEIGHT {
             return rows;
@@ -184,7 +184,7 @@ impl<'s> PageReader<'s> {
     }
 }
 
-fn size_bytes(rows: &[(Key, Record)]) -> usize {
+fn size_bytes(rows: &[(Key, RowData)]) -> usize {
     rows.iter().map(|(key, record)| key.0.len() + record.value_len()).sum()
 }
 
@@ -194,7 +194,7 @@ struct Gap {
     keys: KeyRange,
     direction: Direction,
     /// The rows that are not reaped, until the gap is long enough for a run.
-    rows: Vec<(Key, Record)>,
+    rows: Vec<(Key, RowData)>,
     weight: usize,
     dead_since_ms: u64,
 }
@@ -207,7 +207,7 @@ impl Gap {
         Gap { keys, direction, rows: Vec::new(), weight: 0, dead_since_ms: 0 }
     }
 
-    fn add_row(&mut self, key: &Key, record: Record, is_reaped: bool) {
+    fn add_row(&mut self, key: &Key, record: RowData, is_reaped: bool) {
         self.extend_over(KeyRange {
             start: key.clone(),
             end: Some(KeyRange::above(Some(key)).start),

@@ -19,11 +19,11 @@ const ROWS: u64 = 3000;
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Returns a mix of large and small records whose total size exceeds one sled segment.
-fn sample_records() -> Vec<Record> {
+fn sample_records() -> Vec<RowData> {
     let row = |n: u64| {
         let len = if n.is_multiple_of(30) { 300_000 } else { 100 };
         let version = Version { timestamp: Timestamp(n + 1), incarnation: Incarnation(1) };
-        Record::new(version, Some(random_value(n, len)))
+        RowData::new(version, Some(random_value(n, len)))
     };
     (0..ROWS).map(row).collect()
 }
@@ -37,7 +37,7 @@ fn engine_dir(dir: &Path, kind: EngineKind) -> EngineDir {
 
 /// Writes `rows` to an engine in two parts. The engine is opened for each part, and checkpointed
 /// after it.
-fn populate_engine(dir: &Path, kind: EngineKind, rows: &[Record]) {
+fn populate_engine(dir: &Path, kind: EngineKind, rows: &[RowData]) {
     let mut lsn = 0;
     for part in rows.chunks(rows.len() / 2) {
         let engine = engine_dir(dir, kind).open().unwrap();
@@ -133,7 +133,7 @@ fn open_or_salvage(dir: &EngineDir) -> (Arc<dyn Engine>, PartitionSet) {
 }
 
 /// Returns the number of missing rows, each of which must be in a partition that is reported.
-fn count_lost_rows(dir: &EngineDir, rows: &[Record], description: &str) -> usize {
+fn count_lost_rows(dir: &EngineDir, rows: &[RowData], description: &str) -> usize {
     let (engine, lost) = open_or_salvage(dir);
     let store = Store::new(engine).unwrap();
     assert_eq!(store.applied_lsn(), Lsn(ROWS), "{description}");

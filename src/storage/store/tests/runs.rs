@@ -13,7 +13,7 @@ fn key(number: u32) -> Key {
 }
 
 /// Commits `record` for all `numbers`.
-fn write(store: &Store, numbers: std::ops::Range<u32>, record: &Record) {
+fn write(store: &Store, numbers: std::ops::Range<u32>, record: &RowData) {
     let row = |number| Row { keyspace: KEYSPACE, key: key(number), record: record.clone() };
     let rows: Vec<_> = numbers.map(|number| (PARTITION, row(number))).collect();
     publish_rows(store, record.version.timestamp.0, &rows);

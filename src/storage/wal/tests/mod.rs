@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Row, RowData, Timestamp, Version};
 
 use super::*;
 use crate::files::testing::MemoryFiles;
@@ -24,7 +24,7 @@ fn row_record(number: u64, value_bytes: usize) -> WalRecord {
     WalRecord::Row(Row {
         keyspace: KeyspaceId(0),
         key: Key::from(format!("key-{number}")),
-        record: Record::new(
+        record: RowData::new(
             Version { timestamp: Timestamp(number), incarnation: Incarnation(1) },
             Some(Bytes::from(vec![b'a' + (number % 26) as u8; value_bytes])),
         )

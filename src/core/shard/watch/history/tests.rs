@@ -3,7 +3,7 @@ use bytes::Bytes;
 use super::*;
 use crate::shard::stored::StoredValue;
 use crate::shard::watch::KeySelection;
-use crate::types::{Key, Record};
+use crate::types::{Key, RowData};
 
 const GROUP: GroupId = GroupId::for_test(3);
 const OTHER_GROUP: GroupId = GroupId::for_test(4);
@@ -225,7 +225,7 @@ fn internal_rows_produce_no_events() {
     let session = Row {
         keyspace: KeyspaceId::SESSIONS,
         key: Key::from("s"),
-        record: Record::new(Revision(1100).into(), Some(Bytes::from_static(b"?"))),
+        record: RowData::new(Revision(1100).into(), Some(Bytes::from_static(b"?"))),
     };
     history.record_applied_entry(GROUP, LogIndex(11), std::slice::from_ref(&session));
     assert_eq!(history.event_count(), 0);

@@ -223,7 +223,7 @@ fn append_action(tail: &'static str) -> Action {
     Action::Append(Bytes::from_static(tail.as_bytes()))
 }
 
-fn record_value(record: &coterie_core::types::Record) -> Option<Bytes> {
+fn record_value(record: &coterie_core::types::RowData) -> Option<Bytes> {
     coterie_core::shard::stored::StoredValue::from_record(record).unwrap().value
 }
 

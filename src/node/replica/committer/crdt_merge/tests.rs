@@ -19,7 +19,7 @@ use crate::peers::pending::RequestKind;
 use crate::replica::committer::queue::ReplyTo;
 
 /// The key's value and version after a merge, or the reason that the write was rejected.
-type MergeResult = Result<Record, ReplicaRejection>;
+type MergeResult = Result<RowData, ReplicaRejection>;
 
 const MAX_ROW_BYTES: usize = 64 << 10;
 const PARTITION: PartitionId = PartitionId(3);
@@ -68,7 +68,7 @@ impl CrdtTestReplica {
         let mut batch = Vec::new();
         for one in inputs {
             let (record, update) = match one {
-                CommitInput::Update(update) => (Record::new(Version::NONE, None), Some(update)),
+                CommitInput::Update(update) => (RowData::new(Version::NONE, None), Some(update)),
                 CommitInput::Row(record) => (record, None),
                 CommitInput::Drop => {
                     let records = vec![WalRecord::DropPartition(self.keyspace, PARTITION)];
@@ -117,7 +117,7 @@ impl CrdtTestReplica {
 
 enum CommitInput {
     Update(Box<ClientCrdtUpdate>),
-    Row(Record),
+    Row(RowData),
     Drop,
 }
 
@@ -133,11 +133,11 @@ fn delete_input(context: Option<Context>) -> CommitInput {
     update_input(RowUpdate { context, ..RowUpdate::new(CrdtChange::Delete) })
 }
 
-fn decode_siblings(record: &Record) -> CrdtRow {
+fn decode_siblings(record: &RowData) -> CrdtRow {
     CrdtRow::from_record(record).expect("siblings")
 }
 
-fn sibling_values(record: &Record) -> Vec<Bytes> {
+fn sibling_values(record: &RowData) -> Vec<Bytes> {
     decode_siblings(record).values().into_iter().map(|(_, value)| value).collect()
 }
 
@@ -223,7 +223,7 @@ fn rejected_increment_does_not_affect_the_others_of_its_commit() {
     assert_eq!(decode_record_fields(results[2].as_ref().expect("taken")), expected);
 }
 
-fn decode_record_fields(record: &Record) -> Fields {
+fn decode_record_fields(record: &RowData) -> Fields {
     let content = CrdtContent::from_row(&decode_siblings(record), MergeStrategy::Record, 0);
     content.value.and_then(decode_fields).unwrap_or_default()
 }
@@ -285,7 +285,7 @@ fn invalid_row_is_rejected() {
     let mut replica = CrdtTestReplica::new();
     let version = Version { timestamp: Timestamp(u64::MAX), incarnation: Incarnation(1) };
     for value in [None, Some(Bytes::from_static(b"nonsense"))] {
-        let forged = || CommitInput::Row(Record::new(version, value.clone()));
+        let forged = || CommitInput::Row(RowData::new(version, value.clone()));
         assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(ReplicaRejection::Corrupt)]));
         replica.commit_one(put_input("a", None)).expect("taken");
         assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(ReplicaRejection::Corrupt)]));
@@ -312,7 +312,7 @@ fn merge_over_row_size_limit_is_rejected() {
     replica.commit_one(large()).expect("taken");
     let mut others: Vec<CrdtTestReplica> = (0..5).map(|_| CrdtTestReplica::new()).collect();
     let remote_results = others.iter_mut().map(|item| item.commit_one(large()));
-    let remote_records: Vec<Record> = remote_results.map(|item| item.expect("taken")).collect();
+    let remote_records: Vec<RowData> = remote_results.map(|item| item.expect("taken")).collect();
     let accepted =
         remote_records.into_iter().map(|item| replica.commit_one(CommitInput::Row(item)));
     let accepted: Vec<bool> = accepted.map(|outcome| outcome.is_ok()).collect();
