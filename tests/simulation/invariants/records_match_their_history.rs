@@ -171,8 +171,18 @@ impl<'a> RecordRead<'a> {
     /// Returns whether the TTL that `update` requested may have ended the item before the read.
     fn may_have_expired_by(&self, update: &Call, item: &Item<'_>) -> bool {
         let Some(Ttl::After(ttl)) = update.op.ttl() else { return false };
-        // The latest expiry wins, so only a later update can shorten the item's own TTL.
-        let may_apply = item.update.op.ttl().is_none() || may_follow(update, item.update);
+        // The longest TTL wins, so only a later update can shorten the item's own. The exception is
+        // an item that survives a delete, which takes the TTL of the key's successor.
+        let is_missed = |call: &Call| !self.must_follow(item.update, call);
+        let may_delete = |call: &Call| {
+            call.op == RecordOp::Delete
+                || call.op.changes().iter().any(|change| {
+                    matches!(change, Change::RemoveElement(_) | Change::RemoveField(_))
+                })
+        };
+        let may_apply = item.update.op.ttl().is_none()
+            || may_follow(update, item.update)
+            || (is_missed(update) && self.updates.iter().any(|it| may_delete(it) && is_missed(it)));
         let end_ms = update.period_ms.start + to_ms(ttl);
         may_apply
             && end_ms <= self.period_ms.end + self.margin_ms()
