@@ -177,13 +177,12 @@ impl Coordinator {
                 plan.epoch = read_in;
             }
             let WritePlan { summary, epoch, .. } = plan;
-            let start =
-                |plan| self.start_attempt(&topology, plan, key_request, rows.clone(), origin);
             let is_atomic = origin == WriteOrigin::Batch && !rows.rest.is_empty();
-            let first = is_atomic
-                .then(|| plan.setup.first_write_of_batch())
-                .flatten()
-                .map(|setup| start(WritePlan { setup, ..plan }));
+            let first =
+                is_atomic.then(|| plan.setup.first_write_of_batch()).flatten().map(|setup| {
+                    let plan = WritePlan { setup, ..plan };
+                    Box::pin(self.start_attempt(&topology, plan, key_request, rows.clone(), origin))
+                });
             let result = 'attempt: {
                 if let Some(first) = first {
                     if let Err(error) = first.await {
@@ -191,7 +190,7 @@ impl Coordinator {
                     }
                     may_exist = true;
                 }
-                start(plan).await
+                self.start_attempt(&topology, plan, key_request, rows.clone(), origin).await
             };
             let (error, newer) = match result {
                 Ok((success, unseen)) => {
