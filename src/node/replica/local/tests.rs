@@ -11,6 +11,7 @@ use coterie_core::message::{
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{Epoch, GroupId, Key, LogIndex, ReplicaId, RowData, Term, Version};
+use coterie_core::types::{KeyspaceId, Moment, PartitionId, Row};
 use coterie_storage::encryption::testing::fixed_key_cipher;
 use coterie_storage::files::testing::MemoryFiles;
 use coterie_storage::group_log::StoredLog;
