@@ -37,6 +37,8 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/support/harness.rs", "polls real processes until a deadline"),
     ("tests/containers/workers.rs", "writers back off after a rejection"),
     ("tests/support/load.rs", "writers back off after a rejection"),
+    ("tests/crash/damage/mod.rs", "writes at a limited rate during a fault"),
+    ("tests/crash/damage/operator.rs", "each poll lists whole keyspaces"),
     ("tests/cluster/churn.rs", "writes at a fixed rate, so that 10,000 keys are alive"),
     ("tests/cluster/region_outage.rs", "clients write at a limited rate"),
     ("tests/cluster/large_cluster.rs", "polls 50 nodes sparingly, and measures their idle cost"),
