@@ -203,13 +203,13 @@ fn key_file_is_rotated_without_restart() {
 #[test]
 fn crash_during_key_file_rotation_loses_no_keys() {
     let both = format!("{SECOND_KEY}{FIRST_KEY}");
-    for operations in 0..7 {
+    for operations in 0..=12 {
         for seed in 0..16 {
             let mut node = KeyRotationFixture::start();
             node.write_key_file(&both);
             node.files.crash_after_operations(operations);
             let is_done = node.poll_key_rotation() == (2, None);
-            assert_eq!(is_done, operations == 6, "{:?}", node.rotation.failure);
+            assert_eq!(is_done, operations == 12, "{:?}", node.rotation.failure);
             node.assert_decrypts_all(&node.files.after_power_loss(seed), &both);
         }
     }

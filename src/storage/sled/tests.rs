@@ -126,8 +126,9 @@ fn runtime_corruption_is_reported_at_next_open() {
     let mut harness = start_with_rows();
     let failed = EngineError::Failed { during: "flushing", detail: "disk full".to_owned() };
     assert!(harness.sled().guard.run_read_operation::<()>("reading", || Err(failed)).is_err());
-    harness.stop();
-    harness.open().expect("an I/O failure is not corruption");
+    assert!(harness.sled().failure().is_some());
+    let marker = crate::engine::markers::recorded_corruption(&harness.path());
+    assert_eq!(marker, None, "an I/O failure is not corruption");
     let corrupt = EngineError::Corrupt { detail: "page 7 is gone".to_owned() };
     assert!(harness.sled().guard.run_read_operation::<()>("reading", || Err(corrupt)).is_err());
     harness.stop();
