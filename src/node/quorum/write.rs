@@ -230,8 +230,13 @@ impl Coordinator {
                 let read = Box::pin(self.read_before_expire(key_request)).await;
                 let (_, receipt) = read.map_err(|error| adjust_outcome(error, may_exist))?;
                 if receipt.version != Some(rows.first.record.version) {
-                    let in_doubt = timeout_error(receipt.required, 0, Outcome::Unknown);
-                    return if may_exist { Err(in_doubt) } else { Ok(receipt) };
+                    // An older version does not show that the value was replaced or deleted.
+                    let is_stale = receipt.version.is_some_and(|it| it < rows.first.record.version);
+                    let error = timeout_error(receipt.required, 0, Outcome::Failed);
+                    return match may_exist || is_stale {
+                        true => Err(adjust_outcome(error, may_exist)),
+                        false => Ok(receipt),
+                    };
                 }
             }
         }
@@ -280,8 +285,8 @@ impl Coordinator {
     /// Writes a row from a backup to all owners and waits for the write quorum.
     ///
     /// The row keeps its original version, so it does not replace newer data. After an error, some
-    /// replicas may have the row. A record or siblings are first read with `read_options`, because
-    /// they must not merge with another key of the same name.
+    /// replicas may have the row. In a record or siblings keyspace, the key is first read with
+    /// `read_options`, because the row must not merge with another key of the same name.
     pub(crate) async fn restore_row(
         &self,
         row: Row,
