@@ -335,13 +335,16 @@ impl MembershipTracker {
 
     /// Updates this node's metadata, and gossips it if it changed.
     pub(crate) fn update_metadata(&self, change: impl FnOnce(&mut NodeMetadata)) {
+        self.update_and_publish(|inner| change(&mut inner.metadata));
+    }
+
+    fn update_and_publish(&self, change: impl FnOnce(&mut MembershipState)) {
         let mut inner = self.inner.lock();
         let previous = inner.metadata.clone();
-        change(&mut inner.metadata);
-        let metadata = inner.metadata.clone();
-        drop(inner);
-        if metadata != previous {
-            self.deps.discovery.publish_metadata(metadata);
+        change(&mut inner);
+        // Publish under the lock, so that an older update cannot overwrite a newer one.
+        if inner.metadata != previous {
+            self.deps.discovery.publish_metadata(inner.metadata.clone());
         }
     }
 
@@ -508,21 +511,21 @@ impl MembershipTracker {
             DenyEntry::Node(node) => Some((*node, DENIED_REASON)),
             _ => None,
         });
-        let (peers, rejected, digest, epoch) = {
+        let (peers, rejected) = {
             let inner = self.inner.lock();
             let forgotten =
                 inner.view.members.removed.iter().map(|node| (*node, REMOVED_NODE_REASON));
             let rejected: BTreeMap<NodeId, &str> = denied.chain(forgotten).collect();
             let peers = inner.other_members().into_iter().chain(inner.joining_nodes());
             let peers = peers.filter(|(node, _)| !rejected.contains_key(node));
-            (peers.collect::<Vec<_>>(), rejected, inner.view.members.digest(), inner.state.epoch())
+            (peers.collect::<Vec<_>>(), rejected)
         };
         self.deps.transport.set_reject_list(&rejected);
         self.deps.transport.set_peers(&peers);
-        self.update_metadata(|metadata| {
-            metadata.members_digest = digest;
-            metadata.epoch = epoch;
-            metadata.oldest_request_epoch = self.epochs.oldest_pinned_epoch();
+        self.update_and_publish(|inner| {
+            inner.metadata.members_digest = inner.view.members.digest();
+            inner.metadata.epoch = inner.state.epoch();
+            inner.metadata.oldest_request_epoch = self.epochs.oldest_pinned_epoch();
         });
     }
 
