@@ -169,7 +169,9 @@ grpc_service! { Admin for AdminService as (node, origin),
             check_fixed_settings(keyspace, mode, merge, shards)
                 .map(|()| v1::KeyspaceResponse { already_existed, ..to_keyspace_response(keyspace, state) })
         };
-        node.cluster().create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??
+        let response = node.cluster().create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??;
+        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
+        response
     }
 
     async fn alter_keyspace(request: v1::AlterKeyspaceRequest) -> v1::KeyspaceResponse {
@@ -216,6 +218,7 @@ grpc_service! { Admin for AdminService as (node, origin),
         if let Some(bypass) = bypass {
             node.ring().commit_bypass(bypass).await?;
         }
+        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
         response
     }
 
@@ -227,6 +230,7 @@ grpc_service! { Admin for AdminService as (node, origin),
         check_keyspace_admin(node, &request.name, &origin)?;
         let command = SystemCommand::DropKeyspace { name: request.name };
         node.cluster().propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
+        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
         v1::DropKeyspaceResponse {}
     }
 

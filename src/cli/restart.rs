@@ -1,6 +1,6 @@
 //! Restarts `coterie serve` in place after a storage failure.
 //!
-//! After a failed write or sync, only startup recovery can tell what is on the disk. The process
+//! After a failed write or sync, only startup recovery can determine what is on the disk. The process
 //! replaces itself, so that it keeps its process ID and needs no supervisor.
 
 use std::env;

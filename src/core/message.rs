@@ -98,11 +98,10 @@ pub enum Message {
     Report(OpaqueMessage),
     /// A node's status report, for the cluster overview.
     ReportReply(OpaqueMessage),
-    /// Requests the revision of the users, roles and tokens that the receiver enforces. The body is
-    /// empty.
-    AccessRevision(OpaqueMessage),
-    /// The revision of the users, roles and tokens that a node enforces, as a big-endian `u64`.
-    AccessRevisionReply(OpaqueMessage),
+    /// Requests the revision of the receiver's system state. The body is empty.
+    SystemRevision(OpaqueMessage),
+    /// The revision of a node's system state, as a big-endian `u64`.
+    SystemRevisionReply(OpaqueMessage),
     /// Requests the receiver's system state if it is newer than the sender's. The body is the
     /// revision of the sender's state, as a big-endian `u64`.
     SystemState(OpaqueMessage),
@@ -151,7 +150,7 @@ impl Message {
             | Message::ForwardReply(ForwardReply { request, .. })
             | Message::BroadcastReply(BroadcastReply { request, .. })
             | Message::BackupTaskReply(OpaqueMessage { request, .. })
-            | Message::AccessRevisionReply(OpaqueMessage { request, .. })
+            | Message::SystemRevisionReply(OpaqueMessage { request, .. })
             | Message::SystemStateReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. })
             | Message::FeedReply(OpaqueMessage { request, .. })

@@ -324,13 +324,13 @@ impl ClusterComponents {
             Message::SnapshotReply(reply) => {
                 self.groups.gateway.push_event(DriverEvent::SnapshotReply(reply))
             }
-            Message::AccessRevision(OpaqueMessage { request, .. }) => {
+            Message::SystemRevision(OpaqueMessage { request, .. }) => {
                 let state = self.groups.gateway.durable_system_state();
-                let revision = state.map_or(0, |state| state.access().revision());
+                let revision = state.map_or(0, |state| state.revision());
                 let body = revision.to_be_bytes().to_vec().into();
                 self.send_reply(
                     from,
-                    Message::AccessRevisionReply(OpaqueMessage { request, body }),
+                    Message::SystemRevisionReply(OpaqueMessage { request, body }),
                 );
             }
             Message::Ping(request) => self.send_reply(from, Message::Pong(request)),
@@ -357,7 +357,7 @@ impl ClusterComponents {
             | Message::ForwardReply(_)
             | Message::BackupTaskReply(_)
             | Message::BroadcastReply(_)
-            | Message::AccessRevisionReply(_)
+            | Message::SystemRevisionReply(_)
             | Message::SystemStateReply(_)
             | Message::ReportReply(_)
             | Message::Pong(_) => {}

@@ -362,3 +362,19 @@ fn cli_append_and_cas_work_in_strong_keyspace() {
     let (code, _, error) = run("put --append k ab");
     assert!(code == 2 && error.contains("append requires a strong keyspace"), "{code}: {error}");
 }
+
+/// The clients and the CLI look a keyspace up in this list before they use it.
+#[test]
+fn every_node_lists_a_change_as_soon_as_it_has_returned() {
+    let cluster = Cluster::start_with(4, &["--partitions=4"]);
+    let nodes = Vec::from_iter(cluster.nodes.iter().map(NodeProcess::grpc_clients));
+    for (number, node) in nodes.iter().cycle().take(12).enumerate() {
+        let name = format!("k{number}");
+        let listings =
+            || nodes.iter().rev().filter(|it| keyspace_names(it).contains(&name)).count();
+        create_keyspace(node, &name, "quorum", [0; 3]).expect("created");
+        assert_eq!(listings(), nodes.len(), "{name}");
+        drop_keyspace(node, &name).expect("dropped");
+        assert_eq!(listings(), 0, "{name}");
+    }
+}

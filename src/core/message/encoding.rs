@@ -64,8 +64,8 @@ codec_enum! { Message {
     22 => (Message::BackupTaskReply(reply)) reply;
     23 => (Message::Report(request)) request;
     24 => (Message::ReportReply(reply)) reply;
-    25 => (Message::AccessRevision(request)) request;
-    26 => (Message::AccessRevisionReply(reply)) reply;
+    25 => (Message::SystemRevision(request)) request;
+    26 => (Message::SystemRevisionReply(reply)) reply;
     27 => (Message::Trace(request, TraceParent { trace: [high, low], span, sampled }))
         request, high, low, span, sampled;
     28 => (Message::FanOutWrite(write)) write;

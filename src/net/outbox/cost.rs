@@ -84,8 +84,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         }
         Message::BackupTask(task)
         | Message::BackupTaskReply(task)
-        | Message::AccessRevision(task)
-        | Message::AccessRevisionReply(task)
+        | Message::SystemRevision(task)
+        | Message::SystemRevisionReply(task)
         | Message::SystemState(task)
         | Message::SystemStateReply(task)
         | Message::Feed(task)

@@ -9,21 +9,17 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::cluster::access::{
     AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, NODE_PREFIX,
     NodeCertificate, Permission, RequiredAccess, Token,
 };
 use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
-use coterie_core::message::{Message, OpaqueMessage};
-use coterie_core::types::{Moment, NodeId, Sha256, hex, random_bytes};
+use coterie_core::types::{NodeId, Sha256, hex, random_bytes};
 use coterie_net::tls::NODE_NAME;
 use coterie_net::tls::ca::{NodeDnsName, is_reserved_for_nodes};
 use coterie_net::tls::peer_certificate::PeerCertificate;
-use futures_util::future::join_all;
 
 use crate::config::Config;
 use crate::context::env::run_blocking;
@@ -38,13 +34,6 @@ const TOKEN_PREFIX: &str = "coterie_";
 
 /// Delay between attempts to fetch the current permissions from the system group.
 const PERMISSION_SYNC_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long an access change waits for a connected member to apply it. It bounds the delay that a
-/// stalled member adds, and leaves a lagging member time for several Raft heartbeats.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Delay between checks of whether a member has applied an access change.
-const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A newly created token. The secret is not stored and cannot be retrieved later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -263,47 +252,8 @@ impl AccessService {
     /// [`ClusterService::propose`].
     pub async fn apply_access_command(&self, command: AccessCommand) -> Result<(), RequestError> {
         self.commit_access_command(command).await?;
-        self.wait_for_members_to_apply_changes().await;
+        self.cluster.wait_for_members_to_apply_changes(None).await;
         Ok(())
-    }
-
-    /// Waits until every connected member enforces all access changes that this node has applied.
-    ///
-    /// A member that takes longer than [`PROPAGATION_TIMEOUT`] is treated as unreachable. That is
-    /// not an error, because the changes are committed, and the member applies them later.
-    pub(crate) async fn wait_for_members_to_apply_changes(&self) {
-        let Some((attached, state)) = self.cluster.attached().zip(self.cluster.system_state())
-        else {
-            return;
-        };
-        let revision = state.access().revision();
-        let deadline = self.local.env.now() + PROPAGATION_TIMEOUT;
-        let others = state.members().keys().filter(|node| **node != attached.ownership.local_id);
-        let waits = others.map(|node| self.wait_for_revision(attached, *node, revision, deadline));
-        join_all(waits).await;
-    }
-
-    /// Polls `node` until it enforces `revision`, it is disconnected, or the deadline passes.
-    async fn wait_for_revision(
-        &self,
-        attached: &ClusterComponents,
-        node: NodeId,
-        revision: u64,
-        deadline: Moment,
-    ) {
-        let env = &self.local.env;
-        let message =
-            |request| Message::AccessRevision(OpaqueMessage { request, body: Bytes::new() });
-        while env.now() < deadline {
-            let Ok(call) = attached.calls.send(node, TrafficClass::Client, message) else { return };
-            let reply = attached.calls.wait_for_reply(call, deadline.since(env.now())).await;
-            let Ok(Message::AccessRevisionReply(reply)) = reply else { return };
-            let applied = reply.body[..].try_into().map(u64::from_be_bytes);
-            if applied.is_ok_and(|applied| applied >= revision) {
-                return;
-            }
-            env.sleep_until(env.now() + PROPAGATION_POLL_INTERVAL).await;
-        }
     }
 
     /// Like [`Self::apply_access_command`], but waits only until this node has applied the change.

@@ -8,16 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::membership::liveness::Liveness;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::state::{FormationProgress, RingState};
 use coterie_core::cluster::system::{SystemCommand, SystemRejection, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::types::{Epoch, GroupId, Key, Moment, NodeId};
 use coterie_net::tls::NodeTls;
 use coterie_net::transport::NodeMetadata;
 use coterie_proto::v1::Serving;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::config::{Config, VNODES_PER_CAPACITY};
@@ -31,6 +35,13 @@ use crate::replica::LocalNode;
 
 /// How long a restarted node rejects requests while it waits for current permissions.
 const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a metadata change waits for a connected member to apply it. It bounds the delay that a
+/// stalled member adds, and leaves a lagging member time for several Raft heartbeats.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay between checks of whether a member has applied a metadata change.
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The reason with which a drained node rejects clients.
 pub(crate) const DRAINED_REASON: &str = "this node is drained; connect to another node";
@@ -245,6 +256,44 @@ impl ClusterService {
         tokio::select! { biased;
             found = found => found,
             () = self.local.env.sleep_until(deadline) => None,
+        }
+    }
+
+    /// Waits until every connected member has applied the metadata that this node has, so that a
+    /// client sees its change through any node.
+    ///
+    /// Gives up after three seconds, or after a quarter of the request's `timeout`. That is not an
+    /// error, because the changes are committed, and a slow member applies them later.
+    pub async fn wait_for_members_to_apply_changes(&self, timeout: Option<Duration>) {
+        let Some((attached, state)) = self.attached().zip(self.system_state()) else { return };
+        let revision = state.revision();
+        let max_wait = PROPAGATION_TIMEOUT.min(timeout.unwrap_or(Duration::MAX) / 4);
+        let deadline = self.local.env.now() + max_wait;
+        let others = state.members().keys().filter(|node| **node != attached.ownership.local_id);
+        let waits = others.map(|node| self.wait_for_revision(attached, *node, revision, deadline));
+        join_all(waits).await;
+    }
+
+    /// Polls `node` until it has applied `revision`, it is disconnected, or the deadline passes.
+    async fn wait_for_revision(
+        &self,
+        attached: &ClusterComponents,
+        node: NodeId,
+        revision: u64,
+        deadline: Moment,
+    ) {
+        let env = &self.local.env;
+        let message =
+            |request| Message::SystemRevision(OpaqueMessage { request, body: Bytes::new() });
+        while env.now() < deadline {
+            let Ok(call) = attached.calls.send(node, TrafficClass::Client, message) else { return };
+            let reply = attached.calls.wait_for_reply(call, deadline.since(env.now())).await;
+            let Ok(Message::SystemRevisionReply(reply)) = reply else { return };
+            let applied = reply.body[..].try_into().map(u64::from_be_bytes);
+            if applied.is_ok_and(|applied| applied >= revision) {
+                return;
+            }
+            env.sleep_until(env.now() + PROPAGATION_POLL_INTERVAL).await;
         }
     }
 

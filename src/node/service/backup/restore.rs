@@ -249,7 +249,7 @@ impl BackupRestorer {
             self.access.commit_access_command(command).await?;
             progress.lock().parts_done += 1;
         }
-        self.access.wait_for_members_to_apply_changes().await;
+        self.cluster.wait_for_members_to_apply_changes(None).await;
         if !existing.is_empty() {
             let note =
                 format!("skipped users and roles that already exist: {}", existing.join(", "));
