@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
         assert_eq!(select("ci --only lint").unwrap(), select("lint").unwrap());
         assert_eq!(select("ci --only cluster,format").unwrap(), ["format", "cluster"]);
-        assert_eq!(select("ci --only crash --skip damage,full-disk").unwrap(), ["crash-sled"]);
+        assert_eq!(select("ci --only crash --skip file-faults,full-disk").unwrap(), ["crash-sled"]);
         assert!(select("extended --only format").unwrap().is_empty());
     }
 

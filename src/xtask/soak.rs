@@ -15,7 +15,7 @@ pub(crate) const OPTIONS: [(&str, &str); 3] = [
 
 /// The actions of the short run. They are fixed, so that a failure points to the change under test.
 const SHORT_RUN_ACTIONS: &str =
-    "restore-copy,kill,damage-disk,change-engine,partition,add-node,rotate-ca";
+    "restore-copy,kill,corrupt-disk,change-engine,partition,add-node,rotate-ca";
 
 const SOAK_TESTS: &str = "--test soak -- --include-ignored --nocapture --skip planted_bugs";
 const PYTHON_ENVIRONMENT: &str = "target/soak-python";

@@ -102,8 +102,8 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
         run_crash_tests("sled", "medium")
     }),
-    Step::new("crash", "damage", "Damage the files of aged clusters", || {
-        run_damage_tests("damage::sample")
+    Step::new("crash", "file-faults", "Corrupt the files of aged clusters", || {
+        run_file_fault_tests("file_faults::sample")
     }),
     Step::new("crash", "full-disk", "Fill a real file system with each engine", || {
         ["sled", "lsm"].into_iter().try_for_each(|engine| {
@@ -205,9 +205,12 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("extended", "crash-lsm", "Run the crash tests with the LSM engine", || {
         run_crash_tests("lsm", "medium")
     }),
-    Step::new("extended", "damage-all", "Cross all kinds of files with all disk faults", || {
-        run_damage_tests("damage:: --skip damage::sample --test-threads 1")
-    })
+    Step::new(
+        "extended",
+        "file-faults-all",
+        "Cross all kinds of files with all disk faults",
+        || run_file_fault_tests("file_faults:: --skip file_faults::sample --test-threads 1"),
+    )
     .timeout_minutes(45),
     Step::new("extended", "memory", "Check that both engines stay below --memory", || {
         slow_cluster_tests("memory::").run_tests()
@@ -477,7 +480,7 @@ fn run_crash_tests(engine: &str, rounds: &str) -> Result {
         .run_tests()
 }
 
-fn run_damage_tests(filters: &str) -> Result {
+fn run_file_fault_tests(filters: &str) -> Result {
     cargo_test(&format!("--test crash -- --ignored --nocapture {filters}")).run_tests()
 }
 

@@ -15,11 +15,11 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]
 
-mod damage;
 mod disk;
 mod engine_rewrite;
 mod engine_selection;
 mod faults;
+mod file_faults;
 mod full_disk;
 mod kill;
 mod leaders;

@@ -420,7 +420,7 @@ impl Cluster {
     pub(crate) fn wipe_storage_engine(&self, machine: usize) {
         self.log(format_args!("{machine} loses its engine"));
         *self.hosts[machine].engine_lost.lock() = true;
-        self.steps.damaged_nodes.lock().extend(*self.hosts[machine].node_id.lock());
+        self.steps.corrupted_nodes.lock().extend(*self.hosts[machine].node_id.lock());
         self.hosts[machine].engine_disk.copy_from(&MemoryDisk::new());
     }
 

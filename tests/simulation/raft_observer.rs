@@ -43,7 +43,7 @@ pub(crate) struct RaftObserver {
     droppable: Mutex<BTreeSet<KeyspaceId>>,
     is_suspended: AtomicBool,
     /// The nodes whose replicas are expected to fail verification.
-    pub(crate) damaged_nodes: Mutex<BTreeSet<NodeId>>,
+    pub(crate) corrupted_nodes: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The checker state of one group, across all of its replicas.
@@ -81,7 +81,7 @@ impl RaftObserver {
             first_droppable: Mutex::default(),
             droppable: Mutex::default(),
             is_suspended: AtomicBool::default(),
-            damaged_nodes: Mutex::default(),
+            corrupted_nodes: Mutex::default(),
         })
     }
 
@@ -316,7 +316,7 @@ impl GroupObserver for NodeObserver {
     }
 
     fn on_digest_mismatch(&self, node: NodeId, group: GroupId, problem: &str) {
-        if self.observer.damaged_nodes.lock().contains(&node) {
+        if self.observer.corrupted_nodes.lock().contains(&node) {
             return;
         }
         let at = self.observer.scheduler.now();

@@ -14,7 +14,7 @@
 
 pub mod binary;
 pub mod certificates;
-pub mod damage;
+pub mod corruption;
 pub mod disk;
 pub mod harness;
 pub mod ledger;

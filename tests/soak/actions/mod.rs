@@ -76,7 +76,7 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("restore-node-image", recovery::restore_node_image),
     exclusive("restore-all-images", recovery::restore_all_images),
     procedure("lose-engine", recovery::lose_engine),
-    procedure("damage-disk", recovery::damage_disk),
+    procedure("corrupt-disk", recovery::corrupt_disk),
     exclusive("lose-region", recovery::lose_region),
     exclusive("lose-majority", recovery::lose_majority),
     procedure("rotate-ca", security::rotate_ca),

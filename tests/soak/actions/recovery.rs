@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coterie_test_support::damage::{flip_bit, random_used_offset, zero_block};
+use coterie_test_support::corruption::{flip_bit, random_used_offset, zero_block};
 use coterie_test_support::disk::list_files;
 
 use crate::cluster::elements;
@@ -75,7 +75,7 @@ pub(super) fn lose_engine(operator: &mut Operator) -> Result<()> {
 }
 
 /// Flips bits and zeroes blocks in the WAL or the engine of one node, which must repair itself.
-pub(super) fn damage_disk(operator: &mut Operator) -> Result<()> {
+pub(super) fn corrupt_disk(operator: &mut Operator) -> Result<()> {
     const FAULTS: usize = 10;
     let machine = operator.pick_member();
     machine.kill()?;
@@ -84,8 +84,8 @@ pub(super) fn damage_disk(operator: &mut Operator) -> Result<()> {
     let files = files.filter(|file| file.extension().is_none_or(|it| it != "new"));
     let largest = files.max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
     let file = largest.unwrap_or(directory);
-    for damage in [flip_bit, zero_block].repeat(FAULTS / 2) {
-        damage(&file, random_used_offset(&file, &mut operator.rng)?)?;
+    for corrupt in [flip_bit, zero_block].repeat(FAULTS / 2) {
+        corrupt(&file, random_used_offset(&file, &mut operator.rng)?)?;
     }
     machine.start();
     // The LSM engine finds corruption only when it reads the block, and then restarts the node.

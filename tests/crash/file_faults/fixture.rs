@@ -174,7 +174,7 @@ impl Fixture {
     fn write_recent_rows(&mut self) {
         self.put_keys(RECENT_KEYS);
         self.run(&format!("repair --keyspace {STRONG}"));
-        // The loss of the last commit cannot be told from a torn write, so it must not be checked.
+        // The loss of the last commit looks like a torn write, so it must not be checked.
         self.write_filler(2);
         if let [first, _, last] = &mut self.cluster.nodes[..] {
             last.kill();

@@ -16,7 +16,7 @@ const NOTICES: [&str; 2] = ["data_lost", "hints_corrupt"];
 pub(super) struct Operator<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) models: [Model; 2],
-    /// How many keys of each model the damage may cost, once the cluster has reported a loss.
+    /// How many keys of each model the corruption may cost, once the cluster has reported a loss.
     pub(super) max_losses: [usize; 2],
     /// The commands and flags that were needed.
     pub(super) actions: Vec<&'static str>,

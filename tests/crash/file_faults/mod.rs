@@ -1,7 +1,7 @@
 //! Crosses every kind of file in a data directory with every kind of disk fault.
 //!
 //! No read may return a wrong result, and a write may be lost only if the fault has hit all of its
-//! copies and the cluster has reported that. `COTERIE_DAMAGE_CASE` selects one case by its number.
+//! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number.
 
 mod fixture;
 mod model;
@@ -15,7 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coterie_test_support::damage::{find_last, flip_bit, random_used_offset, zero_block};
+use coterie_test_support::corruption::{find_last, flip_bit, random_used_offset, zero_block};
 use coterie_test_support::disk::{FaultyDisk, list_files};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
@@ -83,7 +83,7 @@ fn table(rng: &mut SimRng) -> Vec<Case> {
 #[test]
 #[ignore = "slow; run by cargo xtask ci"]
 fn sample_of_the_table() {
-    let plan = TestPlan::new("damage::sample_of_the_table", 4, 4);
+    let plan = TestPlan::new("file_faults::sample_of_the_table", 4, 4);
     let mut cases = regressions();
     let table = table(&mut plan.rng());
     for setup in [SLED_CLUSTER, LSM_CLUSTER, SLED_NODE] {
@@ -96,14 +96,14 @@ fn sample_of_the_table() {
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn whole_table() {
-    let plan = TestPlan::new("damage::whole_table", 1, 1);
+    let plan = TestPlan::new("file_faults::whole_table", 1, 1);
     run_cases(&plan, &table(&mut plan.rng()));
 }
 
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn random_positions() {
-    let plan = TestPlan::new("damage::random_positions", 100, 100);
+    let plan = TestPlan::new("file_faults::random_positions", 100, 100);
     let mut rng = plan.rng();
     let mut candidates = all_cases(Position::Random);
     candidates.retain(|case| FILES_WITH_ROWS.contains(&case.kind) && case.fault.is_small());
@@ -112,7 +112,7 @@ fn random_positions() {
 
 /// Runs the cases of each setup on a thread of its own.
 fn run_cases(plan: &TestPlan, cases: &[Case]) {
-    let only = std::env::var("COTERIE_DAMAGE_CASE").ok();
+    let only = std::env::var("COTERIE_FAULT_CASE").ok();
     let mut cases = Vec::from_iter(cases.iter().enumerate());
     cases.retain(|(n, _)| {
         only.as_ref().is_none_or(|it| it.split(',').any(|it| it == n.to_string()))
@@ -273,12 +273,12 @@ fn sample_refusal_of_a_single_node_changes_nothing() {
         let file = list_files(&node.spec.data_dir).into_iter().rfind(|it| is_of_kind(it, kind));
         let file = node.spec.data_dir.join(file.expect("a file"));
         let intact = fs::read(&file).expect("readable");
-        let damaged = &intact[..intact.len() / 64];
-        fs::write(&file, damaged).expect("truncated");
+        let corrupted = &intact[..intact.len() / 64];
+        fs::write(&file, corrupted).expect("truncated");
         node.start();
         wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or("it is running"));
         assert!(node.read_log().contains("--salvage"), "{}", node.read_log());
-        assert!(fs::read(&file).expect("readable") == damaged, "{kind} was changed");
+        assert!(fs::read(&file).expect("readable") == corrupted, "{kind} was changed");
         fs::write(&file, intact).expect("restored");
         restart(node);
         node.wait_ready();
@@ -294,7 +294,7 @@ fn sample_refusal_of_a_single_node_changes_nothing() {
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn key_files() {
-    let mut rng = TestPlan::new("damage::key_files", 1, 1).rng();
+    let mut rng = TestPlan::new("file_faults::key_files", 1, 1).rng();
     let mut cluster =
         Cluster::prepare(1, &["--secure", "--engine=sled", "--wal-segment-size=9MiB"]);
     let node = &mut cluster.nodes[0];
