@@ -26,13 +26,14 @@ const SHORT: u64 = 50;
 const LONG: u64 = 1_000;
 const FOREVER: u64 = NEVER.0;
 
-const ACTIONS: [Action; 9] = [
+const ACTIONS: [Action; 10] = [
     Action::Add(None),
     Action::Add(Some(SHORT)),
     Action::Add(Some(LONG)),
     Action::Put(FOREVER),
     Action::Put(SHORT),
     Action::Delete,
+    Action::Remove,
     Action::Expire(SHORT),
     Action::Expire(LONG),
     Action::Expire(FOREVER),
@@ -54,6 +55,8 @@ enum Action {
     Add(Option<u64>),
     Put(u64),
     Delete,
+    /// Removes the oldest element of a set.
+    Remove,
     Expire(u64),
 }
 
@@ -168,9 +171,12 @@ impl History {
         let item = Bytes::from(id.to_string());
         let at_ms = self.now_ms + 1;
         let before = self.read(&view.row, at_ms);
+        let oldest = before.items & before.items.wrapping_neg();
         let (mut update, ttl) = match (action, self.kind) {
-            (Action::Put(_), Kind::Set) => return None,
-            (Action::Expire(_), _) if before.items == 0 => return None,
+            (Action::Put(_), Kind::Set) | (Action::Remove, Kind::Counter | Kind::Siblings) => {
+                return None;
+            }
+            (Action::Expire(_) | Action::Remove, _) if before.items == 0 => return None,
             (Action::Delete, _) if view.known == 0 => return None,
             (Action::Add(ttl), Kind::Counter) => {
                 (operations([("", FieldAction::Increment(id.into()))]), ttl)
@@ -181,11 +187,16 @@ impl History {
             (Action::Add(ttl), _) => (RowUpdate::new(CrdtChange::Put(item)), ttl.or(Some(FOREVER))),
             (Action::Put(ttl), _) => (RowUpdate::new(CrdtChange::Put(item)), Some(ttl)),
             (Action::Delete, _) => (RowUpdate::new(CrdtChange::Delete), None),
+            (Action::Remove, _) => {
+                let elements = BTreeSet::from([Bytes::from(oldest.to_string())]);
+                (operations([("", FieldAction::RemoveElements(elements))]), None)
+            }
             (Action::Expire(ttl), _) => (RowUpdate::new(CrdtChange::Expire), Some(ttl)),
         };
         let removed = match action {
             Action::Put(_) if self.kind == Kind::Siblings => before.items,
             Action::Put(_) | Action::Delete => view.known,
+            Action::Remove => oldest,
             Action::Add(_) | Action::Expire(_) => 0,
         };
         let expiry = ttl.map(|ttl| ttl.saturating_add(at_ms));
@@ -257,7 +268,10 @@ impl History {
             }
             Action::Add(_) => Read { items: before.items | id, expiry },
             Action::Put(_) => Read { items: id, expiry },
-            Action::Delete => Read::default(),
+            Action::Remove if before.items != request.removed => {
+                Read { items: before.items & !request.removed, expiry }
+            }
+            Action::Delete | Action::Remove => Read::default(),
             Action::Expire(_) => Read { expiry, ..before },
         };
         request.after == expected

@@ -87,6 +87,10 @@ fn add(field: &'static str, elements: &[&'static str]) -> RowUpdate {
     operations([(field, FieldAction::AddElements(texts(elements)))])
 }
 
+fn remove(field: &'static str) -> RowUpdate {
+    operations([(field, FieldAction::Remove)])
+}
+
 fn put(value: &'static str) -> RowUpdate {
     RowUpdate::new(CrdtChange::Put(value.into()))
 }
@@ -627,4 +631,25 @@ fn context_is_bound_to_its_key() {
     let other = Context::from_text(&text, KeyspaceId::DEFAULT, &Key::from("other"));
     assert_eq!(other, Err(CrdtDecodeError::OtherKey));
     assert!(Context::is_well_formed(&text) && !Context::is_well_formed("nonsense"));
+}
+
+#[test]
+fn ttl_of_a_concurrently_emptied_record_does_not_apply_to_its_successor() {
+    let row = create(owner_at(A, 1), until(100, set("a", "1")));
+    let row = apply(&row, owner_at(A, 2), set("b", "1"));
+    let without_a = apply(&row, owner_at(A, 3), remove("a"));
+    let emptied = without_a.merged_with(&apply(&row, owner_at(B, 4), remove("b")));
+    // This owner has already reaped the empty row.
+    let successor = create(owner_at(C, 50), set("c", "1"));
+    assert_eq!(show(&emptied.merged_with(&successor), 200), "c=1");
+}
+
+#[test]
+fn updated_survivor_of_a_delete_does_not_expire_the_successor() {
+    let row = create(owner_at(A, 1), until(100, set("a", "1")));
+    let deleted = apply(&row, owner_at(A, 2), delete());
+    let survivor = apply(&row, owner_at(B, 3), set("b", "1")).merged_with(&deleted);
+    let survivor = apply(&survivor, owner_at(B, 4), set("b", "2"));
+    let successor = apply(&deleted, owner_at(A, 5), set("c", "1"));
+    assert_eq!(show(&survivor.merged_with(&successor), 200), "b=2 c=1");
 }

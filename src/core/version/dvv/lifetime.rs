@@ -54,6 +54,7 @@ impl Lifetime {
 /// Returns the lifetimes of a row, oldest first.
 pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
     let mut generations: BTreeMap<Generation, Lifetime> = BTreeMap::new();
+    let mut ttl_entries = Vec::new();
     for entry in &row.entries {
         let own = generations.entry(entry.generation).or_default();
         own.has_content |= entry.is_content();
@@ -61,11 +62,21 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
             own.ttl.is_intact |= ttl == TtlEntry::Created;
             plant!(DeletedTtlAppliesToSuccessor, own.ttl.is_intact = true);
             own.ttl.entry = ttl.max(own.ttl.entry);
+            ttl_entries.push(entry);
         }
     }
+    // An update writes a TTL entry to every generation of its key. An empty generation that shares
+    // no update with any content is a removed key, whose TTL must not apply to a successor.
+    let is_part_of_a_key = |generation: Generation| {
+        ttl_entries.iter().filter(|own| own.generation == generation).any(|own| {
+            ttl_entries
+                .iter()
+                .any(|it| it.dot == own.dot && generations[&it.generation].has_content)
+        })
+    };
     let mut lifetimes: Vec<Lifetime> = Vec::new();
-    for (generation, own) in generations {
-        if !own.has_content && !own.ttl.is_intact {
+    for (&generation, own) in &generations {
+        if !(own.has_content || (own.ttl.is_intact && is_part_of_a_key(generation))) {
             continue;
         }
         let mut joined = lifetimes.pop_if(|last| last.is_joined_by(generation)).unwrap_or_default();

@@ -137,8 +137,11 @@ impl<'a> RowEditor<'a> {
         let has_ttl = self.lifetime.ttl.entry != TtlEntry::Created;
         let inherited = has_ttl.then_some(TtlEntry::Inherited(self.lifetime.expiry()));
         plant!(TtlNotInherited, let inherited = None);
+        // The survivors of a delete become a key of their own only when they get their own TTL.
+        let creates_key =
+            !self.lifetime.ttl.is_intact && (!self.lifetime.has_content || requested.is_some());
         for generation in self.lifetime.generations.clone() {
-            if !self.lifetime.ttl.is_intact {
+            if creates_key {
                 self.add_ttl(generation, TtlEntry::Created);
             }
             if let Some(ttl) = requested.map(TtlEntry::Requested).or(inherited) {
