@@ -146,6 +146,12 @@ impl Placement {
         }
     }
 
+    /// Returns whether the keyspace has several replicas, and reads all of them by default.
+    pub(crate) fn reads_all_replicas(&self) -> bool {
+        let Replication { factor, read_quorum, .. } = self.replication;
+        factor > 1 && self.read_level.map_or(read_quorum == factor, |level| level == Level::All)
+    }
+
     /// Returns the N, R and W that apply on `ring`.
     fn replication_for_ring(&self, ring: &Ring) -> Replication {
         match &self.previous {

@@ -101,6 +101,20 @@ fn owner_that_missed_writes_checks_the_current_type() {
 }
 
 #[test]
+fn increment_at_one_replica_is_current_if_all_replicas_are_read() {
+    let mut cluster = start(2, 1);
+    let [current, stale] = &mut cluster.nodes[..] else { unreachable!("two nodes") };
+    stale.kill();
+    run(current, "increment hits");
+    current.kill();
+    stale.start();
+    current.start();
+    wait_until_missing(stale, "none?level=all");
+    run_expecting_success(stale, "keyspace alter r -r 2");
+    assert_eq!(run(stale, "increment hits").trim(), "2");
+}
+
+#[test]
 fn restore_does_not_merge_a_forgotten_key_into_its_successor() {
     let cluster = start(1, 1);
     let node = &cluster.nodes[0];

@@ -164,8 +164,11 @@ impl Coordinator {
         must_read: bool,
     ) -> Result<Option<PriorRead>, RequestError> {
         let merge = key_request.keyspace.merge_strategy();
-        let plan = self.plan_write(&self.ownership.topology.load(), &key_request)?;
-        let favors_availability = plan.setup.sloppy || plan.summary.required == 1;
+        let topology = self.ownership.topology.load();
+        let plan = self.plan_write(&topology, &key_request)?;
+        let placement = topology.placement(key_request.keyspace);
+        let reads_all = placement.is_some_and(|placement| placement.reads_all_replicas());
+        let favors_availability = plan.setup.sloppy || (plan.summary.required == 1 && !reads_all);
         update.has_skipped_read =
             !must_read && !update.requires_prior_read(merge, favors_availability);
         if update.has_skipped_read {
