@@ -1,8 +1,9 @@
 //! Random races of writes, expiries, TTL changes, deletes, range deletes, reaping and restores, in
 //! every kind of quorum keyspace.
 //!
-//! Each round starts with one request to all replicas, races some more at the level `one`, and then
-//! leaves the key alone. Every write adds a unique *item*, which is a value or a set element.
+//! Each round usually starts with a write to all replicas. It races some requests at the level `one`
+//! with each other and with a restore, and then leaves the key alone.
+//! Every write adds a unique *item*, which is a value or a set element.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use coterie_node::service::range_delete::DeleteRangeRequest;
 use coterie_proto::v1::BackupRequest;
 use coterie_test_support::parallel::map_in_parallel;
 use coterie_test_support::rng::SimRng;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
 
 use super::{Fixture, KEY, KEYSPACE, REMOTE, SPEC, TIMEOUT, options};
 use crate::backups::BackupDestination;
@@ -63,6 +64,7 @@ struct Run {
     fixture: Fixture,
     merge: MergeStrategy,
     seed: u64,
+    destination: BackupDestination,
 }
 
 impl Action {
@@ -127,32 +129,45 @@ impl Run {
         (reply.existed || !matches!(action, Action::Expire(_))).then_some(call)
     }
 
-    /// Sends a few requests, at once or around a short expiry, and often across a partition.
-    async fn race(&self, rng: &mut SimRng) -> Vec<Call> {
+    async fn restore(&self) {
+        let restore = self.destination.request("restore", "full", KEYSPACE);
+        self.fixture.run_backup(BackupRequest { overwrite: true, ..restore }).await;
+    }
+
+    /// Sends a few requests, at once or around a short expiry, during a restore or often across a
+    /// partition.
+    async fn race(&self, restores: bool, rng: &mut SimRng) -> Vec<Call> {
         let cluster = &self.fixture.cluster;
-        cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), rng.chance(700));
+        cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), !restores && rng.chance(800));
         let client = async |mut rng: SimRng| {
             self.fixture.sleep(rng.pick(&[0, 0, 1, 3])).await;
+            if restores {
+                cluster.scheduler.sleep(Duration::from_millis(rng.between(0, 50))).await;
+            }
             self.send(Action::random(&mut rng), Level::One, &mut rng).await
         };
-        let calls = join_all((0..rng.between(2, 4)).map(|_| client(SimRng::new(rng.next())))).await;
+        let calls = join_all((0..rng.between(2, 4)).map(|_| client(SimRng::new(rng.next()))));
+        let (calls, _) = join(calls, OptionFuture::from(restores.then(|| self.restore()))).await;
         cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
         assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
         calls.into_iter().flatten().collect()
     }
 
-    fn check_race(&self, before: &State, calls: &[Call], after: &State) {
+    /// `restored` is what a concurrent restore may have brought back.
+    fn check_race(&self, before: &State, restored: &State, calls: &[Call], after: &State) {
         let history = format!("seed {}: {before:?}, then {calls:#?}, then {after:?}", self.seed);
         let is_deleted = calls.iter().any(|call| call.expiry_ms == 0);
         let is_expired = before.expiry_ms < self.now_ms() - MARGIN_MS
             && calls.iter().all(|call| before.expiry_ms < call.at_ms - MARGIN_MS);
         let mut allowed: BTreeSet<Bytes> = calls.iter().map(|call| call.item.clone()).collect();
+        allowed.extend(restored.items.clone());
         if !is_deleted && !is_expired {
             allowed.extend(before.items.clone());
         }
         assert!(after.items.is_subset(&allowed), "a deleted or expired item returned; {history}");
 
         let latest = calls.iter().map(|call| call.expiry_ms).max().unwrap_or(before.expiry_ms);
+        let latest = latest.max(restored.expiry_ms);
         assert!(after.expiry_ms <= latest, "no reply reported this expiry; {history}");
 
         if is_deleted || calls.iter().any(|call| call.action.ttl() == Some(SHORT)) {
@@ -191,24 +206,30 @@ async fn run_seed(seed: u64) {
     let merge =
         [MergeStrategy::Record, MergeStrategy::Siblings, MergeStrategy::Lww][seed as usize % 3];
     let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
-    let run = Run { fixture: Fixture::start(spec, merge).await, merge, seed };
-    let destination = BackupDestination::new();
+    let fixture = Fixture::start(spec, merge).await;
+    let run = Run { fixture, merge, seed, destination: BackupDestination::new() };
     let mut rng = SimRng::new(seed);
+    let mut backup = State::default();
     for round in 0..ROUNDS {
-        let ttl = rng.pick(&[Some(SHORT), Some(SHORT), Some(LONG), None]);
-        run.send(Action::Write(ttl), Level::All, &mut rng).await;
+        if round == 0 || rng.chance(700) {
+            let ttl = rng.pick(&[Some(SHORT), Some(SHORT), Some(LONG), None]);
+            run.send(Action::Write(ttl), Level::All, &mut rng).await;
+        }
         if round == 0 {
-            run.fixture.run_backup(destination.request("create", "full", KEYSPACE)).await;
+            backup = run.read().await;
+            run.fixture.run_backup(run.destination.request("create", "full", KEYSPACE)).await;
         }
         let before = run.read().await;
-        let calls = run.race(&mut rng).await;
+        let races_restore = rng.chance(400);
+        let calls = run.race(races_restore, &mut rng).await;
         let after = run.read().await;
-        run.check_race(&before, &calls, &after);
+        let may_return = races_restore && before.items.is_empty();
+        let restored = if may_return { backup.clone() } else { State::default() };
+        run.check_race(&before, &restored, &calls, &after);
 
         let restores = rng.chance(400);
         if restores {
-            let restore = destination.request("restore", "full", KEYSPACE);
-            run.fixture.run_backup(BackupRequest { overwrite: true, ..restore }).await;
+            run.restore().await;
         }
         // The longest pause lets the replicas reap an absent key.
         run.fixture.sleep(rng.pick(&[1, 3, 30])).await;
