@@ -8,7 +8,7 @@ use std::time::Duration;
 use coterie_test_support::harness::{
     Cluster, HTTP_TIMEOUT, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The number of concurrent clients.
 const CLIENTS: usize = 4;
@@ -266,4 +266,31 @@ fn primaries_per_partition(node: &NodeProcess) -> Vec<Value> {
     let ring = node.get("/ring").expect_status(200).json();
     let partitions = ring["partitions"].as_array().expect("partitions").clone();
     partitions.into_iter().map(|partition| partition["primaries"].clone()).collect()
+}
+
+/// Doubling a cluster replaces all owners of some partitions at once.
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn batches_succeed_while_a_cluster_doubles() {
+    let arguments = ["--partitions=64", "--request-timeout=10s"];
+    let mut cluster = Cluster::start_with(3, &arguments);
+    for name in ["n4", "n5", "n6"] {
+        add_node(&mut cluster, name, &arguments);
+    }
+    let node = &cluster.nodes[0];
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for tag in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+                let put =
+                    |name| json!({ "op": "put", "key": format!("{{{tag}}}{name}"), "value": "v" });
+                let body = json!({ "operations": [put("a"), put("b")] }).to_string();
+                let path = "/v1/default?op=write-batch";
+                node.http_request("POST", path, &[], body.as_bytes()).expect_status(200);
+            }
+        });
+        let _guard = StopClientsOnDrop(&stop);
+        wait_until("all nodes have joined", TRANSFER_TIMEOUT, || cluster.check_formed());
+        wait_for_transfers(node);
+    });
 }
