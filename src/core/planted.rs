@@ -217,6 +217,8 @@ pub enum PlantedBug {
     ReadinessWaitsForMajority,
     /// Bug: a node whose disk has stalled keeps leading its Raft groups.
     StalledLeaderKept,
+    /// Bug: a node whose link keeps failing gets its leaders back after each outage.
+    FlappingNodeLeads,
     /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are
     /// left to elect a successor.
     StalledLeaderLeavesWithoutQuorum,

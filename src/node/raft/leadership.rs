@@ -106,6 +106,7 @@ impl NodeStability {
     }
 
     fn is_stable(&self) -> bool {
+        plant!(FlappingNodeLeads, return self.has_been_up_for(MIN_UPTIME));
         self.has_been_up_for(match self.outages {
             0 | 1 => MIN_UPTIME,
             2 => MIN_UPTIME_AFTER_RELAPSE,

@@ -431,7 +431,7 @@ fn brief_stall_of_the_leader_fails_no_write() {
 }
 
 /// The link of a preferred leader is down for 4 seconds in every 15, which gossip may not notice.
-async fn check_flapping_leader(is_quiet: bool) {
+async fn flapping_leader_is_avoided(is_quiet: bool) -> bool {
     let cluster = &start_cluster(1, 3, 4).await;
     let key = &Key::from("key");
     let group = group_of(cluster, key);
@@ -440,7 +440,10 @@ async fn check_flapping_leader(is_quiet: bool) {
     for outage in 1..=8 {
         let is_damped = outage > 3;
         let leads = find_leader(cluster, group, &[flapping]).await.is_some();
-        assert!(!(is_damped && leads), "the node leads again before outage {outage}");
+        if is_damped && leads {
+            cluster.shut_down();
+            return false;
+        }
         for (is_down, seconds) in [(true, 4), (false, 11)] {
             cluster.network.set_partitioned(&BTreeSet::from([flapping]), is_down);
             let until = cluster.scheduler.now() + Duration::from_secs(seconds);
@@ -456,11 +459,13 @@ async fn check_flapping_leader(is_quiet: bool) {
     cluster.scheduler.sleep(Duration::from_secs(60) + SETTLE_TIME).await;
     assert_eq!(find_leader(cluster, group, &[0, 1, 2]).await, Some(flapping));
     cluster.shut_down();
+    true
 }
 
 #[test]
 fn node_with_a_flapping_link_leads_again_only_when_it_is_stable() {
-    for is_quiet in [false, true] {
-        run_in_virtual_time(check_flapping_leader(is_quiet));
-    }
+    assert_detects_planted_bug(PlantedBug::FlappingNodeLeads, async || {
+        flapping_leader_is_avoided(false).await
+    });
+    assert!(run_in_virtual_time(flapping_leader_is_avoided(true)));
 }
