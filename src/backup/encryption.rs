@@ -9,8 +9,6 @@
 //! magic [8] | format u32 | nonce [24] | encrypted bytes | tag [16]
 //! ```
 
-mod format_2;
-
 use std::path::{Path, PathBuf};
 
 use coterie_core::types::sealing::{KEY_BYTES, NONCE_BYTES, SecretKey};
@@ -19,7 +17,7 @@ use coterie_storage::key_file::{KeyFileError, read_key_file};
 use zeroize::Zeroizing;
 
 const MAGIC: [u8; 8] = *b"CoterBAK";
-/// Version of the encrypted file format that this binary writes. It also reads [`format_2`].
+/// Version of the encrypted file format that this binary writes. It rejects all others.
 const ENCRYPTED_FORMAT_VERSION: u32 = 3;
 const HEADER_BYTES: usize = 8 + 4;
 
@@ -152,18 +150,15 @@ impl BackupKeys {
         }
         let rest = &file[MAGIC.len()..];
         let (format, rest) = rest.split_first_chunk().ok_or(BackupFileError::Corrupt)?;
-        let open = match u32::from_le_bytes(*format) {
-            ENCRYPTED_FORMAT_VERSION => SecretKey::open,
-            format_2::VERSION => format_2::open,
-            found => {
-                let supported = ENCRYPTED_FORMAT_VERSION;
-                return Err(BackupFileError::UnsupportedFormat { found, supported });
-            }
-        };
+        let found = u32::from_le_bytes(*format);
+        if found != ENCRYPTED_FORMAT_VERSION {
+            let supported = ENCRYPTED_FORMAT_VERSION;
+            return Err(BackupFileError::UnsupportedFormat { found, supported });
+        }
         let (nonce, sealed) =
             rest.split_first_chunk::<NONCE_BYTES>().ok_or(BackupFileError::Corrupt)?;
         let associated_data = [&file[..HEADER_BYTES], name.as_bytes()].concat();
-        let opened = self.0.iter().find_map(|key| open(key, nonce, &associated_data, sealed));
+        let opened = self.0.iter().find_map(|key| key.open(nonce, &associated_data, sealed));
         opened.ok_or(BackupFileError::DecryptionFailed)
     }
 }
@@ -199,10 +194,8 @@ mod tests {
         let encrypted = encrypt(&keys(&[KEY]));
         let plaintext = encrypt(&keys(&[]));
         let [mut earlier, mut later] = [encrypted.clone(), encrypted.clone()];
-        earlier[8] = 1;
+        earlier[8] = 2;
         later[8] = 4;
-        let mut downgraded = encrypted.clone();
-        downgraded[8] = 2;
         let mut changed = encrypted.clone();
         changed[12] ^= 1;
         let cases = [
@@ -210,7 +203,6 @@ mod tests {
             (&encrypted, "a", keys(&[OTHER_KEY, KEY]), Ok(())),
             (&encrypted, "a", keys(&[OTHER_KEY]), Err(BackupFileError::DecryptionFailed)),
             (&encrypted, "b", keys(&[KEY]), Err(BackupFileError::DecryptionFailed)),
-            (&downgraded, "a", keys(&[KEY]), Err(BackupFileError::DecryptionFailed)),
             (&changed, "a", keys(&[KEY]), Err(BackupFileError::DecryptionFailed)),
             (&encrypted, "a", keys(&[]), Err(BackupFileError::Encrypted)),
             (&plaintext, "a", keys(&[KEY]), Err(BackupFileError::NotEncrypted)),
@@ -219,7 +211,7 @@ mod tests {
                 &earlier,
                 "a",
                 keys(&[KEY]),
-                Err(BackupFileError::UnsupportedFormat { found: 1, supported: 3 }),
+                Err(BackupFileError::UnsupportedFormat { found: 2, supported: 3 }),
             ),
             (
                 &later,

@@ -8,8 +8,7 @@
 //! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a chunk of rows
 //! ```
 //!
-//! In a strong keyspace, `PARTITION` is a shard. Backups that predate shards record no shard count,
-//! and divide a strong keyspace into the partitions of the ring.
+//! In a strong keyspace, `PARTITION` is a shard.
 //!
 //! By default, `NAME` is the start time followed by random digits, as in `20261223t005403z-4f09c1`.
 //! An interrupted backup can be resumed under the same name, and keeps the parts that were already
@@ -18,8 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{KeyspaceId, MergeStrategy, ReplicaId, Sha256};
-use coterie_core::version::legacy::LegacyKind;
+use coterie_core::types::{ReplicaId, Sha256};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -28,16 +26,8 @@ use crate::Backup;
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::history::HistoryId;
 
-/// The format version of the backup files that this binary writes. Version 3 added chunks of
-/// elements, which an older binary would mistake for keys. Version 4 changed the index of
-/// sorted sets. Version 5 added expiry versions and records, and changed the rows of siblings.
-/// Version 6 added streams, discard records, list indexes and generations of map rows. Version 7
-/// changed the rows of records and siblings, and cannot restore those of versions 5 and 6.
+/// The format version of the backup files that this binary writes. It rejects all others.
 pub(crate) const BACKUP_FORMAT: u32 = 7;
-
-/// The oldest format version that this binary reads. Version 1 was used only before the first
-/// release.
-const OLDEST_BACKUP_FORMAT: u32 = 2;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
@@ -127,30 +117,6 @@ pub struct BackupKeyspace {
     /// the backup that was being restored.
     #[serde(rename = "lacks")]
     pub restoring_from: Option<String>,
-}
-
-impl BackupKeyspace {
-    /// Returns the definition that a restore recreates. The counter and set keyspaces of old backups
-    /// become record keyspaces.
-    pub fn keyspace_to_restore(&self) -> Keyspace {
-        let mut keyspace = self.keyspace.clone();
-        if let Some(LegacyKind::Counter | LegacyKind::Set) = legacy_row_kind(keyspace.id) {
-            keyspace.id = KeyspaceId::from_parts(keyspace.id.number(), MergeStrategy::Record);
-        }
-        keyspace
-    }
-}
-
-/// Returns the kind of rows that the backed-up keyspace `id` has if its backup predates format 5,
-/// or `None` if their format has not changed. Each row shows whether it is in the old format.
-pub fn legacy_row_kind(id: KeyspaceId) -> Option<LegacyKind> {
-    // In those formats, the top four bits of the ID held the merge strategy.
-    match id.0 >> 28 {
-        1 => Some(LegacyKind::Siblings),
-        2 => Some(LegacyKind::Counter),
-        3 => Some(LegacyKind::Set),
-        _ => None,
-    }
 }
 
 /// The backup of one partition of one keyspace, written by one node.
@@ -347,7 +313,7 @@ pub(crate) fn decrypt_document(
         return Err(BackupFileError::Corrupt);
     }
     match serde_json::from_slice(&json) {
-        Ok(Header { format: OLDEST_BACKUP_FORMAT..=BACKUP_FORMAT }) => Ok(json),
+        Ok(Header { format: BACKUP_FORMAT }) => Ok(json),
         Ok(Header { format: found }) => {
             Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT })
         }
@@ -407,8 +373,8 @@ mod tests {
         assert_eq!(read(&format!(r#"{{"format":1,"asked":[{elements}""]}}"#)), corrupt);
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
-        assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 8] {
+        assert_eq!(read(r#"{"format":7}"#), corrupt);
+        for other in [1, 2, 6, 8] {
             let expected =
                 format!("b/x has format version {other}, but this binary supports only version 7");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);

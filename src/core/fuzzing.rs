@@ -10,7 +10,6 @@ use crate::types::{MergeStrategy, RowData, Version};
 use crate::version::delta::Delta;
 use crate::version::dvv::Context;
 use crate::version::fields::decode_fields;
-use crate::version::legacy::{LegacyKind, convert_legacy_record};
 use crate::version::merging::is_valid_record;
 use crate::version::update::RowUpdate;
 
@@ -34,7 +33,5 @@ pub fn raft_entry(data: &[u8]) {
     let _ = Delta::decode(bytes.clone());
     let _ = decode_fields(bytes.clone());
     let record = RowData::new(Version::NONE, Some(bytes));
-    if let Some(record) = convert_legacy_record(LegacyKind::Counter, record) {
-        let _ = is_valid_record(MergeStrategy::Record, &record);
-    }
+    let _ = is_valid_record(MergeStrategy::Record, &record);
 }

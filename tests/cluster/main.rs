@@ -52,7 +52,6 @@ mod many_watches;
 mod membership;
 mod memory;
 mod monitoring;
-mod old_backups;
 mod openapi;
 mod overload;
 mod overview;

@@ -23,8 +23,7 @@ pub enum ValueKind {
     #[default]
     String = 0,
     /// A set of UTF-8 strings, as a JSON array whose elements are sorted by their bytes. Reads
-    /// return sets in this form, and old backups store them this way. A shard stores a set as a
-    /// `Collection`.
+    /// return sets in this form. A shard stores a set as a `Collection`.
     InlineSet = 1,
     /// The header of a [collection](crate::shard::collection), whose elements are separate rows.
     Collection = 2,

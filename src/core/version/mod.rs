@@ -6,7 +6,6 @@ pub mod dvv;
 #[cfg(test)]
 mod exhaustive;
 pub mod fields;
-pub mod legacy;
 pub mod lww;
 pub mod merging;
 #[cfg(test)]

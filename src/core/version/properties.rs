@@ -11,7 +11,6 @@ use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
 use crate::version::dvv::{Context, CrdtRow};
 use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fields};
-use crate::version::legacy::{LegacyKind, convert_legacy_record};
 use crate::version::merging::is_valid_record;
 use crate::version::tests::{fields_at, operations, owner_at};
 use crate::version::update::{AppliedUpdate, CrdtChange, OwnerState, RowUpdate, UpdateError};
@@ -340,7 +339,6 @@ proptest! {
                 if let Some(encoded) = decoded.and_then(|row| row.to_record()) {
                     prop_assert_eq!(&encoded.value, &record.value);
                 }
-                let _ = convert_legacy_record(LegacyKind::Counter, record);
             }
         }
     }

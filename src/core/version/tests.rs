@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use crate::planted::PlantedBug;
 use crate::types::{
@@ -11,11 +11,10 @@ use crate::types::{
 use crate::version::content::{ContentKind, CrdtContent};
 use crate::version::delta::{Delta, DeltaOutcome};
 use crate::version::dvv::{
-    Context, CrdtDecodeError, CrdtRow, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
-    MAX_SIBLINGS_BYTES, NEVER,
+    Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
+    MAX_SIBLINGS_BYTES, NEVER, Payload,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
-use crate::version::legacy::{LegacyKind, convert_legacy_record};
 use crate::version::merging::{is_valid_record, merge_incoming, merge_records, row_to_restore};
 use crate::version::update::{
     AppliedUpdate, CrdtChange, MAX_UNVERIFIED_WRITERS, OwnerState, RowUpdate, TypeMismatch,
@@ -552,35 +551,6 @@ fn delta_is_not_applied_across_a_gap() {
     });
 }
 
-/// Returns a row of format version 1 with one value, which incarnation `A` wrote at `timestamp`.
-fn legacy_record(timestamp: u64, value: &[u8]) -> RowData {
-    let mut bytes: Vec<u8> = vec![1, 0, 0];
-    for _list in ["clock", "values"] {
-        bytes.put_u32(1);
-        bytes.put_u64(A);
-        bytes.put_u64(timestamp);
-    }
-    bytes.put_u32(value.len() as u32);
-    bytes.put_slice(value);
-    RowData::new(Version::NONE, Some(bytes.into()))
-}
-
-#[test]
-fn rows_of_old_backups_convert_and_merge() {
-    let convert = |kind, timestamp, value: &[u8]| {
-        let record = convert_legacy_record(kind, legacy_record(timestamp, value)).expect("valid");
-        assert!(is_valid_record(RECORD, &record));
-        assert_eq!(convert_legacy_record(kind, record.clone()).as_ref(), Some(&record));
-        CrdtRow::from_record(&record).expect("the row decodes")
-    };
-    let full = convert(LegacyKind::Counter, 1, &5_i64.to_be_bytes());
-    let incremental = convert(LegacyKind::Counter, 2, &7_i64.to_be_bytes());
-    assert_eq!(show(&full.merged_with(&incremental), 0), "7");
-    assert_eq!(show(&convert(LegacyKind::Set, 1, b"x"), 0), r#"["x"]"#);
-    assert_eq!(siblings_at(&convert(LegacyKind::Siblings, 1, b"x"), 0), ["x"]);
-    assert_eq!(convert_legacy_record(LegacyKind::Counter, legacy_record(1, b"short")), None);
-}
-
 #[test]
 fn malformed_records_are_invalid() {
     let valid = record_of(&create(owner_at(A, 1), until(10, put("v"))));
@@ -596,8 +566,14 @@ fn malformed_records_are_invalid() {
     }
     assert!(is_valid_record(MergeStrategy::Lww, &tombstone));
     assert!(!is_valid_record(SIBLINGS, &record_of(&create(owner_at(A, 1), set("f", "v")))));
-    let binary = convert_legacy_record(LegacyKind::Set, legacy_record(1, b"\xff"));
-    assert!(!is_valid_record(RECORD, &binary.expect("the row decodes")));
+    let mut binary = create(owner_at(A, 1), add("s", &["x"]));
+    let element = binary.entries.iter().find(|entry| matches!(entry.payload, Payload::Element(_)));
+    let element = element.expect("the set has an element").clone();
+    binary.entries.remove(&element);
+    binary
+        .entries
+        .insert(Entry { payload: Payload::Element(Bytes::from_static(b"\xff")), ..element });
+    assert!(!is_valid_record(RECORD, &record_of(&binary)));
 }
 
 #[test]

@@ -16,8 +16,7 @@ use crate::tls::peer_certificate::UnregisteredKey;
 pub(crate) enum HandshakeError {
     #[error(
         "node {peer_id} runs a pre-release build of Coterie, which cannot form a cluster with node \
-         {local_id}; back up its cluster with that build, and restore from the backup into a new \
-         cluster"
+         {local_id}; export its cluster's data with that build, and import it into a new cluster"
     )]
     Prerelease { peer_id: NodeId, local_id: NodeId },
     #[error(
@@ -296,7 +295,7 @@ mod tests {
     fn prerelease_peer_is_rejected_even_with_matching_version_number() {
         for magic in [0, u64::from_be_bytes(*b"COTR-NT5")] {
             let error = error_for_modified_hello(|hello| hello.magic = magic);
-            assert!(error.contains("pre-release") && error.contains("restore from"), "{error}");
+            assert!(error.contains("pre-release") && error.contains("export"), "{error}");
         }
     }
 

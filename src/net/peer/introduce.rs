@@ -54,7 +54,7 @@ pub enum SeedError {
     /// The seed runs a build from before the first release.
     #[error(
         "seed {seed} runs a pre-release build of Coterie, whose cluster this node cannot join; \
-         back up that cluster with its build, and restore from the backup into a new cluster"
+         export that cluster's data with its build, and import it into a new cluster"
     )]
     Prerelease {
         /// The seed's address.

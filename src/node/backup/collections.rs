@@ -8,8 +8,7 @@
 //! 1. Replay the chunks of keys, to find the keys that hold a collection in the end.
 //! 2. Give each of these collections a new ID, and open it in the target shard. The old ID may be in
 //!    use in the target keyspace, or be marked as garbage there.
-//! 3. Replay the chunks of elements. Rows of other collections are skipped. Sorted sets in an old
-//!    format are [converted](coterie_core::shard::collection::backup_format_3).
+//! 3. Replay the chunks of elements. Rows of other collections are skipped.
 //! 4. Publish the headers.
 //!
 //! The writes are the steps of [`coterie_core::shard::collection::staging`]. If one of them has an
@@ -28,7 +27,6 @@ use coterie_core::kv::Outcome;
 use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::ring::Partitioning;
-use coterie_core::shard::collection::backup_format_3::convert_header;
 use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
 use coterie_core::shard::collection::staging::{StagingOutcome, StagingStep};
 use coterie_core::shard::procedure::ProcedureId;
@@ -104,8 +102,6 @@ impl HeaderRound {
 struct Placement {
     shard: PartitionId,
     id: CollectionId,
-    /// Whether the collection is a sorted set in an old format.
-    needs_conversion: bool,
 }
 
 /// Items to send to each shard of the target keyspace, in order.
@@ -219,32 +215,26 @@ impl CollectionRestore<'_> {
         for (index, (key, header)) in (0..).zip(headers) {
             let shard = self.partitioning.partition_for_key(&key);
             let id = CollectionId::from_parts(now_ms, first_id.wrapping_add(index));
-            let converted = convert_header(&header);
-            let placement = Placement { shard, id, needs_conversion: converted.is_some() };
-            if placements.insert(header.id, placement).is_some() {
+            if placements.insert(header.id, Placement { shard, id }).is_some() {
                 return Err(BackupJobError::CorruptCollection { key });
             }
-            let header = CollectionHeader { id, ..converted.unwrap_or(header) }.to_value();
+            let header = CollectionHeader { id, ..header }.to_value();
             new_ids.entry(shard).or_default().push(id);
             new_headers.entry(shard).or_default().push((key, header));
         }
         try_join_all(new_ids.into_iter().map(|(shard, ids)| self.open(shard, ids))).await?;
         for (backup, chunk) in self.chunks(true) {
-            let mut current_rows = ByShard::new();
-            let mut old_rows = ByShard::new();
+            let mut rows = ByShard::new();
             for (key, stored) in self.read_chunk(backup, chunk).await? {
                 let placement =
                     CollectionId::of_element_key(&key).and_then(|id| placements.get(&id));
-                if let Some(Placement { shard, id, needs_conversion }) = placement {
+                if let Some(Placement { shard, id }) = placement {
                     let key = id.element_key(&[&key.as_bytes()[CollectionId::BYTES..]]);
-                    let rows = if *needs_conversion { &mut old_rows } else { &mut current_rows };
                     rows.entry(*shard).or_default().push((key, stored.value));
                 }
             }
-            let write = |(shard, rows)| self.write(shard, rows, StagingStep::Write);
-            try_join_all(current_rows.into_iter().map(write)).await?;
-            let convert = |(shard, rows)| self.write(shard, rows, StagingStep::Convert);
-            try_join_all(old_rows.into_iter().map(convert)).await?;
+            let write = |(shard, rows)| self.write(shard, rows);
+            try_join_all(rows.into_iter().map(write)).await?;
         }
         let publish = |(shard, headers)| self.publish(shard, headers);
         try_join_all(new_headers.into_iter().map(publish)).await.map(drop)
@@ -258,14 +248,9 @@ impl CollectionRestore<'_> {
         self.worker.acquire_restore_fence(self.keyspace, shard, self.run).await.map(drop)
     }
 
-    async fn write(
-        &self,
-        shard: PartitionId,
-        rows: ElementRows,
-        to_step: fn(ElementRows) -> StagingStep,
-    ) -> Result<(), BackupJobError> {
+    async fn write(&self, shard: PartitionId, rows: ElementRows) -> Result<(), BackupJobError> {
         for batch in into_batches(rows, |value| value.as_ref().map_or(0, Bytes::len)) {
-            self.send(shard, to_step(batch)).await?;
+            self.send(shard, StagingStep::Write(batch)).await?;
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ pub(crate) enum BackupJobError {
     TargetDropped,
     #[error(
         "cannot restore: backed-up row {key:?} does not match the mode or merge type of keyspace \
-         {keyspace:?}, or has the row format of a pre-release build"
+         {keyspace:?}"
     )]
     IncompatibleRow { key: Key, keyspace: String },
     #[error("cannot decode the backed-up record of {key:?}: {cause}")]

@@ -21,7 +21,7 @@ use std::time::Duration;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
-use coterie_backup::manifest::{BackupPart, legacy_row_kind};
+use coterie_backup::manifest::BackupPart;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
@@ -45,7 +45,6 @@ use coterie_core::types::{
     ROW_OVERHEAD_BYTES, Revision, Row, RowData, Sha256, Timestamp, cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
-use coterie_core::version::legacy::convert_legacy_record;
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -129,7 +128,7 @@ pub(crate) struct OpenCopy {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RestoreOptions {
-    /// The keyspace that was backed up. Its ID determines how the rows of an old backup are read.
+    /// The keyspace that was backed up.
     pub(crate) from: KeyspaceId,
     /// The keyspace to write to.
     pub(crate) into: KeyspaceId,
@@ -542,7 +541,7 @@ impl BackupWorker {
         part: &BackupPart,
         options: RestoreOptions,
     ) -> Result<RestoredRows, BackupJobError> {
-        let RestoreOptions { from, into, run, latest_ms } = options;
+        let RestoreOptions { into, run, latest_ms, .. } = options;
         let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
@@ -555,7 +554,6 @@ impl BackupWorker {
             let rows = run_blocking(&*self.ownership.env, read).await?;
             restored.written += match keyspace.mode {
                 Mode::Quorum => {
-                    let rows = convert_legacy_rows(rows, from, keyspace)?;
                     let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
                     restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
                     self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
@@ -972,20 +970,6 @@ fn incremental_start_timestamp(
     };
     let has_tombstones = !reap_after.is_zero() && floor <= before(hint_window);
     has_tombstones.then(|| before(reap_after))
-}
-
-/// Converts the rows of the backed-up keyspace `from` that have the format of an old backup.
-fn convert_legacy_rows(
-    rows: Vec<(Key, RowData)>,
-    from: KeyspaceId,
-    into: &Keyspace,
-) -> Result<Vec<(Key, RowData)>, BackupJobError> {
-    let Some(kind) = legacy_row_kind(from) else { return Ok(rows) };
-    let convert = |(key, record): (Key, RowData)| match convert_legacy_record(kind, record) {
-        Some(record) => Ok((key, record)),
-        None => Err(BackupJobError::IncompatibleRow { key, keyspace: into.name.clone() }),
-    };
-    rows.into_iter().map(convert).collect()
 }
 
 /// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into

@@ -72,7 +72,7 @@ impl List {
                     && head.checked_add(header.len).is_some_and(|tail| tail <= end) =>
             {
                 let index = ListIndex::open(header.id, header.len, (head != 0).then_some(head));
-                // Headers in backups before format 6 have no cursor.
+                // The cursor is optional in the stored header.
                 let first_cursor = state.try_get_u64_le().unwrap_or(head);
                 Ok(List { header, index, used: start..end, first_cursor })
             }
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn header_from_an_old_backup_is_valid() {
+    fn header_without_a_cursor_is_valid() {
         update(&mut shard_with_items(2), |list, transaction| {
             let mut header = list.flush(transaction).unwrap();
             header.state.truncate(3 * 8);

@@ -40,7 +40,7 @@ pub const DIGEST_BYTES: usize = 13;
 pub type Digest = [u8; DIGEST_BYTES];
 
 /// The length of the state in the header of a map whose rows have never moved.
-pub(super) const MAP_STATE_BYTES: usize = 16 + 8 + 8;
+const MAP_STATE_BYTES: usize = 16 + 8 + 8;
 
 /// [`Map::scan`] returns a map with at most this many entries in one page.
 pub const MAX_SMALL_MAP_LEN: u64 = 512;
@@ -815,13 +815,6 @@ fn generation_key(id: CollectionId, generation: u64, digest: &[u8]) -> Key {
 /// Returns the key of the entry with `digest` in the sorted set `id`, whose rows never move.
 pub(super) fn digest_key(id: CollectionId, digest: &Digest) -> Key {
     generation_key(id, 0, digest)
-}
-
-/// Parses the row key of a map entry into the collection ID and the digest. Returns `None` if the
-/// key belongs to another kind of row.
-pub(super) fn parse_digest_key(key: &Key) -> Option<(CollectionId, Digest)> {
-    let digest = key.as_bytes().get(CollectionId::BYTES..)?.strip_prefix(ENTRY_TAG)?;
-    Some((CollectionId::of_element_key(key)?, digest.try_into().ok()?))
 }
 
 /// Returns the scan cursor of the entry with `digest`.

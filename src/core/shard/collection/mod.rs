@@ -9,7 +9,6 @@
 //! Encryption at rest does not cover row keys. The key of an element row must therefore contain
 //! neither user data nor an unkeyed hash of it (decision 0115).
 
-pub mod backup_format_3;
 mod counted_tree;
 mod discarded;
 pub mod elements;

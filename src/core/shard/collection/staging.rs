@@ -17,7 +17,6 @@ use bytes::Bytes;
 
 use crate::codec::{DecodeError, Format, Reader, codec_enum};
 use crate::listing::Direction;
-use crate::shard::collection::backup_format_3::convert_rows;
 use crate::shard::collection::discarded::mark_copied_records;
 use crate::shard::collection::header::CollectionId;
 use crate::shard::procedure::rows::{Modified, Value};
@@ -46,9 +45,6 @@ pub enum StagingStep {
     },
     /// Marks a batch of the shard's unpublished collections as garbage.
     DiscardAll,
-    /// Writes the rows of [format 3 sorted sets](crate::shard::collection::backup_format_3), and
-    /// rebuilds their indexes.
-    Convert(Vec<(Key, Option<Bytes>)>),
 }
 
 /// The result of a [`StagingStep`]. The discriminants are the encoding.
@@ -121,10 +117,6 @@ impl StagingStep {
                     }
                 }
             }
-            StagingStep::Convert(rows) => {
-                check_rows_are_staged(transaction, &rows)?;
-                convert_rows(transaction, rows).map_err(|_| StagingOutcome::Rejected)?;
-            }
             StagingStep::Publish { fence, headers } => {
                 for (key, header) in headers {
                     publish(transaction, &key, header, fence)?;
@@ -150,7 +142,6 @@ codec_enum! { StagingStep {
     1 => (StagingStep::Write(rows)) rows;
     2 => (StagingStep::Publish { fence, headers }) fence, headers;
     3 => (StagingStep::DiscardAll);
-    4 => (StagingStep::Convert(rows)) rows;
 } }
 
 /// Returns `id` if it has a staging marker.

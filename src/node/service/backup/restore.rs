@@ -168,7 +168,7 @@ impl BackupRestorer {
         let mut targets = Vec::new();
         let mut overwritten = Vec::new();
         for copy in copies {
-            let mut keyspace = copy.keyspace_to_restore();
+            let mut keyspace = copy.keyspace.clone();
             if !request.into.is_empty() {
                 keyspace.name.clone_from(&request.into);
             }
