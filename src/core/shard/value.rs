@@ -17,9 +17,6 @@ use crate::shard::rejection::ValueError;
 use crate::shard::stored::{StoredValue, ValueKind};
 use crate::types::Expiry;
 
-/// The maximum number of members that one step of [`StoredValue::into_recreating_steps`] adds.
-const MAX_STEP_MEMBERS: usize = 1000;
-
 /// A key's content after an action, and the counts to report in the action's result.
 #[derive(Debug, Default)]
 pub(super) struct ActionOutcome {
@@ -110,30 +107,13 @@ impl StoredValue {
         (header.collection_type == CollectionType::Set).then_some(header)
     }
 
-    /// Returns the steps that recreate this backed-up value, regardless of the key's current state.
-    /// The actions of one step must be applied atomically.
-    ///
-    /// Only a large inline set needs more than one step. It is recreated as a collection.
-    pub fn into_recreating_steps(self) -> Vec<Vec<Action>> {
-        let Some(value) = self.value else { return vec![vec![Action::Delete]] };
-        let mut steps = Vec::new();
-        if self.kind == ValueKind::InlineSet {
-            let members = decode_set_elements(&value).map(|text| Bytes::from(text.into_owned()));
-            let mut members = members.peekable();
-            let mut step = vec![Action::Delete];
-            while steps.is_empty() || members.peek().is_some() {
-                let add = members.by_ref().take(MAX_STEP_MEMBERS).collect();
-                step.push(Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() }));
-                steps.push(std::mem::take(&mut step));
-            }
-        } else {
-            steps.push(vec![Action::Put(value)]);
-        }
-        // Every step sets the expiry, because the key may have expired since the previous one.
-        for step in &mut steps {
-            step.extend(self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry))));
-        }
-        steps
+    /// Returns the actions that recreate this backed-up string or tombstone, regardless of the key's
+    /// current state. They must be applied atomically.
+    pub fn into_recreating_actions(self) -> Vec<Action> {
+        let Some(value) = self.value else { return vec![Action::Delete] };
+        let mut actions = vec![Action::Put(value)];
+        actions.extend(self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry))));
+        actions
     }
 }
 

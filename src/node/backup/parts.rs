@@ -713,11 +713,16 @@ impl BackupWorker {
             if stored.kind == ValueKind::Collection {
                 continue;
             }
+            if stored.kind == ValueKind::InlineSet {
+                return Err(BackupJobError::IncompatibleRow {
+                    key,
+                    keyspace: keyspace.name.clone(),
+                });
+            }
             restored += 1;
             let steps = operations.entry(partitioning.partition_for_key(&key)).or_default();
-            for actions in stored.into_recreating_steps() {
-                steps.push(actions.into_iter().map(|action| (key.clone(), action)).collect());
-            }
+            let actions = stored.into_recreating_actions().into_iter();
+            steps.push(actions.map(|action| (key.clone(), action)).collect());
         }
         // Override the configured value size limit. It may have been lowered since the backup was
         // taken, and larger values in the backup must still be restored.

@@ -407,32 +407,19 @@ fn updates_keep_expiry_and_overwrites_clear_it() {
     );
 }
 
-/// The steps returned by `into_recreating_steps` reproduce a backed-up value, including its expiry,
-/// even if the key already holds a different value. An inline set becomes a collection.
+/// The steps returned by `into_recreating_actions` reproduce a backed-up value, including its expiry,
+/// even if the key already holds a different value.
 #[test]
-fn recreating_steps_reproduce_a_backed_up_value() {
-    let members: Vec<_> = (0..2500).map(|number| Bytes::from(number.to_string())).collect();
-    let array = encode_inline_set(&members);
-    for (kind, value, step_count) in
-        [(ValueKind::String, Some(bytes("10")), 1), (ValueKind::InlineSet, array, 3)]
-    {
-        let expires_at = Some(Expiry(9));
-        let original = StoredValue { value, kind, expires_at, ..StoredValue::default() };
-        let mut replica = new_replica();
-        apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
-        let steps = original.clone().into_recreating_steps();
-        assert_eq!(steps.len(), step_count);
-        for actions in steps {
-            let ops = actions.into_iter().map(|action| txn_op("k", action));
-            replica.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
-            assert_eq!(read_from_replica(&replica, "k").unwrap().expires_at, expires_at);
-        }
-        let copied = match kind {
-            ValueKind::String => current_value(&replica).map(Bytes::from),
-            _ => current_members(&replica),
-        };
-        assert_eq!(copied, original.value);
-    }
+fn recreating_actions_reproduce_a_backed_up_value() {
+    let expires_at = Some(Expiry(9));
+    let original = StoredValue { value: Some(bytes("10")), expires_at, ..StoredValue::default() };
+    let mut replica = new_replica();
+    apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
+    let ops =
+        original.clone().into_recreating_actions().into_iter().map(|action| txn_op("k", action));
+    replica.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
+    assert_eq!(read_from_replica(&replica, "k").unwrap().expires_at, expires_at);
+    assert_eq!(current_value(&replica).map(Bytes::from), original.value);
 }
 
 #[test]
