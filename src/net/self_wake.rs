@@ -1,4 +1,4 @@
-//! Keeps a task that wakes itself from waking another worker thread (decision 0119).
+//! Keeps a task that wakes itself from waking another worker thread.
 //!
 //! Tokio treats a task that is woken during its own poll as one that yields. It moves the task to
 //! the back of the run queue, and wakes an idle worker to steal it. A task that streams an HTTP/2

@@ -373,7 +373,7 @@ fn find_chain_expiry_time(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'s
 }
 
 /// Returns the rustls crypto provider, which is based on `ring`. The provider does not support
-/// post-quantum key exchange (see `docs/decisions/0019-tls-without-post-quantum-key-exchange.md`).
+/// post-quantum key exchange (see `docs/decisions/0022-built-in-ca.md`).
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     #[expect(deprecated, reason = "the provider that replaces `ring` takes too long to build")]
     Arc::new(ring::default_provider())

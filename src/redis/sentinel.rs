@@ -2,7 +2,7 @@
 //!
 //! Every node acts as both a Sentinel and a server. The "master" that it reports is only the node
 //! that [`Endpoints`] recommends: all nodes accept writes, so it is harmless if two of them disagree.
-//! See decision 0130 in `docs/decisions`.
+//! See decision 0080 in `docs/decisions`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

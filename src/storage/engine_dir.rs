@@ -7,7 +7,7 @@
 //! engine with the new one.
 //!
 //! A rewrite is optional work, so a failure before the commit point does not stop the node. See
-//! decision 0135 in `docs/decisions`.
+//! decision 0033 in `docs/decisions`.
 //!
 //! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files.
 

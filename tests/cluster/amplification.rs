@@ -1,4 +1,4 @@
-//! Tests that small requests cannot make a node allocate excessive memory (decision 0111).
+//! Tests that small requests cannot make a node allocate excessive memory (decision 0034).
 //!
 //! The node runs under a limit on its data segment, and its peak resident memory is checked too.
 

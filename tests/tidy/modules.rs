@@ -1,4 +1,4 @@
-//! Checks the order of the top-level modules of `coterie-core` and `coterie-node` (decision 0100).
+//! Checks the order of the top-level modules of `coterie-core` and `coterie-node` (decision 0035).
 //!
 //! A module may import only the modules before it, so the modules cannot form a cycle. The files
 //! inside one module may import each other freely.

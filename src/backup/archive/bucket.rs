@@ -1,5 +1,5 @@
 //! A backup destination in Amazon S3, Google Cloud Storage or Azure Blob Storage, accessed through
-//! the `object_store` crate (decision 0042).
+//! the `object_store` crate (decision 0024).
 //!
 //! That crate is asynchronous. Each store runs it on a private single-threaded runtime, driven by
 //! the blocking thread that calls the store. Hashing and TLS for large chunks therefore never run

@@ -116,7 +116,7 @@ impl DirectoryStore {
             }
         };
         // Use a positioned write (`pwrite`), because the `coterie` binary intercepts that call and
-        // splits it into small writes (see `chunked_writes.rs` and design decision 0014). One large
+        // splits it into small writes (see `chunked_writes.rs` and design decision 0003). One large
         // write could occupy a core in the kernel for milliseconds and delay client requests.
         let written = file.write_all_at(bytes, 0).and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&temp_path, path)) {

@@ -9,7 +9,7 @@
 //! support.
 //!
 //! Tests need two versions to exercise an upgrade, so builds with the `testing` feature also
-//! support a test-only next version. See decision 0040 in `docs/decisions`.
+//! support a test-only next version. See decision 0105 in `docs/decisions`.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! The page that a replica of a quorum keyspace returns, in which runs can replace dead rows.
 //!
-//! A row is *dead* if it is a tombstone or has expired. See decision 0125.
+//! A row is *dead* if it is a tombstone or has expired. See decision 0067.
 
 use crate::codec::{codec_enum, codec_structs};
 use crate::listing::{KeyRange, Page};

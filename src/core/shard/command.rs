@@ -4,7 +4,7 @@
 //! maximum value size. These two can differ between replicas, so the command includes them.
 //!
 //! A command is encoded once, by the node that received the request. The same bytes are forwarded
-//! to the leader, replicated and written to the WAL. See decision 0041 in `docs/decisions`. The
+//! to the leader, replicated and written to the WAL. See decision 0105 in `docs/decisions`. The
 //! leader only fills in the time, which has a fixed position ([`Command::stamp_encoded`]).
 
 #[cfg(test)]
@@ -459,7 +459,7 @@ pub enum Precondition {
     /// treated as 0.
     Compare(Comparison, i64),
     /// The key has not been written or deleted after this revision. Restores use this condition so
-    /// that a delayed transaction cannot overwrite a later write (decision 0047).
+    /// that a delayed transaction cannot overwrite a later write (decision 0024).
     ///
     /// For a deleted or missing key, the condition also fails if the revision is below the group's
     /// [watermark](crate::shard::tombstones), because a later tombstone may have been removed.

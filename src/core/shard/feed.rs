@@ -8,7 +8,7 @@
 //! row. Replicas can therefore delete old rows without coordination, and a row that was corrupted,
 //! or never recorded because the feed was disabled, cannot cause a silent gap.
 //!
-//! See `docs/internals/watches.md` and decision 0070 in `docs/decisions`.
+//! See `docs/internals/watches.md` and decision 0126 in `docs/decisions`.
 
 use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs};
 use crate::plant;

@@ -4,7 +4,7 @@
 //! change the set's rows in a procedure at the leader. In contrast, every replica evaluates a set
 //! update, so that the update can be part of any transaction. An update must therefore be
 //! deterministic, and may read only rows whose keys can be derived from the set's header. See
-//! decision 0104 in `docs/decisions`.
+//! decision 0079 in `docs/decisions`.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 

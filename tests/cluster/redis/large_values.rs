@@ -1,4 +1,4 @@
-//! Tests values of 8 MiB on nodes with the smallest memory limit (decision 0132).
+//! Tests values of 8 MiB on nodes with the smallest memory limit (decision 0080).
 
 use std::fs;
 use std::io::{BufRead, Read};

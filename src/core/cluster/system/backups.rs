@@ -2,7 +2,7 @@
 //!
 //! A keyspace is marked as restoring before its first row is restored, and the mark is cleared
 //! after its last row is restored. A marked keyspace serves no clients, so an interrupted restore
-//! can resume without overwriting their writes (decision 0047). Each restore attempt, called a run,
+//! can resume without overwriting their writes (decision 0024). Each restore attempt, called a run,
 //! has a number. If several runs restore the same keyspace, the most recently started one continues
 //! and the others abort.
 

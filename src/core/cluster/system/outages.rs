@@ -1,4 +1,4 @@
-//! Partition moves while a region is unreachable. Decision 0094 explains the design.
+//! Partition moves while a region is unreachable. Decision 0007 explains the design.
 //!
 //! The region that is cut off keeps its old ring and continues to serve requests with it. The other
 //! regions can still change their nodes:

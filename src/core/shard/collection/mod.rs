@@ -7,7 +7,7 @@
 //! them in the background. See decision 0079 in `docs/decisions`.
 //!
 //! Encryption at rest does not cover row keys. The key of an element row must therefore contain
-//! neither user data nor an unkeyed hash of it (decision 0115).
+//! neither user data nor an unkeyed hash of it (decision 0079).
 
 mod counted_tree;
 mod discarded;

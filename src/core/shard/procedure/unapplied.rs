@@ -1,4 +1,4 @@
-//! The turns whose entries are in the leader's log, but are not applied yet (decision 0118).
+//! The turns whose entries are in the leader's log, but are not applied yet (decision 0078).
 //!
 //! The entries of a turn hold the rows that it wrote, and replicas apply them unconditionally. The
 //! leader therefore knows the state after those entries in advance, and can run the next turn while

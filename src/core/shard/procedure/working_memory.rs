@@ -1,4 +1,4 @@
-//! Memory accounting for running calls (decision 0111).
+//! Memory accounting for running calls (decision 0034).
 //!
 //! A procedure reserves memory from the turn's [`WorkingMemory`] before it allocates an amount that
 //! depends on its input or on stored data. There are two ways to reserve:

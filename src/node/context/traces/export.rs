@@ -1,5 +1,5 @@
 //! Exports finished spans to a collector using the OpenTelemetry protocol (OTLP) over HTTP with
-//! JSON encoding. See design decision 0028.
+//! JSON encoding. See design decision 0090.
 //!
 //! Request handlers never contact the collector. They only append spans to a bounded queue, and one
 //! task sends the queued spans in batches. If the collector does not accept a batch, the batch is
