@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use proptest::array::uniform7;
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
 
 use crate::planted::PlantedBug;
 use crate::types::{Expiry, MergeStrategy, Timestamp};
@@ -95,6 +98,7 @@ struct View {
 #[derive(Clone)]
 struct History {
     kind: Kind,
+    max_requests: usize,
     requests: Vec<Request>,
     /// Every state that some order of delivery produces. The last one has all requests.
     views: Vec<Rc<View>>,
@@ -130,7 +134,7 @@ impl History {
 
     /// Checks every continuation of the history.
     fn explore(&self) -> Result<(), String> {
-        if self.requests.len() == MAX_REQUESTS {
+        if self.requests.len() == self.max_requests {
             return Ok(());
         }
         if self.now_ms < PAUSE_MS && !self.requests.is_empty() {
@@ -139,12 +143,8 @@ impl History {
             paused.after_reaping().explore()?;
         }
         for view in &self.views {
-            let has_own_requests = |owner: &usize| {
-                self.requests.iter().all(|it| it.owner != *owner || view.known & it.id != 0)
-            };
-            let Some(owner) = (0..REPLICAS).find(has_own_requests) else { continue };
             for action in ACTIONS {
-                if let Some(next) = self.after_request(view, owner, action) {
+                if let Some(next) = self.after_request(view, action) {
                     next.check()?;
                     next.explore()?;
                 }
@@ -165,8 +165,13 @@ impl History {
         next
     }
 
-    /// Returns `None` if the request would have no effect, or would change the key's type.
-    fn after_request(&self, view: &View, owner: usize, action: Action) -> Option<History> {
+    /// Returns `None` if no replica can have this view, or if the request would have no effect or
+    /// change the key's type.
+    fn after_request(&self, view: &View, action: Action) -> Option<History> {
+        let has_own_requests = |owner: &usize| {
+            self.requests.iter().all(|it| it.owner != *owner || view.known & it.id != 0)
+        };
+        let owner = (0..REPLICAS).find(has_own_requests)?;
         let id: Bits = 1 << self.requests.len();
         let item = Bytes::from(id.to_string());
         let at_ms = self.now_ms + 1;
@@ -227,7 +232,8 @@ impl History {
             key,
         });
         // Only the last view is checked, and the others serve further requests.
-        let skipped = if next.requests.len() == MAX_REQUESTS { self.views.len() - 1 } else { 0 };
+        let skipped =
+            if next.requests.len() == self.max_requests { self.views.len() - 1 } else { 0 };
         for other in self.views[skipped..].iter().filter(|other| other.known & seen == seen) {
             next.views
                 .push(Rc::new(View { row: other.row.merged_with(&row), known: other.known | id }));
@@ -286,6 +292,8 @@ impl History {
     /// removed or a client asks for a shorter TTL that takes precedence.
     fn items_last_as_promised(&self, known: &[&Request], read: Read) -> bool {
         let removed = known.iter().fold(0, |all, request| all | request.removed);
+        let deletes = known.iter().filter(|it| it.action != Action::Remove || it.after.items == 0);
+        let deleted = deletes.fold(0, |all, request| all | request.removed);
         let is_deleted = |request: &Request| request.key & removed != 0;
         let puts = known.iter().filter(|it| it.is_put()).fold(0, |all, put| all | put.id);
         known.iter().all(|promise| {
@@ -303,7 +311,7 @@ impl History {
                 let is_concurrent = !promise.follows(other);
                 let is_other_key = other.key & promise.key == 0;
                 let is_predecessor = is_other_key
-                    && other.key & !other.id & promise.seen & removed != 0
+                    && other.key & !other.id & promise.seen & deleted != 0
                     && other.key & !other.id & !removed == 0;
                 is_deleted(promise)
                     || other.follows(promise)
@@ -368,17 +376,47 @@ fn has_no_expired_items(known: &[&Request], read: Read) -> bool {
     })
 }
 
-fn check_all_histories(kind: Kind) -> Result<(), String> {
-    let empty = History {
+fn empty_history(kind: Kind, max_requests: usize) -> History {
+    History {
         kind,
+        max_requests,
         requests: Vec::new(),
         views: vec![Rc::default()],
         backups: Vec::new(),
         latest: Rc::default(),
         now_ms: 0,
         floor: Timestamp(0),
-    };
-    empty.explore()
+    }
+}
+
+fn check_all_histories(kind: Kind) -> Result<(), String> {
+    empty_history(kind, MAX_REQUESTS).explore()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(20_000))]
+
+    #[test]
+    #[ignore = "slow; run by cargo xtask ci"]
+    fn requests_in_longer_histories_act_as_on_one_node(
+        kind in select(&[Kind::Counter, Kind::Set, Kind::Siblings]),
+        steps in uniform7((any::<Index>(), select(&ACTIONS))),
+        pause in 1..12_usize,
+    ) {
+        let mut history = empty_history(kind, Bits::BITS as usize);
+        for (number, (view, action)) in steps.into_iter().enumerate() {
+            if number == pause {
+                history.now_ms = PAUSE_MS;
+            }
+            let view = &history.views[view.index(history.views.len())];
+            history = history.after_request(view, action).unwrap_or(history);
+        }
+        let all = &history.views[history.views.len() - 1];
+        for next in ACTIONS.into_iter().filter_map(|action| history.after_request(all, action)) {
+            let requests = &next.requests;
+            prop_assert!(requests.iter().all(|it| next.acts_as_on_one_node(it)), "{requests:?}");
+        }
+    }
 }
 
 #[test]

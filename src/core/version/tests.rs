@@ -629,3 +629,12 @@ fn updated_survivor_of_a_delete_does_not_expire_the_successor() {
     let successor = apply(&deleted, owner_at(A, 5), set("c", "1"));
     assert_eq!(show(&survivor.merged_with(&successor), 200), "b=2 c=1");
 }
+
+#[test]
+fn removing_the_fields_of_a_successor_does_not_revive_a_deleted_ttl() {
+    let row = create(owner_at(A, 1), set("a", "1"));
+    let survivor = apply(&row, owner_at(B, 2), until(100, set("b", "1")));
+    let successor = apply(&apply(&row, owner_at(A, 3), delete()), owner_at(A, 4), set("c", "1"));
+    let row = apply(&successor.merged_with(&survivor), owner_at(A, 5), remove("c"));
+    assert_eq!(show(&row, 200), "b=1");
+}

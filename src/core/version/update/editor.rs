@@ -125,16 +125,17 @@ impl<'a> RowEditor<'a> {
     /// its last field is deleted instead.
     pub(super) fn record_ttl(&mut self, requested: Option<Expiry>) {
         let exists = self.live_content().next().is_some();
+        let has_ttl = self.lifetime.ttl.entry != TtlEntry::Created;
         let is_replaced = |entry: &Entry| match entry.payload {
             Payload::Ttl(TtlEntry::Created) => !exists,
-            Payload::Ttl(TtlEntry::Requested(_)) => !exists || requested.is_some(),
+            // In a key without a TTL, such an entry is left from a deleted predecessor.
+            Payload::Ttl(TtlEntry::Requested(_)) => !exists || requested.is_some() || !has_ttl,
             _ => true,
         };
         self.remove_all(self.ttl_entries(|it| self.lifetime.contains(it) && is_replaced(it)));
         if !exists {
             return;
         }
-        let has_ttl = self.lifetime.ttl.entry != TtlEntry::Created;
         let inherited = has_ttl.then_some(TtlEntry::Inherited(self.lifetime.expiry()));
         plant!(TtlNotInherited, let inherited = None);
         // The survivors of a delete become a key of their own only when they get their own TTL.
