@@ -146,10 +146,12 @@ impl Placement {
         }
     }
 
-    /// Returns whether the keyspace has several replicas, and reads all of them by default.
-    pub(crate) fn reads_all_replicas(&self) -> bool {
-        let Replication { factor, read_quorum, .. } = self.replication;
-        factor > 1 && self.read_level.map_or(read_quorum == factor, |level| level == Level::All)
+    /// Returns whether the keyspace has several replicas, and defaults to W = 1 and R = N.
+    pub(crate) fn writes_one_and_reads_all(&self) -> bool {
+        let Replication { factor, read_quorum, write_quorum } = self.replication;
+        factor > 1
+            && self.write_level.map_or(write_quorum == 1, |level| level == Level::One)
+            && self.read_level.map_or(read_quorum == factor, |level| level == Level::All)
     }
 
     /// Returns the N, R and W that apply on `ring`.

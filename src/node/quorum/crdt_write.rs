@@ -167,7 +167,7 @@ impl Coordinator {
         let topology = self.ownership.topology.load();
         let plan = self.plan_write(&topology, &key_request)?;
         let placement = topology.placement(key_request.keyspace);
-        let reads_all = placement.is_some_and(|placement| placement.reads_all_replicas());
+        let reads_all = placement.is_some_and(|placement| placement.writes_one_and_reads_all());
         let favors_availability = plan.setup.sloppy || (plan.summary.required == 1 && !reads_all);
         update.has_skipped_read =
             !must_read && !update.requires_prior_read(merge, favors_availability);
