@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::Operation;
+use coterie_core::kv::{Operation, RequestError};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::MergeStrategy;
 use coterie_core::types::level::Level;
@@ -24,7 +24,7 @@ use super::{Fixture, KEY, KEYSPACE, REMOTE, SPEC, TIMEOUT, options};
 use crate::backups::BackupDestination;
 use crate::cluster::{ClusterSpec, RepairMode};
 use crate::fresh_run_configs;
-use crate::requests::SetUpdate;
+use crate::requests::{NodeClient, SetUpdate};
 use crate::run::{run_in_virtual_time, wait_until};
 
 const ROUNDS: usize = 6;
@@ -103,7 +103,7 @@ impl Run {
     }
 
     async fn send(&self, action: Action, level: Level, rng: &mut SimRng) -> Option<Call> {
-        let machine = rng.random_index(SPEC.machines);
+        let node = self.fixture.node(rng.random_index(SPEC.machines));
         let item = Bytes::from(rng.next().to_string());
         let mut call = Call { action, item: item.clone(), at_ms: self.now_ms(), expiry_ms: 0 };
         let operation = match action {
@@ -117,12 +117,11 @@ impl Run {
             Action::DeleteRange => {
                 let bounds = KeyBounds::with_prefix(KEY.into());
                 let request = DeleteRangeRequest { bounds, ..Default::default() };
-                let node = self.fixture.node(machine);
                 let batch = node.range_deletes().delete_range(request, options(level).into()).await;
-                return (batch.expect("one replica is reachable").deleted > 0).then_some(call);
+                return (unless_restoring(batch)?.deleted > 0).then_some(call);
             }
         };
-        let reply = self.fixture.send(machine, level, KEY, operation).await;
+        let reply = unless_restoring(node.request(KEY.into(), operation, options(level)).await)?;
         if action != Action::Delete {
             call.expiry_ms = reply.receipt.expires_at.map_or(NO_EXPIRY, |at| at.0);
         }
@@ -194,6 +193,12 @@ impl Run {
             assert_eq!(read, State::default(), "seed {}", self.seed);
         }
     }
+}
+
+/// Returns `None` if a restore has locked the keyspace. No other error is expected.
+fn unless_restoring<T>(result: Result<T, RequestError>) -> Option<T> {
+    let is_restoring = matches!(result, Err(RequestError::KeyspaceRestoring { .. }));
+    (!is_restoring).then(|| result.expect("the required replicas are reachable"))
 }
 
 /// Returns all items that the key had or was given.
