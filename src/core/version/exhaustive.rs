@@ -84,7 +84,8 @@ struct Request {
     removed: Bits,
     before: Read,
     after: Read,
-    /// The items of the key afterward, including the concurrent puts that the last one hides.
+    /// The items of the key afterward, including the concurrent puts that the last one hides and
+    /// the element that the request removed.
     key: Bits,
 }
 
@@ -216,7 +217,10 @@ impl History {
         let after = self.read(&row, at_ms);
         let seen = view.known;
         let values = CrdtContent::from_row(&view.row, MergeStrategy::Siblings, at_ms).siblings;
-        let key = after.items | (items_in(&values) & !removed);
+        let key = match action {
+            Action::Remove if after.items != 0 => before.items,
+            _ => after.items | (items_in(&values) & !removed),
+        };
 
         let mut next = History { now_ms: at_ms, ..self.clone() };
         next.requests.push(Request {
@@ -292,9 +296,7 @@ impl History {
     /// removed or a client asks for a shorter TTL that takes precedence.
     fn items_last_as_promised(&self, known: &[&Request], read: Read) -> bool {
         let removed = known.iter().fold(0, |all, request| all | request.removed);
-        let deletes = known.iter().filter(|it| it.action != Action::Remove || it.after.items == 0);
-        let deleted = deletes.fold(0, |all, request| all | request.removed);
-        let is_deleted = |request: &Request| request.key & removed != 0;
+        let is_deleted = |request: &Request| request.key & deleted_items(known) != 0;
         let puts = known.iter().filter(|it| it.is_put()).fold(0, |all, put| all | put.id);
         known.iter().all(|promise| {
             let mut items = promise.after.items & !removed;
@@ -311,7 +313,7 @@ impl History {
                 let is_concurrent = !promise.follows(other);
                 let is_other_key = other.key & promise.key == 0;
                 let is_predecessor = is_other_key
-                    && other.key & !other.id & promise.seen & deleted != 0
+                    && other.key & !other.id & promise.seen & deleted_items(known) != 0
                     && other.key & !other.id & !removed == 0;
                 is_deleted(promise)
                     || other.follows(promise)
@@ -339,6 +341,12 @@ fn items_in(values: &[Bytes]) -> Bits {
     numbers.filter_map(|digits| str::from_utf8(digits).ok()?.parse::<Bits>().ok()).sum()
 }
 
+/// Returns the removed items, except for the elements whose removal left the key in place.
+fn deleted_items(known: &[&Request]) -> Bits {
+    let deletes = known.iter().filter(|it| it.action != Action::Remove || it.after.items == 0);
+    deletes.fold(0, |all, request| all | request.removed)
+}
+
 /// A key has no TTL only if a client asked for that, or if it was created without one and no
 /// request has given it one since.
 fn keeps_its_ttl(known: &[&Request], read: Read) -> bool {
@@ -352,7 +360,7 @@ fn keeps_its_ttl(known: &[&Request], read: Read) -> bool {
         let shares_key =
             |write: &&Request| write.id & write.key & !removed != 0 && write.key & cause.key != 0;
         cause.after.expiry == FOREVER
-            && (cause.key & !removed != 0
+            && (cause.key & !deleted_items(known) != 0
                 || (cause.expiry.is_some() && known.iter().any(shares_key)))
             && !known.iter().any(overrides)
     };
