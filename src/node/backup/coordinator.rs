@@ -320,7 +320,6 @@ impl BackupCoordinator<'_> {
                     files,
                     chain,
                     &row_times,
-                    copy.keyspace.id,
                     into.map(|(into, run)| (into[index], run)),
                 ));
             }
@@ -338,13 +337,12 @@ impl BackupCoordinator<'_> {
 
     /// Verifies or restores the data of one partition from each backup in `chain`, in order.
     /// Returns how many rows were backdated, because they were dated after their backup's entry in
-    /// `row_times`. `from` is the ID of the keyspace that was backed up.
+    /// `row_times`.
     async fn verify_or_restore_partition(
         &self,
         files: &FileLocations,
         chain: PartChain<'_>,
         row_times: &BTreeMap<&str, u64>,
-        from: KeyspaceId,
         into: Option<(KeyspaceId, u64)>,
     ) -> Result<u64, BackupError> {
         let mut backdated = 0;
@@ -361,7 +359,7 @@ impl BackupCoordinator<'_> {
             let copy = part.clone();
             let task = match into {
                 Some((into, run)) => {
-                    let options = RestoreOptions { from, into, run, latest_ms };
+                    let options = RestoreOptions { into, run, latest_ms };
                     BackupJob::Restore { backup, part: copy, options }
                 }
                 None => BackupJob::Files(BackupFileJob::VerifyPart { backup, part: copy }),

@@ -128,8 +128,6 @@ pub(crate) struct OpenCopy {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RestoreOptions {
-    /// The keyspace that was backed up.
-    pub(crate) from: KeyspaceId,
     /// The keyspace to write to.
     pub(crate) into: KeyspaceId,
     /// Identifies the restore attempt.

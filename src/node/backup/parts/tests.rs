@@ -129,7 +129,7 @@ impl BackupFixture {
         self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
         let worker = self.backup_worker();
         let latest_ms = worker.latest_correct_time_ms();
-        let options = RestoreOptions { from: into, into, run, latest_ms };
+        let options = RestoreOptions { into, run, latest_ms };
         let restored =
             worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
         if restored.headers > 0 {
@@ -449,8 +449,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         let source = fixture.dir.path().join("backups").display().to_string();
-        let options =
-            RestoreOptions { from: KeyspaceId::DEFAULT, into: counts, run: 1, latest_ms: 0 };
+        let options = RestoreOptions { into: counts, run: 1, latest_ms: 0 };
         let mismatch = fixture
             .backup_worker()
             .restore_partition_backup(&source, "whole", &parts[0].1, options)
@@ -537,7 +536,7 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         let incremental = (fixture.write_part(&records[2]).await, now_ms - 1);
         // A task that was reassigned can write the rows of the base again.
         for (part, latest_ms) in [&base, &incremental, &base] {
-            let options = RestoreOptions { from: into, into, run: 1, latest_ms: *latest_ms };
+            let options = RestoreOptions { into, run: 1, latest_ms: *latest_ms };
             let restored = worker.restore_partition_backup(&source, "b", part, options);
             assert_eq!(
                 restored.await.unwrap(),
