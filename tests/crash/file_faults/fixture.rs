@@ -15,7 +15,7 @@ use crate::plan::stop_gracefully;
 
 /// The cache is small, so that a running node has to read its files. The transfer rate is high,
 /// because a node throttles itself on a busy machine.
-const ARGUMENTS: [&str; 7] = [
+pub(super) const ARGUMENTS: [&str; 7] = [
     "--partitions=16",
     "--engine-cache-size=1MiB",
     "--wal-segment-size=1MiB",
@@ -25,8 +25,8 @@ const ARGUMENTS: [&str; 7] = [
     "--disk-reserve=1MiB",
 ];
 
-const FAST_FLUSHES: &str = "--max-memtable-age=300ms";
-const FAST_REAPING: [&str; 3] =
+pub(super) const FAST_FLUSHES: &str = "--max-memtable-age=300ms";
+pub(super) const FAST_REAPING: [&str; 3] =
     ["--hint-window=4s", "--reap-after=5s", "--anti-entropy-interval=1s"];
 
 /// The keys that are only in the engine.
@@ -126,14 +126,6 @@ impl Fixture {
         }
     }
 
-    fn write_filler(&self, count: usize) {
-        let value = "x".repeat(FILLER_BYTES);
-        for number in 0..count {
-            let path = format!("/v1/filler/{}", number % FILLER_KEYS);
-            write_until_acknowledged(&self.cluster.nodes[0], &path, Some(&value));
-        }
-    }
-
     fn run(&self, command: &str) {
         let arguments = Vec::from_iter(command.split(' '));
         wait_until(command, WAIT_TIMEOUT, || {
@@ -147,7 +139,7 @@ impl Fixture {
         self.run("keyspace create filler");
         self.run(&format!("keyspace create {STRONG} --mode strong --shards 1"));
         self.put_keys(OLD_KEYS.chain(DELETED_KEYS));
-        self.write_filler(FILLER_KEYS);
+        write_filler(&self.cluster.nodes[0], FILLER_KEYS);
         self.stop();
     }
 
@@ -155,27 +147,22 @@ impl Fixture {
         // sled writes a snapshot when it starts, and can silently lose only what follows that.
         self.start(&FAST_REAPING);
         self.put_keys(OLD_KEYS.step_by(10).rev());
-        self.write_filler(FILLER_KEYS);
+        write_filler(&self.cluster.nodes[0], FILLER_KEYS);
         for number in DELETED_KEYS {
             for model in &mut self.models {
                 model.write(&self.cluster.nodes[0], number, None);
             }
         }
-        self.write_filler(FILLER_KEYS);
-        for node in &self.cluster.nodes {
-            wait_until("the tombstones are reaped", 4 * WAIT_TIMEOUT, || {
-                let reaped = metric(node, "coterie_rows_reaped_total");
-                if reaped >= DELETED_KEYS.len() as u64 { Ok(()) } else { Err(reaped) }
-            });
-        }
-        self.write_filler(FILLER_WRITES);
+        write_filler(&self.cluster.nodes[0], FILLER_KEYS);
+        wait_until_reaped(&self.cluster, DELETED_KEYS.len());
+        write_filler(&self.cluster.nodes[0], FILLER_WRITES);
     }
 
     fn write_recent_rows(&mut self) {
         self.put_keys(RECENT_KEYS);
         self.run(&format!("repair --keyspace {STRONG}"));
         // The loss of the last commit looks like a torn write, so it must not be checked.
-        self.write_filler(2);
+        write_filler(&self.cluster.nodes[0], 2);
         if let [first, _, last] = &mut self.cluster.nodes[..] {
             last.kill();
             wait_until("a hint is stored", WAIT_TIMEOUT, || {
@@ -191,4 +178,21 @@ impl Fixture {
 pub(super) fn metric(node: &NodeProcess, name: &str) -> u64 {
     let text = node.get("/metrics").text();
     text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
+}
+
+pub(super) fn write_filler(node: &NodeProcess, count: usize) {
+    let value = "x".repeat(FILLER_BYTES);
+    for number in 0..count {
+        let path = format!("/v1/filler/{}", number % FILLER_KEYS);
+        write_until_acknowledged(node, &path, Some(&value));
+    }
+}
+
+pub(super) fn wait_until_reaped(cluster: &Cluster, tombstones: usize) {
+    for node in &cluster.nodes {
+        wait_until("the tombstones are reaped", 4 * WAIT_TIMEOUT, || {
+            let reaped = metric(node, "coterie_rows_reaped_total");
+            if reaped >= tombstones as u64 { Ok(()) } else { Err(reaped) }
+        });
+    }
 }

@@ -3,6 +3,7 @@
 //! No read may return a wrong result, and a write may be lost only if the fault has hit all of its
 //! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number.
 
+mod deleted_keys;
 mod fixture;
 mod model;
 mod operator;
