@@ -275,7 +275,7 @@ fn batches_succeed_while_a_cluster_doubles() {
     let arguments = ["--partitions=64", "--request-timeout=10s"];
     let mut cluster = Cluster::start_with(3, &arguments);
     for name in ["n4", "n5", "n6"] {
-        add_node(&mut cluster, name, &arguments);
+        add_node(&mut cluster, name, &[&arguments[..], &["--join=manual"]].concat());
     }
     let node = &cluster.nodes[0];
     let stop = AtomicBool::new(false);
@@ -290,7 +290,11 @@ fn batches_succeed_while_a_cluster_doubles() {
             }
         });
         let _guard = StopClientsOnDrop(&stop);
-        wait_until("all nodes have joined", TRANSFER_TIMEOUT, || cluster.check_formed());
+        wait_until("the nodes join together", WAIT_TIMEOUT, || {
+            cluster.check_formed()?;
+            let (code, _, error) = run_coterie_cli(node, &["cluster", "join", "n4", "n5", "n6"]);
+            if code == 0 { Ok(()) } else { Err(error) }
+        });
         wait_for_transfers(node);
     });
 }

@@ -111,7 +111,8 @@ fn increment_at_one_replica_is_current_if_all_replicas_are_read() {
     current.start();
     wait_until_missing(stale, "none?level=all");
     run_expecting_success(stale, "keyspace alter r -r 2");
-    assert_eq!(run(stale, "increment hits").trim(), "2");
+    let output = run(stale, "increment hits");
+    assert!(output.contains("new value 2:"), "{output}");
 }
 
 #[test]
