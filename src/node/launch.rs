@@ -41,6 +41,7 @@ use coterie_storage::engine::EngineError;
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
+use coterie_storage::wal;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
@@ -154,7 +155,22 @@ fn lock_data_dir(
         .map_err(|error| StartError::with_message(&context, error))?;
     BackupKeys::from_key_file(config.backup_key_file.as_deref())
         .map_err(|error| StartError::with_message("cannot use the backup key", error))?;
-    Ok((files.with_cipher(cipher), identity))
+    let files = files.with_cipher(cipher);
+    if identity.is_none() && has_wal_records(&files) {
+        let cause = "it has data, but identity.json and its copy are missing; restore them, or move \
+                     the data directory away to start as a new node";
+        return Err(StartError {
+            needs_operator: true,
+            ..StartError::with_message(&context, cause)
+        });
+    }
+    Ok((files, identity))
+}
+
+fn has_wal_records(files: &DiskFiles) -> bool {
+    let mut has_records = false;
+    let _reported_by_recovery = wal::read_intact_records(files, &mut |_, _| has_records = true);
+    has_records
 }
 
 /// Opens the storage engine and builds the node on top of it. The node is not yet attached to a

@@ -289,3 +289,17 @@ fn leave_command_sent_to_the_leaving_node_completes() {
     let log = leaving_node.read_log();
     assert!(!log.contains("ERROR"), "{log}");
 }
+
+#[test]
+fn node_with_data_but_no_identity_does_not_start() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.put("/kv/key", "value").expect_status(200);
+    node.kill();
+    for name in ["identity.json", "identity.json.copy"] {
+        std::fs::remove_file(node.spec.data_dir.join(name)).expect("the file exists");
+    }
+    node.start();
+    wait_until("the node exits", WAIT_TIMEOUT, || node.exit_status().map(drop).ok_or("running"));
+    assert!(node.read_log().contains("identity.json and its copy"), "{}", node.read_log());
+}
