@@ -57,7 +57,8 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
     // The remedies of other findings, such as replacing a node, could destroy the only copy.
-    findings.sort_by_key(|finding| finding.kind != Condition::ReplicaDiverged.name());
+    let urgent = [Condition::ReplicaDiverged, Condition::ReplicaCorrupt].map(Condition::name);
+    findings.sort_by_key(|finding| !urgent.contains(&finding.kind.as_str()));
     if findings.is_empty() {
         findings.extend(find_temporary_lack_of_redundancy(overview));
     }
@@ -95,6 +96,7 @@ fn can_cause_outage(finding: &Finding) -> bool {
                 | Condition::DiskFull
                 | Condition::DiskStalled
                 | Condition::CatchingUp
+                | Condition::ReplicaCorrupt
                 | Condition::ReplicaDiverged
                 | Condition::ShardStuck
         )

@@ -147,6 +147,14 @@ fn two_regions_are_healthy_but_a_third_is_recommended() {
 }
 
 #[test]
+fn corrupt_replica_is_reported_before_other_faults() {
+    let mut overview = healthy_cluster_overview(3);
+    kill_node(&mut overview.nodes, 2);
+    report_mut(&mut overview.nodes[0]).warnings = vec![Condition::ReplicaCorrupt.warning("bad")];
+    assert_eq!(aggregate_overview(overview).findings[0].text, "n1: bad");
+}
+
+#[test]
 fn warning_about_the_cluster_names_no_member() {
     let mut overview = healthy_cluster_overview(2);
     for node in &mut overview.nodes {

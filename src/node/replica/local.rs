@@ -195,8 +195,10 @@ fn recover(
         salvage::salvage_wal(config, resources, identity, &error.to_string())?;
         let path = config.data_dir.join(wal::QUARANTINE_DIR);
         let path = path.display();
-        loss =
-            Some(format!("{error}; its intact records were kept, and its files moved to {path}"));
+        loss = Some(format!(
+            "{error}; its intact records were kept, and its files moved to {path}; a shard \
+             without another intact replica may have lost its latest writes"
+        ));
         replay = RowReplay::new(resources, identity)?;
         replayed = replay_wal(config, resources, identity, &mut replay, &archive);
     }
