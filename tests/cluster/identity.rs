@@ -297,7 +297,7 @@ fn node_with_data_but_no_identity_does_not_start() {
     node.put("/kv/key", "value").expect_status(200);
     node.kill();
     for name in ["identity.json", "identity.json.copy"] {
-        std::fs::remove_file(node.spec.data_dir.join(name)).expect("the file exists");
+        fs::remove_file(node.spec.data_dir.join(name)).expect("the file exists");
     }
     node.start();
     wait_until("the node exits", WAIT_TIMEOUT, || node.exit_status().map(drop).ok_or("running"));
