@@ -37,7 +37,7 @@ use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
 use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::encryption::RandomSource;
-use coterie_storage::engine::EngineError;
+use coterie_storage::engine::{Engine, EngineError};
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
@@ -155,22 +155,27 @@ fn lock_data_dir(
         .map_err(|error| StartError::with_message(&context, error))?;
     BackupKeys::from_key_file(config.backup_key_file.as_deref())
         .map_err(|error| StartError::with_message("cannot use the backup key", error))?;
-    let files = files.with_cipher(cipher);
-    if identity.is_none() && has_wal_records(&files) {
+    Ok((files.with_cipher(cipher), identity))
+}
+
+/// Prevents a node that has lost its identity from starting as a new node with the old data.
+fn check_data_has_identity(files: &dyn Files, engine: &dyn Engine) -> Result<(), StartError> {
+    let context = "cannot use the data directory";
+    if NodeIdentity::load(files).map_err(|error| StartError::new(context, &error))?.is_some() {
+        return Ok(());
+    }
+    let mut has_data = engine.applied_lsn().0 > 0;
+    wal::read_intact_records(files, &mut |_, _| has_data = true)
+        .map_err(|error| StartError::new(context, &error))?;
+    if has_data {
         let cause = "it has data, but identity.json and its copy are missing; restore them, or move \
                      the data directory away to start as a new node";
         return Err(StartError {
             needs_operator: true,
-            ..StartError::with_message(&context, cause)
+            ..StartError::with_message(context, cause)
         });
     }
-    Ok((files, identity))
-}
-
-fn has_wal_records(files: &DiskFiles) -> bool {
-    let mut has_records = false;
-    let _reported_by_recovery = wal::read_intact_records(files, &mut |_, _| has_records = true);
-    has_records
+    Ok(())
 }
 
 /// Opens the storage engine and builds the node on top of it. The node is not yet attached to a
@@ -205,6 +210,7 @@ fn assemble_node(
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
     let (engine, corruption) = open_or_salvage_engine(&config, &*files, engine_dir)?;
+    check_data_has_identity(&*files, &*engine)?;
     let (engine, rewrite_error) = engine_dir.rewrite_if_needed(engine).map_err(engine_error)?;
     let rewrite_warning = rewrite_error.map(|error| {
         let setting = match config.storage.engine {

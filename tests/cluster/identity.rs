@@ -292,14 +292,18 @@ fn leave_command_sent_to_the_leaving_node_completes() {
 
 #[test]
 fn node_with_data_but_no_identity_does_not_start() {
-    let mut cluster = Cluster::start(1);
-    let node = &mut cluster.nodes[0];
-    node.put("/kv/key", "value").expect_status(200);
-    node.kill();
-    for name in ["identity.json", "identity.json.copy"] {
-        fs::remove_file(node.spec.data_dir.join(name)).expect("the file exists");
+    for lost_directory in ["engine", "wal"] {
+        let mut cluster = Cluster::start(1);
+        let node = &mut cluster.nodes[0];
+        assert!(node.terminate().success());
+        fs::remove_dir_all(node.spec.data_dir.join(lost_directory)).expect("the directory exists");
+        for name in ["identity.json", "identity.json.copy"] {
+            fs::remove_file(node.spec.data_dir.join(name)).expect("the file exists");
+        }
+        node.start();
+        wait_until("the node exits", WAIT_TIMEOUT, || {
+            node.exit_status().map(drop).ok_or("running")
+        });
+        assert!(node.read_log().contains("identity.json and its copy"), "{}", node.read_log());
     }
-    node.start();
-    wait_until("the node exits", WAIT_TIMEOUT, || node.exit_status().map(drop).ok_or("running"));
-    assert!(node.read_log().contains("identity.json and its copy"), "{}", node.read_log());
 }
