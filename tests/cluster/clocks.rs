@@ -154,6 +154,7 @@ fn check_ttls_after_all_clocks_jump(is_suspend: bool) {
         node.spec
             .environment
             .extend(is_suspend.then(|| ("SICK_SUSPEND".to_owned(), "1".to_owned())));
+        node.spec.arguments.push("--request-timeout=8s".to_owned());
         node.start();
     }
     cluster.wait_until_formed();

@@ -43,18 +43,18 @@ fn ttls_and_data_survive_a_partition() {
     let [eu, us] = &mut cluster.nodes[..] else { unreachable!("two nodes") };
     run(eu, "put login old --ttl 1h --level all");
     run(eu, "increment limit --ttl 1ms --level all");
-    run(eu, "update account --incr credit=100 --ttl 10s --level all");
+    run(eu, "update account --incr credit=100 --ttl 15s --level all");
     us.kill();
     run(eu, "expire account none");
     run(eu, "delete login");
     run(eu, "increment limit");
-    run(eu, "update cart --add tea --ttl 15s");
-    let tea_expiry_ms = unix_time_ms() + 15_000;
+    run(eu, "update cart --add jam --ttl 1h");
     eu.kill();
 
     us.start();
     wait_until_missing(us, "none");
-    run(us, "update cart --add jam --ttl 1h");
+    run(us, "update cart --add tea --ttl 15s");
+    let tea_expiry_ms = unix_time_ms() + 15_000;
     run(us, "put login new --ttl 1h");
     run(us, "increment limit");
     run(us, "expire limit 1h");
@@ -62,7 +62,7 @@ fn ttls_and_data_survive_a_partition() {
     run(us, "update account --incr visits=1");
     eu.start();
     wait_until_missing(us, "none?level=all");
-    wait_until("the first TTL of the cart ends", WAIT_TIMEOUT, || {
+    wait_until("the shorter TTL of the cart ends", WAIT_TIMEOUT, || {
         (unix_time_ms() > tea_expiry_ms).then_some(()).ok_or("not yet")
     });
 

@@ -159,8 +159,11 @@ struct DiskFaultTestbed {
 }
 
 impl DiskFaultTestbed {
-    fn start() -> Self {
+    /// After a failure, the third node backs off as if it had already restarted `restarts` times.
+    fn start(restarts: u32) -> Self {
         let mut cluster = Cluster::prepare(3, &[]);
+        let variable = ("_COTERIE_RESTARTS".to_owned(), restarts.to_string());
+        cluster.nodes[2].spec.environment.push(variable);
         let disk = FaultyDisk::attach(&mut cluster.nodes[2].spec, false);
         let cluster = start_prepared_cluster_securely(cluster);
         let healthy = &cluster.nodes[0];
@@ -194,7 +197,7 @@ impl DiskFaultTestbed {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
 fn failed_node_stops_serving_data_when_a_token_is_revoked() {
-    let testbed = DiskFaultTestbed::start();
+    let testbed = DiskFaultTestbed::start(3);
     let healthy = &testbed.cluster.nodes[0];
     let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
 
@@ -216,7 +219,7 @@ fn failed_node_stops_serving_data_when_a_token_is_revoked() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "disk faults need LD_PRELOAD")]
 fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
-    let testbed = DiskFaultTestbed::start();
+    let testbed = DiskFaultTestbed::start(0);
     let healthy = &testbed.cluster.nodes[0];
     let [kept, revoked] = [(); 2].map(|()| testbed.create_token());
 
