@@ -638,3 +638,14 @@ fn removing_the_fields_of_a_successor_does_not_revive_a_deleted_ttl() {
     let row = apply(&successor.merged_with(&survivor), owner_at(A, 5), remove("c"));
     assert_eq!(show(&row, 200), "b=1");
 }
+
+#[test]
+fn removing_one_of_two_survivors_of_a_delete_keeps_the_ttl() {
+    let first = create(owner_at(A, 1), set("a", "1"));
+    let second = create(owner_at(B, 2), set("b", "1"));
+    let deleted = apply(&first.merged_with(&second), owner_at(C, 3), delete());
+    let first = apply(&first, owner_at(A, 4), until(1000, set("a", "2")));
+    let second = apply(&second, owner_at(B, 5), until(100, set("b", "2")));
+    let row = apply(&deleted.merged_with(&first).merged_with(&second), owner_at(A, 6), remove("a"));
+    assert_eq!(show(&row, 200), "b=2");
+}

@@ -76,7 +76,7 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
     };
     let mut lifetimes: Vec<Lifetime> = Vec::new();
     for (&generation, own) in &generations {
-        if !(own.has_content || (own.ttl.is_intact && is_part_of_a_key(generation))) {
+        if !own.has_content && !is_part_of_a_key(generation) {
             continue;
         }
         let mut joined = lifetimes.pop_if(|last| last.is_joined_by(generation)).unwrap_or_default();
