@@ -134,11 +134,11 @@ fn load_sources() -> Vec<SourceFile> {
 }
 
 /// Recursively collects the files with the given extension. Skips symbolic links, because their
-/// targets are collected under their own paths.
+/// targets are collected under their own paths, and the build output of the fuzz targets.
 fn collect_files(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.map(|entry| entry.expect("the directory is readable").path()) {
-        if entry.is_symlink() {
+        if entry.is_symlink() || entry.ends_with("target") {
             continue;
         }
         if entry.is_dir() {
