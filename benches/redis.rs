@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 
-use crate::compare::cluster::Cluster;
+use crate::compare::cluster::BenchCluster;
 use crate::compare::plan::Product;
 use crate::compare::resp::{Connection, encode_command};
 use crate::process::wait_until;
@@ -127,13 +127,13 @@ struct Measurement {
 
 /// Database 0 of a local cluster.
 struct Database {
-    cluster: Cluster,
+    cluster: BenchCluster,
     addresses: Vec<SocketAddr>,
 }
 
 impl Database {
     async fn start(binary: &Path) -> Result<Database> {
-        let cluster = Cluster::start(Product::Coterie, binary, &[]).await?;
+        let cluster = BenchCluster::start(Product::Coterie, binary, &[]).await?;
         let addresses = cluster.addresses();
         for &address in &addresses {
             wait_until("the database accepts writes with a TTL", async || {

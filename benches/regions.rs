@@ -45,8 +45,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Result<()> {
-    let near = Cluster::start(&args, &ONE_REGION).await?;
-    let distant = Cluster::start(&args, &THREE_REGIONS).await?;
+    let near = RegionalCluster::start(&args, &ONE_REGION).await?;
+    let distant = RegionalCluster::start(&args, &THREE_REGIONS).await?;
     let baseline = near.create_local_keyspace().await?;
     let local = distant.create_local_keyspace().await?;
     let strong = distant.create_strong_keyspace().await?;
@@ -129,16 +129,19 @@ fn print_row(labels: &str, mut measured: Vec<Duration>, mut baseline: Vec<Durati
 
 /// A local cluster and a client in [`HOME_REGION`]. Dropping it kills the nodes and deletes their
 /// data.
-struct Cluster {
+struct RegionalCluster {
     client: Client,
     regions: &'static [(&'static str, u32)],
     _nodes: Vec<ServerProcess>,
     _directory: TempDir,
 }
 
-impl Cluster {
+impl RegionalCluster {
     /// Starts the given number of nodes in each region, and waits until all of them are ready.
-    async fn start(args: &Args, regions: &'static [(&'static str, u32)]) -> Result<Cluster> {
+    async fn start(
+        args: &Args,
+        regions: &'static [(&'static str, u32)],
+    ) -> Result<RegionalCluster> {
         let directory = tempfile::Builder::new().prefix("coterie-bench-").tempdir()?;
         let node_count: u32 = regions.iter().map(|(_, count)| count).sum();
         let mut nodes = Vec::new();
@@ -169,7 +172,7 @@ impl Cluster {
         wait_for_coterie(&addresses).await?;
         let addresses = addresses.iter().map(ToString::to_string);
         let client = Client::builder().nodes(addresses).region(HOME_REGION).connect()?;
-        Ok(Cluster { client, regions, _nodes: nodes, _directory: directory })
+        Ok(RegionalCluster { client, regions, _nodes: nodes, _directory: directory })
     }
 
     /// Creates a quorum keyspace whose default levels are `local_quorum`.

@@ -26,7 +26,7 @@ const MAX_IDLE_CPU: Duration = Duration::from_millis(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A local cluster. Dropping it kills the servers and deletes their data.
-pub(crate) struct Cluster {
+pub(crate) struct BenchCluster {
     servers: Vec<Server>,
     _directory: TempDir,
 }
@@ -44,9 +44,13 @@ pub(crate) struct Usage {
     pub(super) disk_write_bytes: u64,
 }
 
-impl Cluster {
+impl BenchCluster {
     /// Starts a cluster and waits until it is ready. `flags` are passed to every server.
-    pub(crate) async fn start(product: Product, binary: &Path, flags: &[&str]) -> Result<Cluster> {
+    pub(crate) async fn start(
+        product: Product,
+        binary: &Path,
+        flags: &[&str],
+    ) -> Result<BenchCluster> {
         let directory = tempfile::Builder::new().prefix("coterie-bench-").tempdir()?;
         let addresses = || (0..NODES).map(|_| free_address()).collect::<Result<Vec<_>>>();
         let layout = Layout { clients: addresses()?, peers: addresses()? };
@@ -67,7 +71,7 @@ impl Cluster {
             command.args(flags).stdout(output.try_clone()?).stderr(output);
             servers.push(Server { address, log, process: ServerProcess::spawn(&mut command)? });
         }
-        let mut cluster = Cluster { servers, _directory: directory };
+        let mut cluster = BenchCluster { servers, _directory: directory };
         let ready = match product {
             Product::Coterie | Product::Regions | Product::Baseline => {
                 create_keyspaces(&layout.clients).await

@@ -14,7 +14,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::compare::cluster::Cluster;
+use crate::compare::cluster::BenchCluster;
 use crate::compare::plan::{
     Engine, KEY_BYTES, KeyOrder, KeyspaceKind, NODES, PIPELINE_DEPTH, Product, VALUE_BYTES,
 };
@@ -79,7 +79,7 @@ impl SustainedRun {
         seconds: usize,
     ) -> Result<SustainedRun> {
         let flag = format!("--engine={}", engine.name().to_lowercase());
-        let mut cluster = Cluster::start(Product::Coterie, binary, &[flag.as_str()]).await?;
+        let mut cluster = BenchCluster::start(Product::Coterie, binary, &[flag.as_str()]).await?;
         let nodes = cluster.addresses();
         write_new_keys(&nodes, keyspace, key_order, WARMUP_SECONDS).await?;
         let before = cluster.usage()?;

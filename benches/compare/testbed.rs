@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use coterie::cli::bench::report::{BenchReport, OpReport};
 use coterie::cli::bench::{self, BenchMonitor, BenchPlan, StopCondition};
 
-use crate::compare::cluster::Cluster;
+use crate::compare::cluster::BenchCluster;
 use crate::compare::plan::{Case, KEYS, KeyOrder, KeyspaceKind, NODES, Part, Product, System};
 use crate::compare::results::{Latency, Measurement};
 use crate::compare::sustained::write_new_keys;
@@ -47,7 +47,7 @@ const MAX_ERROR_SHARE: f64 = 0.01;
 
 /// Running clusters that are loaded with the keys.
 pub(super) struct Testbed {
-    clusters: BTreeMap<Product, Cluster>,
+    clusters: BTreeMap<Product, BenchCluster>,
 }
 
 impl Testbed {
@@ -56,11 +56,11 @@ impl Testbed {
         systems: &BTreeSet<System>,
         binaries: &BTreeMap<Product, PathBuf>,
     ) -> Result<Testbed> {
-        let mut clusters: BTreeMap<Product, Cluster> = BTreeMap::new();
+        let mut clusters: BTreeMap<Product, BenchCluster> = BTreeMap::new();
         for &system in systems {
             let product = system.product;
             if let Entry::Vacant(entry) = clusters.entry(product) {
-                let cluster = Cluster::start(product, &binaries[&product], &[]).await;
+                let cluster = BenchCluster::start(product, &binaries[&product], &[]).await;
                 entry.insert(cluster.with_context(|| format!("cannot start {}", product.name()))?);
             }
             // The minimal replicas store no keys.
@@ -144,7 +144,7 @@ impl Testbed {
 }
 
 /// Writes every key.
-async fn preload(cluster: &Cluster, system: System) -> Result<()> {
+async fn preload(cluster: &BenchCluster, system: System) -> Result<()> {
     let target = Target::new(system, cluster.entry_points(system).await?, 1)?;
     let plan = BenchPlan {
         read_ratio: 0.0,
@@ -171,7 +171,7 @@ async fn preload(cluster: &Cluster, system: System) -> Result<()> {
 }
 
 /// Writes new keys until the nodes start to flush their memtables.
-async fn start_flush(cluster: &Cluster) -> Result<()> {
+async fn start_flush(cluster: &BenchCluster) -> Result<()> {
     let nodes = cluster.addresses();
     let writing = write_new_keys(&nodes, KeyspaceKind::Quorum, KeyOrder::Random, MAX_FILL_SECONDS);
     tokio::select! {
@@ -186,7 +186,7 @@ async fn start_flush(cluster: &Cluster) -> Result<()> {
 ///
 /// A throttled flush can take longer than the maximum age of a memtable. The rows that were written
 /// after it started are then flushed immediately after it.
-async fn finish_flush(cluster: &Cluster) -> Result<()> {
+async fn finish_flush(cluster: &BenchCluster) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < FLUSH_SERIES_TIMEOUT {
         cluster.wait_for_flushing_nodes(0..=0).await?;

@@ -32,7 +32,7 @@ pub(crate) struct SimState {
 }
 
 /// The group under test.
-pub(crate) struct Cluster {
+pub(crate) struct SimGroup {
     pub(crate) state: SimState,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
@@ -43,8 +43,8 @@ pub(crate) struct Cluster {
     tokens: u64,
 }
 
-impl Cluster {
-    pub(crate) fn new(setup: RunConfig, trace: Trace) -> Cluster {
+impl SimGroup {
+    pub(crate) fn new(setup: RunConfig, trace: Trace) -> SimGroup {
         let rng = SimRng::new(setup.seed);
         let network = Network::new(rng.fork("network"), setup.network);
         let initial = empty_log(setup.initial_membership());
@@ -60,7 +60,7 @@ impl Cluster {
         let invariants = Invariants::new();
         let state = SimState { now: 0, machines, ledger, setup };
         let mut cluster =
-            Cluster { state, network, trace, violation: None, invariants, rng, tokens: 0 };
+            SimGroup { state, network, trace, violation: None, invariants, rng, tokens: 0 };
         cluster.replica_ids().into_iter().for_each(|id| cluster.start_replica(id));
         cluster
     }

@@ -6,11 +6,11 @@ use coterie_core::raft::membership::TargetMembership;
 use coterie_core::types::{LogIndex, Moment, NodeId, ReplicaId};
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimGroup;
 use crate::setup::{TICK, node_for_replica};
 
 /// A fault or request that the injector may trigger at random in any unit of virtual time.
-type FaultAction = fn(&mut FaultInjector, &mut Cluster);
+type FaultAction = fn(&mut FaultInjector, &mut SimGroup);
 
 /// Chooses the random actions of one run.
 pub(crate) struct FaultInjector {
@@ -33,7 +33,7 @@ impl FaultInjector {
     }
 
     /// Performs the random actions of one time unit.
-    pub(crate) fn step(&mut self, cluster: &mut Cluster) {
+    pub(crate) fn step(&mut self, cluster: &mut SimGroup) {
         let rates = cluster.state.setup.rates;
         let actions: [(u64, FaultAction); 13] = [
             (rates.propose, FaultInjector::propose),
@@ -64,7 +64,7 @@ impl FaultInjector {
 
     /// Makes most replicas see their connection to the leader close. The leader keeps running, and
     /// its messages may or may not still arrive.
-    fn close_connections_to_leader(&mut self, cluster: &mut Cluster) {
+    fn close_connections_to_leader(&mut self, cluster: &mut SimGroup) {
         let leader = self.pick_likely_leader(cluster);
         self.record_fault(cluster, "closed connections");
         if self.rng.chance(700) {
@@ -79,7 +79,7 @@ impl FaultInjector {
 
     /// Sends extra reads while several replicas consider themselves the leader, to expose stale
     /// reads.
-    fn read_from_competing_leaders(&mut self, cluster: &mut Cluster) {
+    fn read_from_competing_leaders(&mut self, cluster: &mut SimGroup) {
         let leaders = cluster.self_declared_leaders();
         for id in leaders.iter().filter(|_| leaders.len() > 1) {
             if self.rng.chance(300) {
@@ -88,13 +88,13 @@ impl FaultInjector {
         }
     }
 
-    fn random_replica(&mut self, cluster: &Cluster) -> ReplicaId {
+    fn random_replica(&mut self, cluster: &SimGroup) -> ReplicaId {
         self.rng.pick(&cluster.replica_ids())
     }
 
     /// Picks a replica to send a request to. Like a real client, it usually picks one that
     /// considers itself the leader.
-    fn pick_likely_leader(&mut self, cluster: &Cluster) -> ReplicaId {
+    fn pick_likely_leader(&mut self, cluster: &SimGroup) -> ReplicaId {
         let leaders = cluster.self_declared_leaders();
         if leaders.is_empty() || self.rng.chance(100) {
             return self.random_replica(cluster);
@@ -102,7 +102,7 @@ impl FaultInjector {
         self.rng.pick(&leaders)
     }
 
-    fn propose(&mut self, cluster: &mut Cluster) {
+    fn propose(&mut self, cluster: &mut SimGroup) {
         if self.lease_attack.is_some() {
             // Propose nothing during a lease attack. The follower that is cut off from the leader
             // can win an election only if its log is not missing any entries.
@@ -114,12 +114,12 @@ impl FaultInjector {
         }
     }
 
-    fn request_read(&mut self, cluster: &mut Cluster) {
+    fn request_read(&mut self, cluster: &mut SimGroup) {
         let id = self.pick_likely_leader(cluster);
         cluster.request_read(id);
     }
 
-    fn crash_replica(&mut self, cluster: &mut Cluster) {
+    fn crash_replica(&mut self, cluster: &mut SimGroup) {
         let id = if self.rng.chance(500) {
             self.pick_likely_leader(cluster)
         } else {
@@ -130,7 +130,7 @@ impl FaultInjector {
     }
 
     /// Crashes a replica and restarts it immediately.
-    fn restart_replica(&mut self, cluster: &mut Cluster) {
+    fn restart_replica(&mut self, cluster: &mut SimGroup) {
         let id = self.random_replica(cluster);
         self.record_fault(cluster, "restart");
         cluster.crash(id);
@@ -138,7 +138,7 @@ impl FaultInjector {
     }
 
     /// Starts a [`LeaseAttack`] by partitioning one follower from the leader.
-    fn start_lease_attack(&mut self, cluster: &mut Cluster) {
+    fn start_lease_attack(&mut self, cluster: &mut SimGroup) {
         let leader = self.pick_likely_leader(cluster);
         let follower = self.random_replica(cluster);
         self.record_fault(cluster, "lease attack");
@@ -153,7 +153,7 @@ impl FaultInjector {
     /// The restarted followers have forgotten the leader. If they voted for the isolated follower
     /// immediately, it could be elected while the old leader's lease is still valid. A restarted
     /// replica must therefore wait before it votes.
-    fn finish_lease_attack(&mut self, cluster: &mut Cluster) {
+    fn finish_lease_attack(&mut self, cluster: &mut SimGroup) {
         let now = cluster.state.now;
         let Some(attack) = self.lease_attack.take_if(|attack| attack.deadline <= now) else {
             return;
@@ -168,7 +168,7 @@ impl FaultInjector {
         }
     }
 
-    fn start_crashed_replica(&mut self, cluster: &mut Cluster) {
+    fn start_crashed_replica(&mut self, cluster: &mut SimGroup) {
         let down = cluster.state.machines.values().filter(|machine| machine.core.is_none());
         let down: Vec<ReplicaId> = down.map(|machine| machine.id).collect();
         if !down.is_empty() {
@@ -176,7 +176,7 @@ impl FaultInjector {
         }
     }
 
-    fn partition_network(&mut self, cluster: &mut Cluster) {
+    fn partition_network(&mut self, cluster: &mut SimGroup) {
         self.record_fault(cluster, "partition");
         let first = self.pick_likely_leader(cluster);
         let second = self.random_replica(cluster);
@@ -193,22 +193,22 @@ impl FaultInjector {
         }
     }
 
-    fn heal_network(&mut self, cluster: &mut Cluster) {
+    fn heal_network(&mut self, cluster: &mut SimGroup) {
         cluster.network.heal();
     }
 
-    fn pause_replica(&mut self, cluster: &mut Cluster) {
+    fn pause_replica(&mut self, cluster: &mut SimGroup) {
         self.record_fault(cluster, "pause");
         let id = self.pick_likely_leader(cluster);
         cluster.set_paused(id, true);
     }
 
-    fn resume_replica(&mut self, cluster: &mut Cluster) {
+    fn resume_replica(&mut self, cluster: &mut SimGroup) {
         let id = self.random_replica(cluster);
         cluster.set_paused(id, false);
     }
 
-    fn change_membership(&mut self, cluster: &mut Cluster) {
+    fn change_membership(&mut self, cluster: &mut SimGroup) {
         let id = self.pick_likely_leader(cluster);
         let target = self.random_target_membership(cluster);
         let Some(core) = &cluster.state.machines[&id].core else { return };
@@ -219,7 +219,7 @@ impl FaultInjector {
     }
 
     /// Returns a target membership that either adds or removes one voter, or is entirely random.
-    fn random_target_membership(&mut self, cluster: &Cluster) -> TargetMembership {
+    fn random_target_membership(&mut self, cluster: &SimGroup) -> TargetMembership {
         let ids = cluster.replica_ids();
         let leader = cluster.leader().and_then(|id| cluster.state.machines[&id].core.as_ref());
         let mut voters: BTreeSet<ReplicaId> =
@@ -239,7 +239,7 @@ impl FaultInjector {
         }
     }
 
-    fn transfer_leadership(&mut self, cluster: &mut Cluster) {
+    fn transfer_leadership(&mut self, cluster: &mut SimGroup) {
         let id = self.pick_likely_leader(cluster);
         let Some(core) = &cluster.state.machines[&id].core else { return };
         let voters = core.log().membership().voters.iter().copied();
@@ -255,12 +255,12 @@ impl FaultInjector {
         }
     }
 
-    fn compact_random_log(&mut self, cluster: &mut Cluster) {
+    fn compact_random_log(&mut self, cluster: &mut SimGroup) {
         let id = self.random_replica(cluster);
         cluster.compact_log(id, self.rng.between(0, 5));
     }
 
-    fn record_fault(&mut self, cluster: &Cluster, fault: &str) {
+    fn record_fault(&mut self, cluster: &SimGroup, fault: &str) {
         let now = Moment(cluster.state.now);
         cluster
             .trace
@@ -269,7 +269,7 @@ impl FaultInjector {
 }
 
 /// Drops all messages to a replica, but not those from it.
-fn block_inbound(cluster: &mut Cluster, id: ReplicaId) {
+fn block_inbound(cluster: &mut SimGroup, id: ReplicaId) {
     cluster.replica_id_set().into_iter().for_each(|other| cluster.network.block(other, id));
 }
 

@@ -8,7 +8,7 @@ use coterie_core::raft::Raft;
 use coterie_core::types::{LogIndex, ReplicaId};
 use coterie_test_support::trace::{Trace, TraceCounts};
 
-use crate::cluster::Cluster;
+use crate::cluster::SimGroup;
 use crate::faults::FaultInjector;
 use crate::invariants::Violation;
 use crate::network::NetworkConditions;
@@ -42,7 +42,7 @@ pub(crate) struct RunReport {
 /// Runs the simulation for one seed.
 pub(crate) fn run_seed(seed: u64, planted: Option<PlantedBug>, print_trace: bool) -> RunReport {
     let _guard = PlantedBugGuard::new(planted);
-    let mut cluster = Cluster::new(RunConfig::new(seed), Trace::new(print_trace));
+    let mut cluster = SimGroup::new(RunConfig::new(seed), Trace::new(print_trace));
     let result = catch_panic(planted.is_some(), || simulate(&mut cluster));
     let violation = cluster.violation.take().or_else(|| {
         let panic = result.err()?;
@@ -72,7 +72,7 @@ fn catch_panic(expected: bool, action: impl FnOnce()) -> std::thread::Result<()>
 }
 
 /// Runs the group with random faults, and then stops the faults and checks liveness.
-fn simulate(cluster: &mut Cluster) {
+fn simulate(cluster: &mut SimGroup) {
     let mut injector = FaultInjector::new(cluster.state.setup.seed);
     for _ in 0..SAFETY_UNITS {
         injector.step(cluster);
@@ -91,7 +91,7 @@ fn simulate(cluster: &mut Cluster) {
 }
 
 /// Checks that the idle group becomes quiet, and that it still recovers if its leader restarts.
-fn check_quiet_group_survives_its_leader(cluster: &mut Cluster) {
+fn check_quiet_group_survives_its_leader(cluster: &mut SimGroup) {
     let election_units = cluster.state.setup.options.election_ticks * TICK * 2;
     for _ in 0..RECOVERY_ELECTIONS * election_units {
         cluster.advance_time();
@@ -108,7 +108,7 @@ fn check_quiet_group_survives_its_leader(cluster: &mut Cluster) {
     cluster.violation.get_or_insert(Violation { invariant: "becomes_quiet", detail });
 }
 
-fn clear_all_faults(cluster: &mut Cluster) {
+fn clear_all_faults(cluster: &mut SimGroup) {
     cluster.network.heal();
     cluster.network.conditions = NetworkConditions::RELIABLE;
     cluster.state.setup.max_write_delay = 2;
@@ -122,7 +122,7 @@ fn clear_all_faults(cluster: &mut Cluster) {
 
 /// Checks liveness after the faults have stopped. Within a bounded time, the group must elect a
 /// leader, commit a proposal, serve a read and converge on identical logs.
-fn check_liveness(cluster: &mut Cluster) {
+fn check_liveness(cluster: &mut SimGroup) {
     let election_units = cluster.state.setup.options.election_ticks * TICK * 2;
     let committed = cluster.state.ledger.last_index();
     let reads_served = cluster.trace.counts().responses;
@@ -154,7 +154,7 @@ fn check_liveness(cluster: &mut Cluster) {
 }
 
 /// Returns whether every member has applied the leader's entire log.
-fn has_converged(cluster: &Cluster) -> bool {
+fn has_converged(cluster: &SimGroup) -> bool {
     let core = |id: &ReplicaId| cluster.state.machines[id].core.as_ref();
     let Some(leader) = cluster.leader().and_then(|id| core(&id)) else { return false };
     let membership = leader.log().membership();

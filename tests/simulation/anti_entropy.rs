@@ -14,7 +14,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::wait_for_convergence;
 use crate::history::RecordedRun;
 use crate::invariants::replicas_converge_without_reads;
@@ -64,7 +64,7 @@ fn keys_still_diverged_after_anti_entropy(bug: Option<PlantedBug>) -> Vec<String
             repair_mode: RepairMode::AntiEntropy,
             ..crate::directed::SPEC
         };
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         PlantedBug::set(bug);
         let node = cluster.session(0).expect("the node is running").node;
@@ -105,7 +105,7 @@ fn keys_with_prefix(kind: &str) -> Vec<Key> {
     (0..KEYS).map(|number| Key::from(format!("{kind}-{number}"))).collect()
 }
 
-fn set_partitioned(cluster: &Cluster, blocked: bool) {
+fn set_partitioned(cluster: &SimCluster, blocked: bool) {
     for other in 0..PARTITIONED {
         cluster.network.set_link_blocked(PARTITIONED, other, blocked);
         cluster.network.set_link_blocked(other, PARTITIONED, blocked);
@@ -115,7 +115,7 @@ fn set_partitioned(cluster: &Cluster, blocked: bool) {
 /// Writes or deletes a key. Failed attempts are retried, because they can fail until the failure
 /// detector has noticed a network partition.
 async fn write_with_retries(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     node: &Arc<Node>,
     key: &Key,
     value: Option<&'static str>,

@@ -12,7 +12,7 @@ use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
 use tempfile::{Builder, TempDir};
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::run::RunConfig;
 
 /// A backup destination that all machines share.
@@ -56,7 +56,7 @@ impl BackupDestination {
 /// Runs a backup request that `machine` coordinates. Returns `None` if its node is not running, or
 /// crashes before it responds.
 pub(crate) async fn run_backup_request(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     request: &BackupRequest,
 ) -> Option<Result<(), RequestError>> {

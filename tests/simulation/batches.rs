@@ -12,7 +12,7 @@ use coterie_test_support::rng::SimRng;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::faults::{Fault, PlannedFault};
 use crate::invariants::{Violation, batches_are_atomic};
 use crate::keyspaces::create_keyspace_with_merge_strategy;
@@ -61,7 +61,7 @@ pub(crate) struct BatchWorkload {
 impl BatchWorkload {
     /// Creates the keyspace, if this run has the workload.
     pub(crate) async fn maybe_create(
-        cluster: &Cluster,
+        cluster: &SimCluster,
         plan: &[PlannedFault],
         rng: &SimRng,
         timeout: Duration,
@@ -83,11 +83,11 @@ impl BatchWorkload {
         Some(BatchWorkload { rng, failed: Mutex::default(), written: Mutex::default() })
     }
 
-    pub(crate) async fn run(&self, cluster: &Cluster) {
+    pub(crate) async fn run(&self, cluster: &SimCluster) {
         join_all((0..CLIENTS).map(|client| self.run_client(cluster, client))).await;
     }
 
-    async fn run_client(&self, cluster: &Cluster, client: usize) {
+    async fn run_client(&self, cluster: &SimCluster, client: usize) {
         let mut rng = self.rng.fork(&format!("batch client {client}"));
         for number in 0..BATCHES_PER_CLIENT {
             cluster.scheduler.sleep(Duration::from_millis(rng.between(0, 800))).await;
@@ -114,7 +114,7 @@ impl BatchWorkload {
     }
 
     /// Reads all keys from all owners after healing, and checks their values.
-    pub(crate) async fn check(&self, cluster: &Cluster) -> Vec<Violation> {
+    pub(crate) async fn check(&self, cluster: &SimCluster) -> Vec<Violation> {
         let mut violations = Vec::new();
         for tag in 0..TAGS {
             let mut values = Vec::new();
@@ -135,7 +135,7 @@ impl BatchWorkload {
     }
 }
 
-async fn read_keys(cluster: &Cluster, tag: usize) -> Option<Vec<Option<Bytes>>> {
+async fn read_keys(cluster: &SimCluster, tag: usize) -> Option<Vec<Option<Bytes>>> {
     let node = cluster.running_nodes().into_iter().next()?;
     let mut values = Vec::new();
     for key in keys_of(tag) {

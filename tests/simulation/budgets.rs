@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::run::{start_initial_nodes, virtual_time_runtime};
 use crate::strong;
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
@@ -144,7 +144,7 @@ fn measure(path: Path) -> Cost {
     }
 }
 
-async fn start_cluster(has_strong_keyspace: bool) -> Arc<Cluster> {
+async fn start_cluster(has_strong_keyspace: bool) -> Arc<SimCluster> {
     let spec = ClusterSpec {
         machines: NODES,
         partitions: Config::default().partitions,
@@ -154,7 +154,7 @@ async fn start_cluster(has_strong_keyspace: bool) -> Arc<Cluster> {
         ..crate::directed::SPEC
     };
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     cluster.production_settings.store(true, SeqCst);
     // Random disk latencies would change the batch sizes whenever a node draws one more random
     // number, even in unrelated code.
@@ -171,7 +171,7 @@ async fn start_cluster(has_strong_keyspace: bool) -> Arc<Cluster> {
 }
 
 /// Opens the client connections, spread evenly over the nodes.
-async fn connect_clients(cluster: &Cluster, is_strong: bool) -> Vec<DuplexStream> {
+async fn connect_clients(cluster: &SimCluster, is_strong: bool) -> Vec<DuplexStream> {
     let nodes = cluster.running_nodes();
     let mut clients = Vec::new();
     for node in nodes.iter().cycle().take(CONNECTIONS) {
@@ -192,7 +192,7 @@ async fn connect_clients(cluster: &Cluster, is_strong: bool) -> Vec<DuplexStream
 /// has its own keys. `pipeline` builds the exchange for a range of key numbers.
 fn run_pass(
     runtime: &Runtime,
-    cluster: &Cluster,
+    cluster: &SimCluster,
     clients: &mut Vec<DuplexStream>,
     pipeline: fn(Range<usize>) -> Exchange,
 ) -> allocation_counter::AllocationInfo {

@@ -9,7 +9,7 @@ use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
@@ -20,13 +20,13 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A simulated cluster with helpers for tests that skew the machines' clocks.
 struct ClockFixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
 }
 
 impl ClockFixture {
     async fn start(machines: usize) -> ClockFixture {
         let shape = ClusterSpec { machines, ..crate::directed::SPEC };
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         ClockFixture { cluster }
     }

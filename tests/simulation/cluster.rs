@@ -147,7 +147,7 @@ pub(crate) struct DiskImage {
 }
 
 /// A cluster of nodes on simulated machines.
-pub(crate) struct Cluster {
+pub(crate) struct SimCluster {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) trace: Arc<Trace>,
     pub(crate) network: Arc<Network>,
@@ -162,7 +162,7 @@ pub(crate) struct Cluster {
     /// chosen at random on each start.
     pub(crate) multi_driver: AtomicBool,
     /// Whether nodes start as they do in production: with the default flush and repair settings,
-    /// and without reporting to [`Cluster::steps`].
+    /// and without reporting to [`SimCluster::steps`].
     pub(crate) production_settings: AtomicBool,
     /// The anti-entropy interval of nodes that start from now on, if anti-entropy is enabled.
     pub(crate) anti_entropy_interval: Mutex<Duration>,
@@ -280,7 +280,7 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
 }
 
 /// Sets the limits and intervals that make background work happen even in a short run.
-fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
+fn accelerate_background_work(cluster: &SimCluster, config: &mut Config) {
     let spec = &cluster.spec;
     // Small limits, so that even a short run flushes memtables.
     config.storage.max_memtable_bytes = *cluster.max_memtable_bytes.lock();
@@ -317,9 +317,9 @@ fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
     }
 }
 
-impl Cluster {
+impl SimCluster {
     /// Creates the machines and the network, without starting any node.
-    pub(crate) fn new(trace: Arc<Trace>, spec: ClusterSpec, rng: &SimRng) -> Arc<Cluster> {
+    pub(crate) fn new(trace: Arc<Trace>, spec: ClusterSpec, rng: &SimRng) -> Arc<SimCluster> {
         let scheduler = Scheduler::start();
         let machines = spec.machines;
         let network_rng = rng.fork("network");
@@ -353,7 +353,7 @@ impl Cluster {
         let steps = RaftObserver::new(scheduler.clone());
         let failed_starts = Mutex::default();
         let pending_changes = Arc::default();
-        Arc::new(Cluster {
+        Arc::new(SimCluster {
             scheduler,
             trace,
             network,

@@ -6,7 +6,7 @@ use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Row, RowData};
 use coterie_node::service::Node;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::history::ReplicaRecords;
 use crate::keyspaces;
 use crate::run::{has_panicked, wait_until};
@@ -17,7 +17,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits for the replicas of `keys` to converge, and returns the versioned value on each replica.
 /// Returns an empty list if the cluster's repair mode does not guarantee convergence.
 pub(crate) async fn wait_for_convergence(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     keys: &[Key],
 ) -> Vec<(Key, ReplicaRecords)> {
     if !cluster.spec.repair_mode.converges_without_reads() {
@@ -39,7 +39,7 @@ pub(crate) async fn wait_for_convergence(
 
 /// Returns the versioned value that each primary replica holds for `key`, by machine.
 pub(crate) fn read_records_from_primaries(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     key: &Key,
     failures: &mut Vec<String>,
 ) -> ReplicaRecords {

@@ -16,7 +16,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
-use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
+use crate::cluster::{RESPONSE_TIMEOUT, SimCluster};
 use crate::history::ReadWindow;
 use crate::regions::maybe_pick_regional_level;
 use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
@@ -143,7 +143,7 @@ impl<E: CrdtOp> CrdtHistory<E> {
     /// Returns one future per client.
     pub(crate) fn client_futures(
         self: &Arc<Self>,
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<SimCluster>,
         rng: &SimRng,
         workload: Workload,
     ) -> Vec<impl Future<Output = ()> + use<E>> {
@@ -193,7 +193,7 @@ struct CrdtClient<E> {
     /// The client's name: the first letter of the client type, followed by the client's number.
     name: String,
     history: Arc<CrdtHistory<E>>,
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     rng: SimRng,
     workload: Workload,
     /// The last causal context of each key, and the values that it covers.
@@ -274,7 +274,7 @@ impl<E: CrdtOp> CrdtClient<E> {
 /// Reads a key at consistency level ALL. Retries a limited number of times if not all replicas
 /// respond, and then returns the last error.
 pub(crate) async fn read_from_all_replicas<E: CrdtOp>(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     key: usize,
     op: &E,
     rng: &mut SimRng,
@@ -298,7 +298,7 @@ pub(crate) async fn read_from_all_replicas<E: CrdtOp>(
 
 /// Sends an operation to a machine's node. Returns `None` if the node is not running.
 async fn send_op<E: CrdtOp>(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     key: usize,
     op: &E,

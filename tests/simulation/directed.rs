@@ -67,7 +67,7 @@ use coterie_node::config::GroupOptions;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode, Session};
+use crate::cluster::{ClusterSpec, RepairMode, Session, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
 use crate::requests::{NodeClient, RequestOptions};
@@ -100,7 +100,7 @@ pub(crate) const SPEC: ClusterSpec = ClusterSpec {
 #[test]
 fn hot_key_is_reported_until_requests_stop() {
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let node = cluster.session(0).expect("node is running").node;
         let started = cluster.scheduler.now();
@@ -134,7 +134,7 @@ fn background_work_waits_while_clients_keep_a_node_busy() {
     // in-flight requests.
     const CONCURRENT_WRITES: usize = 2_500;
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let key = Key::from("k");
         let [coordinator, paused, absent] = cluster.primary_machines_of(&key)[..] else {
@@ -198,7 +198,7 @@ fn unresponsive_replica_does_not_use_client_capacity() {
     const ROUNDS: usize = 40;
     const CONCURRENCY: usize = 512;
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let key = Key::from("k");
         let [coordinator, silent, _] = cluster.primary_machines_of(&key)[..] else {
@@ -247,7 +247,7 @@ fn unresponsive_replica_does_not_use_client_capacity() {
 #[test]
 fn slow_replica_is_reported_and_does_not_delay_writes() {
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let key = Key::from("k");
         let [coordinator, slow, _] = cluster.primary_machines_of(&key)[..] else {
@@ -292,7 +292,7 @@ fn reads_avoid_a_hung_replica() {
     // Use few enough reads that they finish before the connection to the hung replica times out.
     const READS: usize = 40;
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let key = Key::from("k");
         let primaries = cluster.primary_machines_of(&key);
@@ -326,7 +326,7 @@ fn reads_avoid_a_hung_replica() {
 #[test]
 fn quorum_keyspaces_work_without_system_group_majority() {
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         // Wait long enough for every node to become a voter of the system group.
         cluster.scheduler.sleep(Duration::from_secs(20)).await;
@@ -369,7 +369,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
 }
 
 /// Returns the machines that are voters of the system group.
-async fn system_group_voter_machines(cluster: &Cluster) -> BTreeSet<usize> {
+async fn system_group_voter_machines(cluster: &SimCluster) -> BTreeSet<usize> {
     let session: Session = cluster.session(0).expect("node is running");
     let statuses = node_group_statuses(session).await;
     let system = statuses.iter().find(|status| status.group == GroupId::SYSTEM);
@@ -383,7 +383,7 @@ async fn system_group_voter_machines(cluster: &Cluster) -> BTreeSet<usize> {
 /// Returns a key and a running node. At least two of the key's primaries are outside the `stopped`
 /// machines.
 fn find_key_and_node_that_survive_stopping(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     stopped: &[usize],
 ) -> (Key, Arc<coterie_node::service::Node>) {
     let is_served = |key: &Key| {
@@ -399,7 +399,7 @@ fn find_key_and_node_that_survive_stopping(
 
 /// Retries `attempt` for a few seconds, long enough for failed nodes to be detected.
 async fn retry<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     attempt: impl Fn() -> F,
 ) -> Result<T, E> {
     const MAX_ATTEMPTS: usize = 10;

@@ -13,7 +13,7 @@ use coterie_core::types::Moment;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::disk::UnsyncedDataSurvival;
 use crate::keyspaces;
 use crate::network::NetworkConditions;
@@ -196,7 +196,7 @@ pub(crate) fn add_engine_loss_to_first_crash(plan: &mut [PlannedFault]) -> bool 
 }
 
 /// Configures the machines for the planned faults.
-pub(crate) fn prepare_machines(cluster: &Cluster, plan: &[PlannedFault]) {
+pub(crate) fn prepare_machines(cluster: &SimCluster, plan: &[PlannedFault]) {
     for planned in plan {
         if let Fault::Replace { new, .. } = planned.fault {
             cluster.set_manual_join(new);
@@ -241,7 +241,7 @@ impl Fault {
         }
     }
 
-    fn start(&self, cluster: &Arc<Cluster>) {
+    fn start(&self, cluster: &Arc<SimCluster>) {
         match self {
             Fault::UnreliableNetwork(conditions) => cluster.network.set_conditions(*conditions),
             Fault::Partition { side } => cluster.network.set_partitioned(side, true),
@@ -305,7 +305,7 @@ impl Fault {
         }
     }
 
-    fn end(&self, cluster: &Cluster) {
+    fn end(&self, cluster: &SimCluster) {
         match self {
             Fault::UnreliableNetwork(_) => {
                 cluster.network.set_conditions(NetworkConditions::default())
@@ -352,14 +352,14 @@ impl Fault {
     }
 }
 
-async fn request_leave(cluster: Arc<Cluster>, machine: usize) {
+async fn request_leave(cluster: Arc<SimCluster>, machine: usize) {
     let change = |leave| RingChange { leave, ..RingChange::default() };
     if try_commit_node_removal(cluster.clone(), machine, change).await {
         cluster.mark_as_leaving(machine);
     }
 }
 
-async fn request_replacement(cluster: Arc<Cluster>, old: usize, new: usize) {
+async fn request_replacement(cluster: Arc<SimCluster>, old: usize, new: usize) {
     let change = |old: Vec<String>| {
         let replace = old.into_iter().map(|old| (old, format!("n{new}"))).collect();
         RingChange { replace, ..RingChange::default() }
@@ -374,7 +374,7 @@ async fn request_replacement(cluster: Arc<Cluster>, old: usize, new: usize) {
 /// responding, and the retry then fails. A failed attempt therefore counts as successful if the
 /// machine has already been removed.
 async fn try_commit_node_removal(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     machine: usize,
     change: impl Fn(Vec<String>) -> RingChange + Send,
 ) -> bool {
@@ -426,7 +426,7 @@ pub(crate) fn faults_conflict(a: &PlannedFault, b: &PlannedFault) -> bool {
 
 /// Starts and ends each planned fault on schedule. All faults are cleared when this returns.
 pub(crate) async fn inject_faults(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     planned: Vec<PlannedFault>,
     start: Moment,
 ) {

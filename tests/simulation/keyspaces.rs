@@ -17,7 +17,7 @@ use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::regions::HOME_KEYSPACE;
 use crate::run::wait_until;
 
@@ -63,7 +63,7 @@ pub(crate) fn keyspace_of_key(key: &Key) -> Option<Arc<str>> {
 }
 
 /// Creates the run's second quorum keyspace, which is named after its replication settings.
-pub(crate) async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
+pub(crate) async fn create_second_keyspace(cluster: &SimCluster, replication: Replication) {
     create_quorum_keyspace(
         cluster,
         &second_keyspace_name(replication),
@@ -77,7 +77,7 @@ pub(crate) async fn create_second_keyspace(cluster: &Cluster, replication: Repli
 /// Creates a keyspace with the given name and merge strategy and the default replication, and waits
 /// until all nodes know it.
 pub(crate) async fn create_keyspace_with_merge_strategy(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     name: &str,
     merge: MergeStrategy,
     timeout: Duration,
@@ -94,7 +94,7 @@ pub(crate) async fn create_keyspace_with_merge_strategy(
 /// Creates a quorum keyspace with region settings, and waits until all nodes know it and the cluster
 /// has settled.
 pub(crate) async fn create_keyspace_in_regions(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     name: &str,
     merge: MergeStrategy,
     regions: RegionOptions,
@@ -106,7 +106,7 @@ pub(crate) async fn create_keyspace_in_regions(
 /// Changes the region settings of a keyspace in a cluster without faults, and waits until its
 /// partitions have moved.
 pub(crate) async fn set_region_options(
-    cluster: &Arc<Cluster>,
+    cluster: &Arc<SimCluster>,
     name: &'static str,
     regions: RegionOptions,
 ) {
@@ -114,7 +114,7 @@ pub(crate) async fn set_region_options(
     wait_for_region_options(cluster, name, &regions).await;
 }
 
-async fn wait_for_region_options(cluster: &Cluster, name: &str, regions: &RegionOptions) {
+async fn wait_for_region_options(cluster: &SimCluster, name: &str, regions: &RegionOptions) {
     let has_options = |node: &Arc<Node>| {
         let state = node.cluster().system_state();
         state.as_ref().and_then(|state| state.keyspace_named(name)).is_some_and(|keyspace| {
@@ -135,7 +135,7 @@ fn to_replication_options(
 
 /// Creates a quorum keyspace in a cluster without faults.
 pub(crate) async fn create_quorum_keyspace(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     name: &str,
     merge: MergeStrategy,
     replication: Option<Replication>,
@@ -158,7 +158,7 @@ pub(crate) async fn create_quorum_keyspace(
 }
 
 /// Changes the replication of the default keyspace.
-pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, replication: Replication) {
+pub(crate) async fn alter_default_keyspace(cluster: Arc<SimCluster>, replication: Replication) {
     // Notify the test harness of the new replication settings before proposing them, because the
     // change may commit even if the node crashes before responding.
     cluster.set_altered_replication(replication);
@@ -168,7 +168,7 @@ pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, replication: R
 
 /// Changes the region settings of a keyspace.
 pub(crate) async fn alter_region_options(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     name: &'static str,
     regions: RegionOptions,
 ) {
@@ -194,7 +194,7 @@ pub(crate) fn alter_command(
 /// Proposes new settings for a keyspace. The cluster rejects a change of the replicas while
 /// partitions are moving, so this retries, each time on the next node.
 async fn alter_keyspace(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     name: &str,
     replication: ReplicationOptions,
     regions: RegionOptions,
@@ -221,12 +221,15 @@ async fn alter_keyspace(
 
 /// Returns whether every running node knows the run's second quorum keyspace, whose settings are
 /// `replication`.
-pub(crate) fn second_keyspace_is_on_all_nodes(cluster: &Cluster, replication: Replication) -> bool {
+pub(crate) fn second_keyspace_is_on_all_nodes(
+    cluster: &SimCluster,
+    replication: Replication,
+) -> bool {
     keyspace_is_on_all_nodes(cluster, &second_keyspace_name(replication))
 }
 
 /// Returns whether every running node knows a keyspace with this name.
-pub(crate) fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
+pub(crate) fn keyspace_is_on_all_nodes(cluster: &SimCluster, name: &str) -> bool {
     let nodes = cluster.running_nodes();
     nodes.iter().all(|item| {
         item.cluster().system_state().is_some_and(|item| item.keyspace_named(name).is_some())
@@ -255,7 +258,7 @@ mod tests {
     const SECOND: Replication = Replication { factor: 2, read_quorum: 1, write_quorum: 2 };
 
     /// Runs a scenario in virtual time on three machines whose nodes are not started yet.
-    fn run_on_three_machines<F: Future<Output = ()>>(scenario: impl FnOnce(Arc<Cluster>) -> F) {
+    fn run_on_three_machines<F: Future<Output = ()>>(scenario: impl FnOnce(Arc<SimCluster>) -> F) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -272,17 +275,20 @@ mod tests {
                 repair_mode: RepairMode::Hints,
                 ..crate::directed::SPEC
             };
-            let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+            let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
             scenario(Arc::clone(&cluster)).await;
             cluster.shut_down();
         });
     }
 
-    async fn assert_eventually(cluster: &Cluster, condition: impl Fn() -> bool) {
+    async fn assert_eventually(cluster: &SimCluster, condition: impl Fn() -> bool) {
         assert!(wait_until(cluster, Duration::from_secs(60), condition).await);
     }
 
-    async fn start_nodes_and_wait_until_ready(cluster: &Cluster, machines: std::ops::Range<usize>) {
+    async fn start_nodes_and_wait_until_ready(
+        cluster: &SimCluster,
+        machines: std::ops::Range<usize>,
+    ) {
         machines.for_each(|machine| cluster.start_node(machine));
         let is_ready =
             || cluster.running_nodes().iter().all(|node| node.cluster().readiness().ready);
@@ -291,7 +297,7 @@ mod tests {
 
     /// Starts `machines` nodes, creates a keyspace with the replication `SECOND`, and writes 20
     /// keys to it.
-    async fn start_with_rows(cluster: &Cluster, machines: usize) {
+    async fn start_with_rows(cluster: &SimCluster, machines: usize) {
         start_nodes_and_wait_until_ready(cluster, 0..machines).await;
         create_second_keyspace(cluster, SECOND).await;
         assert_eventually(cluster, || second_keyspace_is_on_all_nodes(cluster, SECOND)).await;
@@ -305,7 +311,7 @@ mod tests {
         RequestOptions { keyspace, level, ..RequestOptions::default() }
     }
 
-    async fn put_numbered_key(cluster: &Cluster, machine: usize, number: usize) -> Receipt {
+    async fn put_numbered_key(cluster: &SimCluster, machine: usize, number: usize) -> Receipt {
         let node = cluster.session(machine).unwrap().node;
         let value = Bytes::from(number.to_string());
         node.put(second_keyspace_key(SECOND, number), value, second_keyspace_options(None))
@@ -313,12 +319,12 @@ mod tests {
             .unwrap()
     }
 
-    async fn get(cluster: &Cluster, machine: usize) -> Result<ReadResponse, RequestError> {
+    async fn get(cluster: &SimCluster, machine: usize) -> Result<ReadResponse, RequestError> {
         let node = cluster.session(machine).unwrap().node;
         node.get(second_keyspace_key(SECOND, 0), second_keyspace_options(Some(Level::All))).await
     }
 
-    async fn propose_command(cluster: &Cluster, command: SystemCommand) {
+    async fn propose_command(cluster: &SimCluster, command: SystemCommand) {
         cluster.session(1).unwrap().node.cluster().propose(command).await.unwrap();
     }
 
@@ -441,7 +447,7 @@ mod tests {
 
     /// Asserts that all 20 keys written by `start_with_rows` can be read at level ONE through every
     /// node.
-    async fn assert_all_keys_readable(cluster: &Cluster) {
+    async fn assert_all_keys_readable(cluster: &SimCluster) {
         for (machine, number) in (0..3).flat_map(|machine| (0..20).map(move |it| (machine, it))) {
             let node = cluster.session(machine).unwrap().node;
             let read = node

@@ -8,7 +8,7 @@ use coterie_core::types::level::Level;
 use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
+use crate::cluster::{RESPONSE_TIMEOUT, SimCluster};
 use crate::history::History;
 use crate::invariants::permissions_are_enforced::{CLIENT, with_permission_check};
 use crate::requests::RequestOptions;
@@ -57,7 +57,7 @@ pub(crate) fn maybe_enable_list_client(
 /// Runs a client that repeatedly lists the keys of the default keyspace and records the results in
 /// the history.
 pub(crate) fn run_list_client(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     history: Arc<History>,
     rng: &SimRng,
     workload: Workload,
@@ -68,7 +68,7 @@ pub(crate) fn run_list_client(
 
 /// A simulated client that repeatedly lists all keys of the default keyspace.
 struct ListClient {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     history: Arc<History>,
     rng: SimRng,
     workload: Workload,

@@ -15,7 +15,7 @@ use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move_and_return};
 use crate::disk::UnsyncedDataSurvival;
@@ -41,13 +41,13 @@ const MAX_ATTEMPTS: usize = 40;
 
 /// A cluster and the key under test.
 struct ReapingFixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     key: Key,
 }
 
 impl ReapingFixture {
     async fn start(shape: ClusterSpec) -> ReapingFixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         ReapingFixture { cluster, key: Key::from("k") }
     }

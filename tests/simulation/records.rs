@@ -17,7 +17,7 @@ use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, dec
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::crdt_workload::{
     CrdtCall, CrdtHistory, CrdtOp, CrdtResponse, CrdtResult, CrdtValues, FinalReads,
     read_from_all_replicas,
@@ -356,14 +356,18 @@ pub(crate) struct RecordHistory {
 }
 
 /// Creates the keyspace for the record workload, and waits until all nodes know it.
-pub(crate) async fn create_record_keyspace(cluster: &Cluster, timeout: Duration) {
+pub(crate) async fn create_record_keyspace(cluster: &SimCluster, timeout: Duration) {
     let merge = MergeStrategy::Record;
     keyspaces::create_keyspace_with_merge_strategy(cluster, KEYSPACE, merge, timeout).await;
 }
 
 impl CrdtHistory<RecordOp> {
     /// Reads every key at level ALL, and returns the results together with the recorded calls.
-    pub(crate) async fn final_history(&self, cluster: &Cluster, mut rng: SimRng) -> RecordHistory {
+    pub(crate) async fn final_history(
+        &self,
+        cluster: &SimCluster,
+        mut rng: SimRng,
+    ) -> RecordHistory {
         let started_ms = cluster.true_wall_ms();
         let mut final_reads = Vec::new();
         for key in 0..RecordOp::KEYS {

@@ -21,7 +21,7 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy, NodeId};
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::geography::Geography;
 use crate::history::{Action, Operation};
 use crate::keyspaces;
@@ -31,7 +31,7 @@ pub(crate) const HOME_KEYSPACE: &str = "home";
 
 /// In a cluster with regions, usually picks one of the levels that count replicas by region. In
 /// other clusters, returns `None` without drawing from `rng`.
-pub(crate) fn maybe_pick_regional_level(cluster: &Cluster, rng: &mut SimRng) -> Option<Level> {
+pub(crate) fn maybe_pick_regional_level(cluster: &SimCluster, rng: &mut SimRng) -> Option<Level> {
     let levels = [
         Level::LocalOne,
         Level::LocalQuorum,
@@ -87,7 +87,7 @@ impl RegionalSetup {
     }
 
     /// Gives the keyspaces their initial settings. The strong keyspace must already exist.
-    pub(crate) async fn apply(&self, cluster: &Arc<Cluster>) {
+    pub(crate) async fn apply(&self, cluster: &Arc<SimCluster>) {
         for keyspace in &self.keyspaces {
             let options = RegionOptions {
                 replicas: Some(keyspace.replicas.clone()).filter(|replicas| !replicas.is_empty()),

@@ -17,7 +17,7 @@ use coterie_test_support::trace::{Trace, TraceCounts};
 use futures_util::future::{OptionFuture, join};
 
 use crate::batches::BatchWorkload;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
 use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
@@ -205,7 +205,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     let lists = listing::maybe_enable_list_client(&mut workload, config.kind, &rng);
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
     // Start the cluster and create the keyspaces, without faults.
-    let cluster = Cluster::new(trace, shape, &rng);
+    let cluster = SimCluster::new(trace, shape, &rng);
     *cluster.security.lock() = config.security;
     cluster.multi_driver.store(config.multiple_raft_drivers, SeqCst);
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
@@ -321,7 +321,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
 }
 
 /// Returns the Unix time at which each region has its first fault, if `plan` starts now.
-fn healthy_until_ms(cluster: &Cluster, plan: &[PlannedFault]) -> BTreeMap<&'static str, u64> {
+fn healthy_until_ms(cluster: &SimCluster, plan: &[PlannedFault]) -> BTreeMap<&'static str, u64> {
     let now_ms = cluster.wall_clock_bounds().earliest_ms;
     let to_unix_ms = |period: Duration| {
         now_ms.saturating_add(u64::try_from(period.as_millis()).unwrap_or(u64::MAX))
@@ -330,7 +330,7 @@ fn healthy_until_ms(cluster: &Cluster, plan: &[PlannedFault]) -> BTreeMap<&'stat
     periods.map(|(region, period)| (region, to_unix_ms(period))).collect()
 }
 
-async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
+async fn create_second_keyspace(cluster: &SimCluster, replication: Replication) {
     keyspaces::create_second_keyspace(cluster, replication).await;
     let is_known = || keyspaces::second_keyspace_is_on_all_nodes(cluster, replication);
     let known = wait_until(cluster, START_TIMEOUT, is_known).await;
@@ -339,7 +339,7 @@ async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
 
 /// Waits for the Raft groups to recover, and records the final state of the strong keyspace.
 async fn collect_strong_keyspace_results(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     strong_clients: &StrongRecorders,
     part: Option<StrongScenario>,
     rng: &SimRng,
@@ -380,7 +380,7 @@ async fn collect_strong_keyspace_results(
     evidence
 }
 
-pub(crate) async fn start_initial_nodes(cluster: &Cluster) {
+pub(crate) async fn start_initial_nodes(cluster: &SimCluster) {
     for machine in 0..cluster.spec.machines - cluster.spec.late_joiners {
         cluster.start_node(machine);
     }
@@ -392,7 +392,7 @@ pub(crate) async fn start_initial_nodes(cluster: &Cluster) {
 
 /// Polls a condition in virtual time. Returns false on timeout.
 pub(crate) async fn wait_until(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     timeout: Duration,
     condition: impl Fn() -> bool,
 ) -> bool {
@@ -424,7 +424,7 @@ struct Workloads<'a> {
 /// and all faults have ended. Returns the background monitoring tasks, which keep running until the
 /// returned set is dropped.
 async fn run_fault_phase(
-    cluster: &Arc<Cluster>,
+    cluster: &Arc<SimCluster>,
     workloads: Workloads<'_>,
     plan: Vec<PlannedFault>,
     rng: &SimRng,
@@ -487,7 +487,7 @@ async fn run_fault_phase(
 
 /// Waits for the cluster to recover after the faults stop. Returns descriptions of the hinted
 /// writes that are still undelivered.
-async fn wait_for_recovery(cluster: &Cluster) -> Vec<String> {
+async fn wait_for_recovery(cluster: &SimCluster) -> Vec<String> {
     cluster.log(format_args!("healing"));
     let is_healed = || cluster.is_settled() && cluster.describe_pending_hints().is_empty();
     wait_until(cluster, HEAL_TIMEOUT, || is_healed() || has_panicked()).await;
@@ -496,7 +496,7 @@ async fn wait_for_recovery(cluster: &Cluster) -> Vec<String> {
 
 /// Collects the final state after the clients have finished.
 struct FinalReader<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a SimCluster,
     history: &'a History,
     rng: SimRng,
 }

@@ -8,7 +8,7 @@ use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::crdt_workload::{
     CrdtCall, CrdtHistory, CrdtOp, CrdtResponse, CrdtResult, CrdtValues, FinalReads,
     read_from_all_replicas,
@@ -88,7 +88,7 @@ pub(crate) struct SiblingHistory {
 }
 
 /// Creates the keyspace for the siblings workload, and waits until all nodes know it.
-pub(crate) async fn create_siblings_keyspace(cluster: &Cluster, timeout: Duration) {
+pub(crate) async fn create_siblings_keyspace(cluster: &SimCluster, timeout: Duration) {
     keyspaces::create_keyspace_with_merge_strategy(
         cluster,
         KEYSPACE,
@@ -101,7 +101,11 @@ pub(crate) async fn create_siblings_keyspace(cluster: &Cluster, timeout: Duratio
 impl CrdtHistory<SiblingOp> {
     /// Reads every key of the siblings keyspace at level ALL, and returns these final values
     /// together with the recorded client calls.
-    pub(crate) async fn final_history(&self, cluster: &Cluster, mut rng: SimRng) -> SiblingHistory {
+    pub(crate) async fn final_history(
+        &self,
+        cluster: &SimCluster,
+        mut rng: SimRng,
+    ) -> SiblingHistory {
         let mut final_reads = Vec::new();
         for key in 0..SiblingOp::KEYS {
             let read = read_from_all_replicas(cluster, key, &SiblingOp::Get, &mut rng).await;

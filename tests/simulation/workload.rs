@@ -11,7 +11,7 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
+use crate::cluster::{RESPONSE_TIMEOUT, Session, SimCluster};
 use crate::history::{Action, History, OperationResult};
 use crate::keyspaces;
 use crate::regions::{self, HOME_KEYSPACE};
@@ -39,7 +39,7 @@ pub(crate) struct Workload {
 /// A simulated client of the last-write-wins keyspaces.
 pub(crate) struct LastWriteWinsClient {
     pub(crate) number: usize,
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<SimCluster>,
     pub(crate) history: Arc<History>,
     pub(crate) rng: SimRng,
     pub(crate) workload: Workload,
@@ -153,7 +153,7 @@ pub(crate) struct Request {
 
 /// Sends a request and records it in the history. Returns `None` if the node is not running.
 pub(crate) async fn send_request(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     history: &History,
     client: usize,
     request: Request,

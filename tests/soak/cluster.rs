@@ -21,7 +21,7 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
 const MACHINES_PER_REGION: usize = 2;
 
-pub(crate) struct Cluster {
+pub(crate) struct SoakCluster {
     /// Holds the data directories, logs, keys and backups.
     pub(crate) dir: PathBuf,
     pub(crate) machines: Vec<Machine>,
@@ -36,7 +36,7 @@ struct Session {
     token: String,
 }
 
-impl Cluster {
+impl SoakCluster {
     /// Prepares the machines without starting any node.
     pub(crate) fn prepare(
         dir: &Path,
@@ -48,7 +48,13 @@ impl Cluster {
         let machines = (0..MACHINES_PER_REGION * REGIONS.len())
             .map(|index| Machine::new(dir, index, &network, planted_bug, timeline.clone()))
             .collect::<Result<_>>()?;
-        Ok(Cluster { dir: dir.to_owned(), machines, network, timeline, session: Mutex::new(None) })
+        Ok(SoakCluster {
+            dir: dir.to_owned(),
+            machines,
+            network,
+            timeline,
+            session: Mutex::new(None),
+        })
     }
 
     /// Returns the machines whose nodes are running or paused.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use coterie_test_support::usage::resident_bytes;
 
 use crate::checks;
-use crate::cluster::Cluster;
+use crate::cluster::SoakCluster;
 use crate::machine::{MEMORY_BYTES, Machine};
 use crate::timeline::{HealthSample, ResourceSample};
 
@@ -25,14 +25,14 @@ const MAX_CPU_PRESSURE: f64 = 90.0;
 const FORBIDDEN_MESSAGES: [&str; 2] = ["panicked", "a task blocked an async worker"];
 
 /// A function that returns when the run ends, or with a violation.
-type Monitor = fn(&Cluster) -> Result<()>;
+type Monitor = fn(&SoakCluster) -> Result<()>;
 
 /// The monitors, by the name under which they report a violation.
 pub(crate) const MONITORS: [(&str, Monitor); 3] =
     [("errors", watch_health), ("processes", watch_processes), ("host", watch_host)];
 
 /// Requests the status from each node in turn, and checks that it explains the clients' errors.
-fn watch_health(cluster: &Cluster) -> Result<()> {
+fn watch_health(cluster: &SoakCluster) -> Result<()> {
     let timeline = &cluster.timeline;
     let mut turn = 0;
     let mut checked_operations = 0;
@@ -56,7 +56,7 @@ fn watch_health(cluster: &Cluster) -> Result<()> {
 }
 
 /// Samples the nodes' resources, and checks that none exits, panics or exceeds its memory.
-fn watch_processes(cluster: &Cluster) -> Result<()> {
+fn watch_processes(cluster: &SoakCluster) -> Result<()> {
     let mut logs = Vec::new();
     for machine in &cluster.machines {
         let log = File::options().read(true).append(true).create(true).open(&machine.log)?;
@@ -105,7 +105,7 @@ fn cpu_pressure() -> Option<f64> {
 }
 
 /// Records stalls of the real CPU and disk. They are faults that the test did not plan.
-fn watch_host(cluster: &Cluster) -> Result<()> {
+fn watch_host(cluster: &SoakCluster) -> Result<()> {
     let timeline = &cluster.timeline;
     let file = File::create(cluster.dir.join("sync-probe"))?;
     let mut previous = timeline.now();

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::access::{Access, Endpoint, REGIONS};
-use crate::cluster::{Cluster, STEP_TIMEOUT, elements};
+use crate::cluster::{STEP_TIMEOUT, SoakCluster, elements};
 use crate::machine::{Machine, write_secret};
 use crate::timeline::Rollback;
 use crate::workloads::Workloads;
@@ -28,7 +28,7 @@ const EXIT_USAGE: i32 = 2;
 const EXIT_PANIC: i32 = 101;
 
 pub(crate) struct Operator<'a> {
-    pub(crate) cluster: &'a Cluster,
+    pub(crate) cluster: &'a SoakCluster,
     /// The machines that are meant to be members. Between actions, each region has at least one.
     pub(crate) members: Vec<&'a Machine>,
     pub(crate) rng: SimRng,
@@ -41,7 +41,7 @@ pub(crate) struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    pub(crate) fn new(cluster: &'a Cluster, rng: SimRng) -> Self {
+    pub(crate) fn new(cluster: &'a SoakCluster, rng: SimRng) -> Self {
         Operator {
             cluster,
             members: Vec::new(),

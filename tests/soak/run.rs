@@ -11,7 +11,7 @@ use coterie_test_support::rng::SimRng;
 
 use crate::actions::{ACTIONS, Action};
 use crate::checks::{self, EXPLANATION_MARGIN};
-use crate::cluster::Cluster;
+use crate::cluster::SoakCluster;
 use crate::monitor::MONITORS;
 use crate::operator::Operator;
 use crate::report;
@@ -63,7 +63,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
 
     let timeline = Arc::new(Timeline::new(&dir.join("timeline.log")));
     report_panics_to(&timeline);
-    let cluster = &Cluster::prepare(&dir, plan.planted_bug, timeline.clone())?;
+    let cluster = &SoakCluster::prepare(&dir, plan.planted_bug, timeline.clone())?;
     let mut operator = Operator::new(cluster, SimRng::new(plan.seed));
     thread::scope(|scope| {
         for (name, monitor) in MONITORS {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coterie_core::types::NodeId;
 
-use super::{Cluster, Host};
+use super::{Host, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 
 /// A node's progress in leaving the cluster.
@@ -21,7 +21,7 @@ pub(super) enum LeaveState {
     Destroyed,
 }
 
-impl Cluster {
+impl SimCluster {
     /// Destroys a machine. Data that was only on its disk is lost.
     pub(crate) fn destroy_machine(&self, machine: usize) {
         *self.hosts[machine].leaving.lock() = LeaveState::Destroyed;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::Cluster;
+use super::SimCluster;
 use crate::disk::UnsyncedDataSurvival;
 
-impl Cluster {
+impl SimCluster {
     /// Returns the region of a machine, or `""` in a cluster without regions.
     pub(crate) fn region_of(&self, machine: usize) -> &'static str {
         self.spec.geography.region_of(machine)

@@ -6,13 +6,13 @@ use std::time::Duration;
 use coterie_core::types::GroupId;
 use coterie_node::raft::report::GroupStatus;
 
-use super::Cluster;
+use super::SimCluster;
 use crate::strong::monitor::node_group_statuses;
 
 /// The maximum number of attempts at a forced recovery, one second apart.
 const MAX_RECOVERY_ATTEMPTS: usize = 90;
 
-impl Cluster {
+impl SimCluster {
     /// Sets `--rolled-back` with a new label for a machine's next start. The flag then stays set.
     pub(crate) fn declare_rollback(&self, machine: usize) {
         self.log(format_args!("{machine} is declared as rolled back"));

@@ -14,11 +14,11 @@ use coterie_node::service::Node;
 use coterie_storage::memory::MemoryEngine;
 use coterie_test_support::rng::SimRng;
 
-use super::{Cluster, NodeProcess, accelerate_background_work, node_config};
+use super::{NodeProcess, SimCluster, accelerate_background_work, node_config};
 use crate::machine::SimEnv;
 use crate::raft_observer::NodeObserver;
 
-impl Cluster {
+impl SimCluster {
     /// Starts a machine's node from its disk, unless it is already running. The start of a joining
     /// node is deferred until a seed is running.
     pub(crate) fn start_node(&self, machine: usize) {

@@ -24,7 +24,7 @@ use coterie_test_support::trace::Trace;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::SPEC;
 use crate::directed::failover::{append, count_appends, find_leader, options, start_cluster};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -45,7 +45,7 @@ const SORT_AND_STORE: &[&str] = &["SORT", "names", "ALPHA", "GET", "*", "STORE",
 const APPEND_IN_SCRIPT: &[&str] = &["EVAL", "return redis.call('append', KEYS[1], 'x')", "1", KEY];
 
 /// Starts three nodes with one shard. Returns the cluster and the machine that leads the shard.
-async fn start_cluster_and_find_leader() -> (Arc<Cluster>, usize) {
+async fn start_cluster_and_find_leader() -> (Arc<SimCluster>, usize) {
     let cluster = start_cluster(1, 3, 1).await;
     let leader = find_leader(&cluster, group_of(&cluster, &Key::from(KEY)), &[0, 1, 2]).await;
     (cluster, leader.expect("the shard has a leader"))
@@ -65,7 +65,7 @@ async fn expect_reply(client: &mut DuplexStream, command: &[&str], expected: &st
 }
 
 /// Opens a Redis connection to `machine`, and appends to the key once.
-async fn connect_and_append(cluster: &Cluster, machine: usize) -> DuplexStream {
+async fn connect_and_append(cluster: &SimCluster, machine: usize) -> DuplexStream {
     let node = cluster.session(machine).expect("node is running").node;
     let (mut client, stream) = tokio::io::duplex(1 << 10);
     let accepted = RedisClient::with_stream(stream, &node.clients);
@@ -78,7 +78,7 @@ async fn connect_and_append(cluster: &Cluster, machine: usize) -> DuplexStream {
 }
 
 /// Sends a command, closes the connection, and allows time for the cancellation to arrive.
-async fn send_and_give_up(cluster: &Cluster, mut client: DuplexStream, command: &[&str]) {
+async fn send_and_give_up(cluster: &SimCluster, mut client: DuplexStream, command: &[&str]) {
     send_command(&mut client, command).await;
     // Without this wait, the node would assume a half-close and execute the command.
     cluster.scheduler.sleep(Duration::from_millis(200)).await;
@@ -87,7 +87,7 @@ async fn send_and_give_up(cluster: &Cluster, mut client: DuplexStream, command: 
 }
 
 /// Waits for the shard to recover, and returns whether only the first append has taken effect.
-async fn abandoned_append_has_no_effect(cluster: &Cluster, machine: usize) -> bool {
+async fn abandoned_append_has_no_effect(cluster: &SimCluster, machine: usize) -> bool {
     cluster.scheduler.sleep(Duration::from_secs(5)).await;
     let appends = count_appends(cluster, machine, &Key::from(KEY)).await;
     cluster.shut_down();
@@ -121,7 +121,7 @@ async fn queued_command_is_cancelled(is_forwarded: bool) -> bool {
 }
 
 async fn abandon_queued_command(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     leader: usize,
     is_forwarded: bool,
     command: &[&str],
@@ -162,7 +162,7 @@ const LONG_HANG_TIME: Duration = Duration::from_secs(10);
 
 /// Pauses a machine for `duration`. None of its tasks has resumed when this returns, so it finds
 /// the caller's next input as if that input had arrived during the hang.
-async fn hang_machine(cluster: &Cluster, machine: usize, duration: Duration) {
+async fn hang_machine(cluster: &SimCluster, machine: usize, duration: Duration) {
     cluster.set_paused(machine, true);
     cluster.scheduler.sleep(duration).await;
     cluster.set_paused(machine, false);
@@ -276,10 +276,10 @@ fn audit_options(log: &Path) -> AuditOptions {
 }
 
 /// Starts three nodes with one shard, whose writes are logged to the file `log`.
-async fn start_audited_cluster(log: &Path) -> Arc<Cluster> {
+async fn start_audited_cluster(log: &Path) -> Arc<SimCluster> {
     let rng = SimRng::new(1);
     let spec = ClusterSpec { machines: 3, ..SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     *cluster.audit.lock() = audit_options(log);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
@@ -290,7 +290,7 @@ async fn start_audited_cluster(log: &Path) -> Arc<Cluster> {
 }
 
 /// Runs `scenario` with an audited cluster and its leader, and asserts that it returns `true`.
-fn assert_in_audited_cluster(scenario: impl AsyncFn(&Cluster, usize) -> bool) {
+fn assert_in_audited_cluster(scenario: impl AsyncFn(&SimCluster, usize) -> bool) {
     let directory = tempfile::tempdir().expect("a directory");
     let has_passed = run_in_virtual_time(async {
         let cluster = start_audited_cluster(&directory.path().join("audit.log")).await;

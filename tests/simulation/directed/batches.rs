@@ -15,7 +15,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::batches::write_batch;
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
@@ -46,7 +46,7 @@ fn options(level: Level) -> RequestOptions {
 }
 
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     owners: Vec<usize>,
     /// The machine that does not own the keys.
     outsider: usize,
@@ -54,7 +54,7 @@ struct Fixture {
 
 impl Fixture {
     async fn start(merge: MergeStrategy) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         create_keyspace_with_merge_strategy(&cluster, KEYSPACE, merge, TIMEOUT).await;
         let owners = cluster.primary_machines_in(KEYSPACE, &Key::from(KEYS[0]));

@@ -17,7 +17,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::{read_applied_state, read_local_rows_of_group};
 use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -67,7 +67,7 @@ fn transaction(numbers: Range<usize>) -> Vec<(Key, Action)> {
 
 /// A cluster with a strong keyspace of one shard, whose replica on [`LAGGING`] is down.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     group: GroupId,
 }
 
@@ -76,7 +76,7 @@ impl Fixture {
         let rng = SimRng::new(1);
         let spec =
             ClusterSpec { machines: MACHINES, partitions: 4, groups, ..crate::directed::SPEC };
-        let cluster = Cluster::new(Arc::new(Trace::counts_only()), spec, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::counts_only()), spec, &rng);
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < MACHINES {
             cluster.scheduler.sleep(Duration::from_secs(1)).await;

@@ -12,7 +12,7 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_local_rows_of_group;
 use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move};
 use crate::directed::system_group_voter_machines;
@@ -46,7 +46,7 @@ async fn transfer_waits_for_an_intact_copy() -> bool {
     let mut others = (0..JOINER).filter(|machine| *machine != corrupt);
     let intact = others.next().expect("three initial nodes");
     let stale = others.next().expect("three initial nodes");
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     while system_group_voter_machines(&cluster).await.len() < JOINER {
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -94,7 +94,12 @@ fn corrupt_row_is_transferred_from_another_owner() {
 
 /// Isolates the machine `stale` from the network and writes a key at quorum, so that `stale` misses
 /// the write.
-async fn write_with_node_isolated(cluster: &Cluster, stale: usize, coordinator: usize, key: &Key) {
+async fn write_with_node_isolated(
+    cluster: &SimCluster,
+    stale: usize,
+    coordinator: usize,
+    key: &Key,
+) {
     set_isolated(cluster, stale, true);
     let node = cluster.session(coordinator).expect("node is running").node;
     for _ in 0..MAX_ATTEMPTS {
@@ -109,7 +114,7 @@ async fn write_with_node_isolated(cluster: &Cluster, stale: usize, coordinator: 
     panic!("write failed although two of three replicas are reachable");
 }
 
-fn set_isolated(cluster: &Cluster, machine: usize, blocked: bool) {
+fn set_isolated(cluster: &SimCluster, machine: usize, blocked: bool) {
     for other in (0..JOINER).filter(|other| *other != machine) {
         cluster.network.set_link_blocked(machine, other, blocked);
         cluster.network.set_link_blocked(other, machine, blocked);
@@ -117,7 +122,7 @@ fn set_isolated(cluster: &Cluster, machine: usize, blocked: bool) {
 }
 
 /// Returns whether, in the system state of `machine`, the partition is being copied to a new owner.
-fn is_partition_being_copied(cluster: &Cluster, machine: usize, partition: PartitionId) -> bool {
+fn is_partition_being_copied(cluster: &SimCluster, machine: usize, partition: PartitionId) -> bool {
     let state = cluster.session(machine).expect("node is running").node.cluster().system_state();
     state.is_some_and(|state| {
         let mut moving = state.partition_map().active_moves();
@@ -137,7 +142,7 @@ async fn corrupt_replica_is_restored() -> bool {
     let rng = SimRng::new(1);
     let corrupt = 1;
     let key = Key::from("key");
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     assert!(write_strong(&cluster, &key, "old").await);
@@ -190,7 +195,7 @@ fn raft_replica_with_corrupt_row_installs_a_snapshot() {
 
 /// Returns the leader of `group` according to `machine`.
 pub(super) async fn leader_seen_by(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     group: GroupId,
     machine: usize,
 ) -> Option<NodeId> {
@@ -199,7 +204,7 @@ pub(super) async fn leader_seen_by(
 }
 
 /// Transfers the leadership of `group` to `machine`, retrying until it succeeds.
-pub(super) async fn make_leader(cluster: &Cluster, group: GroupId, machine: usize) {
+pub(super) async fn make_leader(cluster: &SimCluster, group: GroupId, machine: usize) {
     let to = cluster.node_ids()[&machine];
     for _ in 0..MAX_ATTEMPTS {
         send_transfer_requests(cluster, group, to).await;
@@ -212,12 +217,12 @@ pub(super) async fn make_leader(cluster: &Cluster, group: GroupId, machine: usiz
 }
 
 /// Starts one transfer of the leadership of `group` to `machine`, and allows time for the election.
-async fn request_leadership(cluster: &Cluster, group: GroupId, machine: usize) {
+async fn request_leadership(cluster: &SimCluster, group: GroupId, machine: usize) {
     send_transfer_requests(cluster, group, cluster.node_ids()[&machine]).await;
     cluster.scheduler.sleep(Duration::from_millis(100)).await;
 }
 
-async fn send_transfer_requests(cluster: &Cluster, group: GroupId, to: NodeId) {
+async fn send_transfer_requests(cluster: &SimCluster, group: GroupId, to: NodeId) {
     for node in cluster.running_nodes() {
         // Ignore the result: every node is asked, and all but the current leader reject the
         // request.
@@ -227,7 +232,7 @@ async fn send_transfer_requests(cluster: &Cluster, group: GroupId, to: NodeId) {
 
 /// Returns whether reading `key` from the strong keyspace yields the value "old". If not, sleeps
 /// for a second before returning, so that the caller can retry in a loop.
-async fn strong_read_returns_old_value(cluster: &Cluster, key: &Key) -> bool {
+async fn strong_read_returns_old_value(cluster: &SimCluster, key: &Key) -> bool {
     let node = cluster.session(0).expect("node is running").node;
     let read = node.get(key.clone(), strong_options()).await;
     let found = read.is_ok_and(|read| read.value == Some(Bytes::from_static(b"old")));
@@ -244,7 +249,7 @@ pub(super) fn strong_options() -> RequestOptions {
 }
 
 /// Writes to the strong keyspace with retries, and returns whether it succeeded.
-async fn write_strong(cluster: &Cluster, key: &Key, value: &'static str) -> bool {
+async fn write_strong(cluster: &SimCluster, key: &Key, value: &'static str) -> bool {
     for _ in 0..MAX_ATTEMPTS {
         let action = Action::Put(Bytes::from_static(value.as_bytes()));
         let operations = vec![(key.clone(), action)];
@@ -258,7 +263,12 @@ async fn write_strong(cluster: &Cluster, key: &Key, value: &'static str) -> bool
 }
 
 /// Returns the value of `key` in a replica's local rows.
-fn read_local_value(cluster: &Cluster, machine: usize, key: &Key, group: GroupId) -> Option<Bytes> {
+fn read_local_value(
+    cluster: &SimCluster,
+    machine: usize,
+    key: &Key,
+    group: GroupId,
+) -> Option<Bytes> {
     let rows = read_local_rows_of_group(&cluster.session(machine)?.node, group).ok()?;
     let row = rows.into_iter().find(|row| row.key == *key)?;
     StoredValue::from_record(&row.record).ok()?.value

@@ -11,7 +11,7 @@ use coterie_node::service::Node;
 use super::regions::{
     EU, SPEC, TIMEOUT, TWO_REGIONS, US, count_replicas_with, start_cluster, write,
 };
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
 use crate::run::{run_in_virtual_time, wait_until};
@@ -29,7 +29,7 @@ struct RemoteReplicas {
 
 impl RemoteReplicas {
     /// Writes the key to find out which replica the coordinator currently uses as the forwarder.
-    async fn find(cluster: &Cluster) -> RemoteReplicas {
+    async fn find(cluster: &SimCluster) -> RemoteReplicas {
         cluster.network.start_capture();
         write(cluster, EU, KEY, Some("probe"), Level::All).await;
         let mut messages = cluster.network.finish_capture().into_iter();
@@ -40,7 +40,7 @@ impl RemoteReplicas {
         RemoteReplicas { forwarder, targets }
     }
 
-    fn set_forwarder_isolated(&self, cluster: &Cluster, is_isolated: bool) {
+    fn set_forwarder_isolated(&self, cluster: &SimCluster, is_isolated: bool) {
         for &target in &self.targets {
             cluster.network.set_link_blocked(self.forwarder, target, is_isolated);
             cluster.network.set_link_blocked(target, self.forwarder, is_isolated);
@@ -48,23 +48,23 @@ impl RemoteReplicas {
     }
 }
 
-fn node(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("the node is running").node
 }
 
 /// Returns the value of a time series, which is named without the prefix `coterie_`.
-fn metric(cluster: &Cluster, machine: usize, series: &str) -> f64 {
+fn metric(cluster: &SimCluster, machine: usize, series: &str) -> f64 {
     let text = node(cluster, machine).reports().metrics_text();
     let prefix = format!("coterie_{series} ");
     let value = text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
     value.unwrap_or_else(|| panic!("n{machine} does not export {series}"))
 }
 
-fn lag_to_us(cluster: &Cluster, machine: usize) -> Duration {
+fn lag_to_us(cluster: &SimCluster, machine: usize) -> Duration {
     Duration::from_secs_f64(metric(cluster, machine, r#"replication_lag_seconds{region="us"}"#))
 }
 
-async fn assert_reaches_all_replicas(cluster: &Cluster, value: &str) {
+async fn assert_reaches_all_replicas(cluster: &SimCluster, value: &str) {
     let has_spread = || count_replicas_with(cluster, KEY, Some(value)) == 6;
     assert!(wait_until(cluster, TIMEOUT, has_spread).await, "a replica lacks the write {value}");
 }

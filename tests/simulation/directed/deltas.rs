@@ -19,7 +19,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::keyspaces::create_keyspace_with_merge_strategy;
@@ -76,14 +76,14 @@ fn request_bytes(messages: &[CapturedMessage]) -> usize {
 }
 
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     owners: Vec<usize>,
 }
 
 impl Fixture {
     /// Starts a cluster in which all owners have a record with `elements` elements.
     async fn start(spec: ClusterSpec, elements: usize) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         // Nodes reject writes while a row that is much larger than a memtable is being flushed.
         *cluster.max_memtable_bytes.lock() = 8 << 20;
         start_initial_nodes(&cluster).await;

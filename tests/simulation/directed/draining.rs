@@ -12,7 +12,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::requests::NodeClient;
 use crate::run::{run_in_virtual_time, start_initial_nodes};
@@ -26,7 +26,7 @@ const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 const BALANCE_TIME: Duration = Duration::from_secs(30);
 
 /// Returns whether a machine's node leads any group within [`BALANCE_TIME`].
-async fn becomes_leader_of_any_group(cluster: &Cluster, machine: usize) -> bool {
+async fn becomes_leader_of_any_group(cluster: &SimCluster, machine: usize) -> bool {
     let until = cluster.scheduler.now() + BALANCE_TIME;
     while cluster.scheduler.now() < until {
         let groups = node_group_statuses(cluster.session(machine).expect("node is running")).await;
@@ -42,7 +42,7 @@ async fn becomes_leader_of_any_group(cluster: &Cluster, machine: usize) -> bool 
 fn drained_node_leads_no_groups_until_resumed() {
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         // Run several Raft driver tasks per node, to check that a drain transfers the leaderships
         // of the groups on every driver.
         cluster.multi_driver.store(true, SeqCst);
@@ -68,7 +68,7 @@ fn drained_node_leads_no_groups_until_resumed() {
 
 /// Writes a key repeatedly until `until`, and returns the highest latency.
 async fn max_write_latency_until(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     machine: usize,
     key: Key,
     until: Moment,
@@ -90,7 +90,7 @@ fn write_latency_stays_low_during_drain() {
     const MAX_LATENCY: Duration = Duration::from_millis(100);
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         cluster.scheduler.sleep(BALANCE_TIME).await;

@@ -8,7 +8,7 @@ use coterie_core::cluster::system::SystemCommand;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
@@ -28,7 +28,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 fn dropped_strong_keyspace_stays_dropped_after_restart() {
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         cluster.multi_driver.store(true, SeqCst);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;

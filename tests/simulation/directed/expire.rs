@@ -12,7 +12,7 @@ use coterie_core::types::{Key, RowData};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -34,14 +34,14 @@ const STALE: usize = 2;
 
 /// Three nodes that all store a value without a TTL.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     key: Key,
 }
 
 impl Fixture {
     async fn start(repair_mode: RepairMode) -> Fixture {
         let spec = ClusterSpec { machines: 3, partitions: 4, repair_mode, ..crate::directed::SPEC };
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let fixture = Fixture { cluster, key: Key::from("k") };
         fixture.on_all_owners(Operation::Put { value: Bytes::from_static(b"v"), ttl: None }).await;

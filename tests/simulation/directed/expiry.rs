@@ -13,7 +13,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_local_rows_of_group;
 use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -35,10 +35,10 @@ const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(2);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster and writes a key with a TTL. The third node's clock is skewed by `skew_ms`.
-async fn start_cluster_with_expiring_key(skew_ms: i64) -> (Arc<Cluster>, Key) {
+async fn start_cluster_with_expiring_key(skew_ms: i64) -> (Arc<SimCluster>, Key) {
     let rng = SimRng::new(1);
     let key = Key::from("key");
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     cluster.machine(2).set_skew_ms(skew_ms);
@@ -50,7 +50,7 @@ async fn start_cluster_with_expiring_key(skew_ms: i64) -> (Arc<Cluster>, Key) {
     (cluster, key)
 }
 
-async fn key_exists(cluster: &Cluster, machine: usize, key: &Key) -> bool {
+async fn key_exists(cluster: &SimCluster, machine: usize, key: &Key) -> bool {
     let node = cluster.session(machine).expect("node is running").node;
     node.get(key.clone(), strong_options()).await.expect("read should succeed").value.is_some()
 }
@@ -115,7 +115,7 @@ const LOCK_TTL: Duration = Duration::from_secs(40);
 
 /// Tries to acquire the lock `key` through `machine`, and returns the fencing token.
 async fn acquire_lock(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     key: &Key,
     ttl: Duration,
@@ -128,7 +128,7 @@ async fn acquire_lock(
 }
 
 /// Returns whether every node refuses to hand out the lock `key`.
-async fn is_locked_on_all_nodes(cluster: &Cluster, key: &Key) -> bool {
+async fn is_locked_on_all_nodes(cluster: &SimCluster, key: &Key) -> bool {
     for machine in 0..SPEC.machines {
         let attempt = acquire_lock(cluster, machine, key, LOCK_TTL).await;
         if !matches!(attempt, Err(RequestError::ConditionFailed { .. })) {
@@ -231,7 +231,7 @@ fn future_group_time_is_reported_and_reset_without_lowering_versions() {
 }
 
 /// Returns the number of values that each replica has in the shard of `key`.
-fn value_count_per_replica(cluster: &Cluster, key: &Key) -> [usize; 3] {
+fn value_count_per_replica(cluster: &SimCluster, key: &Key) -> [usize; 3] {
     [0, 1, 2].map(|machine| {
         let node = cluster.session(machine).expect("node is running").node;
         let group = group_of(cluster, key);

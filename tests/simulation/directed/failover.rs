@@ -17,7 +17,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::system_group_voter_machines;
@@ -32,10 +32,10 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The longest time that a request may take after a new leader has been elected.
 const MAX_DELAY_AFTER_ELECTION: Duration = Duration::from_millis(300);
 
-pub(super) async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<Cluster> {
+pub(super) async fn start_cluster(seed: u64, machines: usize, shards: u32) -> Arc<SimCluster> {
     let rng = SimRng::new(seed);
     let spec = ClusterSpec { machines, ..crate::directed::SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(shards), factor: Some(3) };
     create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -48,7 +48,7 @@ pub(super) fn options() -> RequestOptions {
 }
 
 /// Returns the options for the first write in the session of `client`.
-fn session_options(cluster: &Cluster, client: usize) -> RequestOptions {
+fn session_options(cluster: &SimCluster, client: usize) -> RequestOptions {
     let session = SessionTag {
         client: ClientId(client as u64 + 1),
         started_ms: cluster.machine(0).wall_ms(),
@@ -64,7 +64,7 @@ pub(super) fn append(key: &Key) -> (Key, Action) {
 }
 
 /// Returns how many appends to `key` have been applied.
-pub(super) async fn count_appends(cluster: &Cluster, machine: usize, key: &Key) -> usize {
+pub(super) async fn count_appends(cluster: &SimCluster, machine: usize, key: &Key) -> usize {
     let node = cluster.session(machine).expect("node is running").node;
     let read = node.get(key.clone(), options()).await.expect("the shard has a leader");
     read.value.map_or(0, |value| value.len())
@@ -72,7 +72,7 @@ pub(super) async fn count_appends(cluster: &Cluster, machine: usize, key: &Key) 
 
 /// Returns the one of `machines` that considers itself the leader of `group`.
 pub(super) async fn find_leader(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     group: GroupId,
     machines: &[usize],
 ) -> Option<usize> {
@@ -84,7 +84,7 @@ pub(super) async fn find_leader(
     None
 }
 
-fn cut_link(cluster: &Cluster, a: usize, b: usize) {
+fn cut_link(cluster: &SimCluster, a: usize, b: usize) {
     cluster.network.set_link_blocked(a, b, true);
     cluster.network.set_link_blocked(b, a, true);
 }
@@ -282,7 +282,7 @@ fn write_whose_response_is_lost_is_resent_only_with_a_session() {
 }
 
 /// Returns two keys whose shards have different leaders, each with its leader's machine.
-async fn find_keys_with_different_leaders(cluster: &Cluster) -> [(usize, Key); 2] {
+async fn find_keys_with_different_leaders(cluster: &SimCluster) -> [(usize, Key); 2] {
     let mut keys_by_leader = BTreeMap::new();
     for key in (0..32).map(|number| Key::from(format!("key-{number}"))) {
         let leader = find_leader(cluster, group_of(cluster, &key), &[0, 1, 2]).await;
@@ -292,7 +292,7 @@ async fn find_keys_with_different_leaders(cluster: &Cluster) -> [(usize, Key); 2
 }
 
 /// Returns whether a transaction that appends to both `keys` has been applied exactly once.
-async fn is_applied_once(cluster: &Cluster, machine: usize, keys: [&Key; 2]) -> bool {
+async fn is_applied_once(cluster: &SimCluster, machine: usize, keys: [&Key; 2]) -> bool {
     count_appends(cluster, machine, keys[0]).await == 1
         && count_appends(cluster, machine, keys[1]).await == 1
 }

@@ -19,7 +19,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::invariants::Violation;
@@ -36,10 +36,10 @@ const PAUSE: Duration = Duration::from_millis(30);
 
 type Operations = Vec<(Key, Action)>;
 
-async fn start_cluster() -> Arc<Cluster> {
+async fn start_cluster() -> Arc<SimCluster> {
     let rng = SimRng::new(1);
     let spec = ClusterSpec { machines: MACHINES, ..crate::directed::SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(4), factor: Some(3) };
     create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -59,7 +59,7 @@ fn increments(keys: &[Key]) -> Operations {
 /// Sends each kind of write once. One transaction uses `all_keys`. The other writes use
 /// `shard_keys`, which must be in one shard.
 async fn send_each_kind_of_write(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     all_keys: &[Key],
     shard_keys: &[Key],
 ) -> Result<(), Violation> {
@@ -109,7 +109,7 @@ async fn send_each_kind_of_write(
 /// Sends each kind of write while `clients` clients repeat the transactions from `next_operations`.
 /// Returns whether all writes and all competing transactions have succeeded.
 async fn all_requests_complete(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     keys: &[Key],
     clients: usize,
     next_operations: impl Fn(&mut SimRng) -> Operations,

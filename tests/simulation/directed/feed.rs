@@ -19,7 +19,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::{join, join_all};
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_applied_state;
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
@@ -72,7 +72,7 @@ impl Resumed {
 
 /// A cluster with a strong keyspace that was created with a feed.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     /// The first shard.
     group: GroupId,
 }
@@ -84,7 +84,7 @@ impl Fixture {
     }
 
     async fn with_replicas(shards: u32, replicas: u32) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
             cluster.scheduler.sleep(Duration::from_secs(1)).await;

@@ -20,7 +20,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{retry, system_group_voter_machines};
@@ -72,13 +72,13 @@ fn restored_name(keyspace: &str) -> String {
 
 /// A cluster in which all [`keys`] have been written to all [`KEYSPACES`].
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     destination: BackupDestination,
 }
 
 impl Fixture {
     async fn start(spec: ClusterSpec) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         create_keyspace_with_merge_strategy(&cluster, SETS, MergeStrategy::Record, TIMEOUT).await;
         let fixture = Fixture { cluster, destination: BackupDestination::new() };
@@ -381,7 +381,7 @@ async fn start_with_too_few_sources(fixture: &Fixture) -> Vec<usize> {
     blocked
 }
 
-fn set_links_blocked(cluster: &Cluster, machines: &[usize], is_blocked: bool) {
+fn set_links_blocked(cluster: &SimCluster, machines: &[usize], is_blocked: bool) {
     for machine in machines {
         cluster.network.set_link_blocked(STALE, *machine, is_blocked);
         cluster.network.set_link_blocked(*machine, STALE, is_blocked);

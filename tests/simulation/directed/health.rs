@@ -17,7 +17,7 @@ use coterie_proto::v1::{CheckStopRequest, Overview, StopCheck};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -55,17 +55,17 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// A node that cannot reach any leader must be ready within this time.
 const MAX_UNREADY_TIME: Duration = Duration::from_secs(8);
 
-fn node_on(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node_on(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("node is running").node
 }
 
-fn crash(cluster: &Cluster, machine: usize) {
+fn crash(cluster: &SimCluster, machine: usize) {
     cluster.crash(machine, UnsyncedDataSurvival::Everything);
 }
 
-async fn start_cluster(spec: ClusterSpec, keyspaces: &[KeyspaceSpec]) -> Arc<Cluster> {
+async fn start_cluster(spec: ClusterSpec, keyspaces: &[KeyspaceSpec]) -> Arc<SimCluster> {
     let mut rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
     if !keyspaces.is_empty() {
         create_keyspaces(&cluster, keyspaces, &mut rng).await;
@@ -74,11 +74,14 @@ async fn start_cluster(spec: ClusterSpec, keyspaces: &[KeyspaceSpec]) -> Arc<Clu
     cluster
 }
 
-async fn status(cluster: &Cluster) -> Overview {
+async fn status(cluster: &SimCluster) -> Overview {
     node_on(cluster, 0).reports().cluster_overview(&Default::default()).await
 }
 
-async fn wait_for_status(cluster: &Cluster, is_expected: impl Fn(&Overview) -> bool) -> Overview {
+async fn wait_for_status(
+    cluster: &SimCluster,
+    is_expected: impl Fn(&Overview) -> bool,
+) -> Overview {
     let deadline = cluster.scheduler.now() + STEP_TIMEOUT;
     loop {
         let status = status(cluster).await;
@@ -90,17 +93,17 @@ async fn wait_for_status(cluster: &Cluster, is_expected: impl Fn(&Overview) -> b
     }
 }
 
-async fn check_through(cluster: &Cluster, contacted: usize, machine: usize) -> StopCheck {
+async fn check_through(cluster: &SimCluster, contacted: usize, machine: usize) -> StopCheck {
     let request = CheckStopRequest { node: format!("n{machine}"), allow_unavoidable: false };
     node_on(cluster, contacted).reports().check_stop(&request).await.expect("both are members")
 }
 
-async fn becomes_ready(cluster: &Cluster, machine: usize, timeout: Duration) -> bool {
+async fn becomes_ready(cluster: &SimCluster, machine: usize, timeout: Duration) -> bool {
     wait_until(cluster, timeout, || node_on(cluster, machine).cluster().readiness().ready).await
 }
 
 /// Stops a node at the first moment at which that is permitted, and checks the invariant.
-async fn stop_when_permitted(cluster: &Cluster, machine: usize) {
+async fn stop_when_permitted(cluster: &SimCluster, machine: usize) {
     let deadline = cluster.scheduler.now() + STEP_TIMEOUT;
     loop {
         let probe = probe(cluster, machine).await;
@@ -117,7 +120,7 @@ async fn stop_when_permitted(cluster: &Cluster, machine: usize) {
     }
 }
 
-async fn write_values(cluster: &Cluster, count: usize) {
+async fn write_values(cluster: &SimCluster, count: usize) {
     let node = node_on(cluster, 0);
     let value = Bytes::from(vec![7; 2 << 10]);
     for number in 0..count {
@@ -127,7 +130,7 @@ async fn write_values(cluster: &Cluster, count: usize) {
 }
 
 /// Restarts machine 2 so that it needs about half a minute to catch up.
-async fn restart_far_behind(cluster: &Cluster) {
+async fn restart_far_behind(cluster: &SimCluster) {
     crash(cluster, 2);
     write_values(cluster, 400).await;
     (0..2).for_each(|from| cluster.network.set_link_bandwidth(from, 2, 25 << 10));
@@ -426,7 +429,7 @@ fn node_that_joins_with_a_wrong_clock_accepts_writes() {
 fn reap_fences_in_the_future_are_reported_as_an_outage() {
     run_in_virtual_time(async {
         let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         let set_all_clocks = |skew_ms| {
             (0..spec.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(skew_ms));
         };

@@ -10,7 +10,7 @@ use coterie_core::shard::session_expiry::SessionPolicy;
 use coterie_core::types::{Key, Version};
 use futures_util::future::join_all;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::directed::corruption::make_leader;
 use crate::directed::failover::options;
 use crate::directed::moves::assert_detects_planted_bug;
@@ -41,7 +41,7 @@ impl KeyedAppend {
     }
 
     /// Appends to all `targets` through all running nodes at once. Returns the number of successes.
-    async fn send(&mut self, cluster: &Cluster, targets: &[Key]) -> usize {
+    async fn send(&mut self, cluster: &SimCluster, targets: &[Key]) -> usize {
         let nodes = cluster.running_nodes();
         let mut attempts = Vec::new();
         for node in &nodes {

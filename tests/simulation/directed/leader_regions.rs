@@ -18,7 +18,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::directed::{SPEC, retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
@@ -43,7 +43,7 @@ const THREE_REGIONS: ClusterSpec = ClusterSpec {
     ..SPEC
 };
 
-fn node_on(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node_on(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("node is running").node
 }
 
@@ -60,8 +60,8 @@ fn region_options(replicas: &str, leader_region: &str) -> RegionOptions {
 }
 
 /// Starts a cluster with a strong keyspace, and waits until its leaders are in `leader_region`.
-async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -> Arc<Cluster> {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -> Arc<SimCluster> {
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(SHARDS as u32), factor: None };
     let mut command = keyspace.create_command();
@@ -75,7 +75,7 @@ async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -
     cluster
 }
 
-async fn alter_regions(cluster: &Cluster, regions: RegionOptions) {
+async fn alter_regions(cluster: &SimCluster, regions: RegionOptions) {
     let command = SystemCommand::AlterKeyspace {
         name: KEYSPACE.to_owned(),
         replication: Default::default(),
@@ -88,7 +88,7 @@ async fn alter_regions(cluster: &Cluster, regions: RegionOptions) {
 }
 
 /// Returns the machine of each replica that leads a shard, in ascending order.
-async fn leader_machines(cluster: &Cluster) -> Vec<usize> {
+async fn leader_machines(cluster: &SimCluster) -> Vec<usize> {
     let mut leaders = Vec::new();
     for machine in cluster.running_machines() {
         let statuses =
@@ -102,7 +102,7 @@ async fn leader_machines(cluster: &Cluster) -> Vec<usize> {
 /// Waits until every shard has a leader on an acceptable machine. Returns the machines that led a
 /// shard in the meantime.
 async fn wait_for_leaders(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     is_acceptable: impl Fn(usize) -> bool,
 ) -> BTreeSet<usize> {
     let deadline = cluster.scheduler.now() + STEP_TIMEOUT;
@@ -119,7 +119,7 @@ async fn wait_for_leaders(
 }
 
 /// Writes every key through `machine`, and returns the longest time that a write took.
-async fn write_all(cluster: &Cluster, machine: usize, options: &RequestOptions) -> Duration {
+async fn write_all(cluster: &SimCluster, machine: usize, options: &RequestOptions) -> Duration {
     let node = node_on(cluster, machine);
     let mut slowest = Duration::ZERO;
     for key in keys() {
@@ -132,7 +132,7 @@ async fn write_all(cluster: &Cluster, machine: usize, options: &RequestOptions) 
 }
 
 /// Reads every key through `machine`, and returns the longest time that a read took.
-async fn read_all(cluster: &Cluster, machine: usize, options: &RequestOptions) -> Duration {
+async fn read_all(cluster: &SimCluster, machine: usize, options: &RequestOptions) -> Duration {
     let node = node_on(cluster, machine);
     let mut slowest = Duration::ZERO;
     for key in keys() {
@@ -243,7 +243,7 @@ fn stale_reads_and_sparse_reads_stay_in_the_region() {
 
 /// Checks that quorum requests to distant replicas cause no warning and no hedged read, and that a
 /// distant node with a slow disk is still reported.
-async fn assert_only_slow_nodes_are_reported(cluster: &Cluster) {
+async fn assert_only_slow_nodes_are_reported(cluster: &SimCluster) {
     let quorum = RequestOptions { level: Some(Level::Quorum), ..RequestOptions::default() };
     write_all(cluster, 0, &quorum).await;
     write_all(cluster, 1, &quorum).await;
@@ -285,7 +285,7 @@ fn distant_zones_without_regions_cause_no_warning() {
     run_in_virtual_time(async {
         let geography = Geography { zones: 3, ..Geography::NONE };
         let spec = ClusterSpec { geography, ..THREE_REGIONS };
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         for from in 0..spec.machines {
             let is_distant = |to: &usize| geography.zone_of(*to) != geography.zone_of(from);
             for to in (0..spec.machines).filter(is_distant) {

@@ -20,7 +20,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use super::moves::assert_detects_planted_bug;
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
 use crate::keyspaces::{alter_region_options, create_keyspace_in_regions, set_region_options};
@@ -44,16 +44,16 @@ fn local_by_default() -> RegionOptions {
     RegionOptions { read_level: level, write_level: level, ..replicas("eu=3,us=3") }
 }
 
-async fn start_cluster(machines: usize, default_keyspace: RegionOptions) -> Arc<Cluster> {
+async fn start_cluster(machines: usize, default_keyspace: RegionOptions) -> Arc<SimCluster> {
     let geography = Geography { regions: &["eu", "us"], zones: 3, delay: DELAY };
     let spec = ClusterSpec { machines, partitions: 4, geography, ..crate::directed::SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     set_region_options(&cluster, DEFAULT_KEYSPACE_NAME, default_keyspace).await;
     cluster
 }
 
-fn node_on(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node_on(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("the node is running").node
 }
 
@@ -92,7 +92,7 @@ fn receipt_reports_level_and_region() {
 
 /// Sends every kind of request at the keyspaces' default levels, and asserts that each succeeds in
 /// less than a round trip between the regions.
-async fn assert_requests_stay_local(cluster: &Cluster, machine: usize) {
+async fn assert_requests_stay_local(cluster: &SimCluster, machine: usize) {
     let node = node_on(cluster, machine);
     let elements = || BTreeSet::from([Bytes::from("e")]);
     let update_set = |update| Operation::UpdateSet { update, ttl: None };

@@ -9,7 +9,7 @@ use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
@@ -29,7 +29,7 @@ fn request_to_paused_leader_fails_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_millis(80);
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let coordinator = 0;
@@ -56,7 +56,7 @@ fn requests_are_forwarded_around_a_broken_link() {
     const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let isolated = 0;
@@ -107,7 +107,7 @@ fn non_replica_learns_new_leader_after_failover() {
     const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), crate::directed::SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), crate::directed::SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let key = Key::from("key");

@@ -21,7 +21,7 @@ use coterie_test_support::trace::Trace;
 use futures_util::FutureExt;
 
 use crate::batches::write_batch;
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::system_group_voter_machines;
 use crate::disk::UnsyncedDataSurvival;
@@ -62,7 +62,7 @@ const MAX_ATTEMPTS: usize = 40;
 /// A running cluster, a key, and the machines involved in moving that key's partition to the
 /// joining node.
 struct PartitionMoveFixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     key: Key,
     partition: PartitionId,
     /// The machine that owns the key before the move and gives it up to the joining node.
@@ -87,7 +87,7 @@ impl PartitionMoveFixture {
     /// [`PartitionMoveFixture::with_lagging_node`], this function does not block ring updates to
     /// any node.
     async fn start(spec: ClusterSpec) -> PartitionMoveFixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < JOINER {
             cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -197,8 +197,8 @@ pub(crate) async fn predict_keys_that_move_and_return(
 async fn simulate_join(
     spec: ClusterSpec,
     joiner: usize,
-) -> (Arc<Cluster>, Vec<(Key, PartitionId, usize)>) {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+) -> (Arc<SimCluster>, Vec<(Key, PartitionId, usize)>) {
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let keys = (0..500).map(|number| Key::from(format!("k{number}")));
     let before: Vec<(Key, Vec<usize>)> =
@@ -286,7 +286,7 @@ async fn old_owner_rejects_stale_reads() -> bool {
 async fn transfer_uses_enough_sources() -> bool {
     const NEW_OWNER: usize = 3;
     let (key, partition, _) = predict_keys_that_move(FULLY_REPLICATED, NEW_OWNER).await.remove(0);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let ids = cluster.node_ids();
     let leads = |machine: &usize| {
@@ -533,7 +533,8 @@ fn old_owner_sends_partition_only_after_learning_that_it_is_moving() {
 fn writes_reach_a_new_owner_that_gossip_has_not_reported() {
     run_in_virtual_time(async {
         const NEW_OWNER: usize = 3;
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
+        let cluster =
+            SimCluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         // Gossip stops after the round that is already scheduled.
         cluster.gossip.set_round_interval(Duration::from_secs(3600));
@@ -569,7 +570,7 @@ fn writes_reach_a_new_owner_that_gossip_has_not_reported() {
 fn plan_without_copies_does_not_wait_for_a_scan() {
     run_in_virtual_time(async {
         let spec = ClusterSpec { machines: 3, partitions: 4, ..crate::directed::SPEC };
-        let cluster = Cluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let node = cluster.session(0).expect("the node is running").node;
         let leave = RingChange { leave: vec!["n2".to_owned()], ..RingChange::default() };

@@ -22,7 +22,7 @@ use super::moves::assert_detects_planted_bug;
 use super::regions::{
     EU, TIMEOUT, TWO_REGIONS, US, count_replicas_with, read, start_cluster, write,
 };
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
 use crate::keyspaces::{create_second_keyspace, second_keyspace_key, set_region_options};
@@ -48,7 +48,7 @@ const SPARE: usize = 7;
 /// How long moves may take during the outage.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn node(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("the node is running").node
 }
 
@@ -56,13 +56,13 @@ fn keys(prefix: &str) -> impl Iterator<Item = String> {
     (0..16).map(move |number| format!("{prefix} {number}"))
 }
 
-async fn write_keys(cluster: &Cluster, machine: usize, prefix: &str, level: Level) {
+async fn write_keys(cluster: &SimCluster, machine: usize, prefix: &str, level: Level) {
     for key in keys(prefix) {
         write(cluster, machine, &key, Some("v"), level).await;
     }
 }
 
-async fn has_keys(cluster: &Cluster, machine: usize, prefix: &str) -> bool {
+async fn has_keys(cluster: &SimCluster, machine: usize, prefix: &str) -> bool {
     let mut has_all = true;
     for key in keys(prefix) {
         has_all &= read(cluster, machine, &key, Level::LocalQuorum).await.is_some();
@@ -71,7 +71,7 @@ async fn has_keys(cluster: &Cluster, machine: usize, prefix: &str) -> bool {
 }
 
 /// Starts a cluster whose default keyspace has three replicas in `eu` and `us` and local levels.
-async fn start_with_keys(spec: ClusterSpec) -> Arc<Cluster> {
+async fn start_with_keys(spec: ClusterSpec) -> Arc<SimCluster> {
     let cluster = start_cluster(spec, "eu=3,us=3").await;
     let level = Some(Level::LocalQuorum);
     let levels = RegionOptions { read_level: level, write_level: level, ..Default::default() };
@@ -81,23 +81,23 @@ async fn start_with_keys(spec: ClusterSpec) -> Arc<Cluster> {
 }
 
 /// Cuts `us` off, and waits until the system group has replaced its voters there.
-async fn cut_off_us(cluster: &Cluster) {
+async fn cut_off_us(cluster: &SimCluster) {
     cluster.set_region_cut_off("us", true);
     cluster.scheduler.sleep(Duration::from_secs(15)).await;
 }
 
-async fn heal(cluster: &Cluster) {
+async fn heal(cluster: &SimCluster) {
     cluster.set_region_cut_off("us", false);
     let is_settled = wait_until(cluster, TIMEOUT, || cluster.is_settled()).await;
     assert!(is_settled, "{:?}", node(cluster, EU).ring().transfer_progress());
 }
 
-async fn wait_for_transfers(cluster: &Cluster) -> bool {
+async fn wait_for_transfers(cluster: &SimCluster) -> bool {
     let is_settled = || node(cluster, EU).ring().transfer_progress().is_ok_and(|it| it.settled);
     wait_until(cluster, MOVE_TIMEOUT, is_settled).await
 }
 
-async fn start_spare_node(cluster: &Cluster) {
+async fn start_spare_node(cluster: &SimCluster) {
     cluster.start_node(SPARE);
     let has_registered = || {
         let state = node(cluster, EU).cluster().system_state();

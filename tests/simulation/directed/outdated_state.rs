@@ -12,7 +12,7 @@ use coterie_core::types::level::Level;
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{EU, SPEC, TIMEOUT, TWO_REGIONS, US, start_cluster};
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
 use crate::keyspaces::create_second_keyspace;
@@ -25,7 +25,7 @@ const ABSENT: usize = 5;
 /// The node that joins in `eu`.
 const JOINER: usize = 7;
 
-fn state_of(cluster: &Cluster, machine: usize) -> Arc<SystemState> {
+fn state_of(cluster: &SimCluster, machine: usize) -> Arc<SystemState> {
     let node = cluster.session(machine).expect("the node is running").node;
     node.cluster().system_state().expect("the node is a member")
 }

@@ -34,7 +34,7 @@ use futures_util::future::join_all;
 use self::model::{
     ERROR, Event, FlatReply, LISTS, Overwrite, Request, Response, check_history, list_key,
 };
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::{read_applied_state, read_stored_rows_of_group};
 use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -99,7 +99,7 @@ impl RedisCall<'_> {
 
 /// A cluster with a keyspace of two shards. The workload's lists are all in one of them.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     group: GroupId,
     /// A key in the other shard.
     remote_key: Key,
@@ -119,7 +119,7 @@ impl Fixture {
         spec.groups.max_log_entries = 30;
         spec.groups.retained_log_entries = 5;
         spec.groups.snapshot_chunk_bytes = 16 << 10;
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, rng);
         start_initial_nodes(&cluster).await;
         let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(2), factor: Some(3) };
         create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -295,7 +295,7 @@ impl Fixture {
 }
 
 /// Returns the IDs of the writes that have taken effect, in order.
-async fn read_journal(cluster: &Cluster) -> Result<Vec<u64>, String> {
+async fn read_journal(cluster: &SimCluster) -> Result<Vec<u64>, String> {
     let node = cluster.running_nodes().into_iter().next().ok_or("no node is running")?;
     let read = retry(cluster, || node.get(Key::from(JOURNAL), request_options())).await;
     let journal = read.map_err(|error| error.to_string())?.value.unwrap_or_default();

@@ -15,7 +15,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
@@ -35,7 +35,7 @@ const ELECTION_TIME: Duration = Duration::from_millis(4500);
 
 /// A cluster in which every node has a replica of every group, and all groups are quiet.
 struct QuietCluster {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     key: Key,
     group: GroupId,
     /// The machine that leads `group`.
@@ -49,7 +49,7 @@ impl QuietCluster {
         let groups = GroupOptions { lease_reads: true, ..crate::directed::SPEC.groups };
         let spec = ClusterSpec { machines, groups, ..crate::directed::SPEC };
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
         cluster.multi_driver.store(true, SeqCst);
         start_initial_nodes(&cluster).await;
         let factor = Some(u32::try_from(machines).expect("clusters are small"));

@@ -20,7 +20,7 @@ use coterie_test_support::trace::Trace;
 use super::moves::assert_detects_planted_bug;
 use super::regions::{self, EU, TIMEOUT, US};
 use super::retry;
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::disk::UnsyncedDataSurvival;
 use crate::feeds::consumer::Consumer;
 use crate::feeds::replicas::agreed_row;
@@ -59,7 +59,7 @@ enum Outcome {
 
 /// A keyspace with a change feed, and a consumer that is connected only while it catches up.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     consumer: Consumer,
     /// The values that have been written and not deleted.
     expected: RefCell<BTreeMap<Key, Bytes>>,
@@ -71,7 +71,7 @@ impl Fixture {
     }
 
     /// Enables the change feed, writes the keys `a` and `b`, and takes a snapshot.
-    async fn with_snapshot(cluster: Arc<Cluster>, keyspace: &str, feed: FeedOptions) -> Fixture {
+    async fn with_snapshot(cluster: Arc<SimCluster>, keyspace: &str, feed: FeedOptions) -> Fixture {
         enable_feed(&cluster, keyspace, feed).await;
         let consumer = Consumer::new(&cluster, keyspace);
         let fixture = Fixture { cluster, consumer, expected: RefCell::default() };
@@ -180,8 +180,8 @@ impl Fixture {
     }
 }
 
-async fn start_cluster(spec: ClusterSpec) -> Arc<Cluster> {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+async fn start_cluster(spec: ClusterSpec) -> Arc<SimCluster> {
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     cluster
 }

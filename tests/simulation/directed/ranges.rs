@@ -17,7 +17,7 @@ use coterie_node::service::range_delete::DeleteRangeRequest;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{SPEC, retry};
 use crate::keyspaces::create_keyspace_with_merge_strategy;
@@ -37,9 +37,9 @@ const QUORUM_KEYSPACES: [(&str, MergeStrategy); 4] = [
 ];
 
 /// Starts four nodes, and creates a strong keyspace with four shards.
-async fn start_cluster(rng: &mut SimRng) -> Arc<Cluster> {
+async fn start_cluster(rng: &mut SimRng) -> Arc<SimCluster> {
     let spec = ClusterSpec { late_joiners: 1, ..SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, rng);
     start_initial_nodes(&cluster).await;
     let strong = KeyspaceSpec { name: KEYSPACE, shards: Some(4), factor: Some(3) };
     create_keyspaces(&cluster, &[strong], rng).await;
@@ -51,7 +51,7 @@ fn options_for(keyspace: &str) -> RequestOptions {
     RequestOptions { keyspace: Some(keyspace.into()), ..RequestOptions::default() }
 }
 
-fn random_node(cluster: &Cluster, rng: &mut SimRng) -> Arc<Node> {
+fn random_node(cluster: &SimCluster, rng: &mut SimRng) -> Arc<Node> {
     cluster.session(rng.random_index(JOINER)).expect("node is running").node
 }
 
@@ -87,7 +87,7 @@ struct ModelKeyspace {
 
 impl ModelKeyspace {
     /// Writes random keys that have no value, and deletes those that have one.
-    async fn change_random_keys(&mut self, cluster: &Cluster, rng: &mut SimRng, count: i64) {
+    async fn change_random_keys(&mut self, cluster: &SimCluster, rng: &mut SimRng, count: i64) {
         for number in 1..=count {
             let key = Key::from(random_bytes(rng, 3));
             if key.as_bytes().is_empty() {
@@ -118,7 +118,7 @@ impl ModelKeyspace {
     }
 
     /// Lists or counts a range in small pages from random nodes, and compares the result.
-    async fn check_range(&self, cluster: &Cluster, rng: &mut SimRng, bounds: KeyBounds) {
+    async fn check_range(&self, cluster: &SimCluster, rng: &mut SimRng, bounds: KeyBounds) {
         let mut request = ListRequest {
             bounds,
             reverse: rng.chance(500),
@@ -156,7 +156,7 @@ impl ModelKeyspace {
         assert_eq!(listed, expected, "{}: {request:?}", self.name);
     }
 
-    async fn delete_range(&mut self, cluster: &Cluster, rng: &mut SimRng, bounds: KeyBounds) {
+    async fn delete_range(&mut self, cluster: &SimCluster, rng: &mut SimRng, bounds: KeyBounds) {
         let before = self.values.len();
         self.values.retain(|key, _| !is_selected(&bounds, key));
         let mut request = DeleteRangeRequest { bounds, all: true, ..DeleteRangeRequest::default() };

@@ -22,7 +22,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -70,13 +70,13 @@ fn options(level: Level) -> RequestOptions {
 }
 
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
 }
 
 impl Fixture {
     /// Starts a cluster without the keyspace. All of its clocks are ahead by `skew_ms`.
     async fn without_keyspace(spec: ClusterSpec, seed: u64, skew_ms: i64) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(seed));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(seed));
         (0..spec.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(skew_ms));
         start_initial_nodes(&cluster).await;
         Fixture { cluster }

@@ -14,7 +14,7 @@ use coterie_node::raft::report::GroupStatus;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_local_rows_of_group;
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
@@ -49,7 +49,7 @@ async fn lost_writes_do_not_return(seed: u64) -> bool {
     let rng = SimRng::new(seed);
     let survivor = rng.fork("survivor").random_index(SPEC.machines);
     let lost: Vec<usize> = (0..SPEC.machines).filter(|item| *item != survivor).collect();
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
     cluster.multi_driver.store(seed.is_multiple_of(2), SeqCst);
     start_initial_nodes(&cluster).await;
     while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
@@ -119,7 +119,12 @@ fn forced_recovery_keeps_only_the_survivors_data() {
     }
 }
 
-async fn write_strong_keys(cluster: &Cluster, machine: usize, keys: &[Key], value: &'static str) {
+async fn write_strong_keys(
+    cluster: &SimCluster,
+    machine: usize,
+    keys: &[Key],
+    value: &'static str,
+) {
     let node = cluster.session(machine).expect("node is running").node;
     for key in keys {
         let operations = vec![(key.clone(), Action::Put(Bytes::from(value)))];
@@ -131,7 +136,7 @@ async fn write_strong_keys(cluster: &Cluster, machine: usize, keys: &[Key], valu
 /// Forces the recovery of the groups from their replicas on `machine`, retrying until that machine
 /// leads them all.
 pub(super) async fn force_recovery(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     group_ids: BTreeSet<GroupId>,
 ) {
@@ -152,7 +157,7 @@ pub(super) async fn force_recovery(
 }
 
 /// Waits until all machines are voters in every group that `machine` hosts.
-async fn wait_until_all_machines_are_voters(cluster: &Cluster, machine: usize) {
+async fn wait_until_all_machines_are_voters(cluster: &SimCluster, machine: usize) {
     for _ in 0..MAX_ATTEMPTS {
         let all = node_group_statuses(cluster.session(machine).expect("node is running")).await;
         let votes = |item: &GroupStatus| item.replicas.iter().filter(|(.., votes)| *votes).count();
@@ -165,7 +170,7 @@ async fn wait_until_all_machines_are_voters(cluster: &Cluster, machine: usize) {
 }
 
 /// Returns whether a machine's local rows have exactly the expected values.
-fn stores_expected_values(cluster: &Cluster, machine: usize, expected: &ExpectedValues) -> bool {
+fn stores_expected_values(cluster: &SimCluster, machine: usize, expected: &ExpectedValues) -> bool {
     let Some(session) = cluster.session(machine) else { return false };
     expected.iter().all(|(key, value)| {
         let group = strong::group_of(cluster, key);

@@ -14,7 +14,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use super::moves::assert_detects_planted_bug;
-use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_records_from_primaries;
 use crate::disk::UnsyncedDataSurvival;
 use crate::geography::Geography;
@@ -36,8 +36,8 @@ pub(super) const US: usize = 1;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a cluster whose default keyspace has the given replicas per region.
-pub(super) async fn start_cluster(spec: ClusterSpec, replicas: &str) -> Arc<Cluster> {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+pub(super) async fn start_cluster(spec: ClusterSpec, replicas: &str) -> Arc<SimCluster> {
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let replicas = Some(replicas.parse().expect("the replicas are valid"));
     let options = RegionOptions { replicas, ..RegionOptions::default() };
@@ -47,7 +47,7 @@ pub(super) async fn start_cluster(spec: ClusterSpec, replicas: &str) -> Arc<Clus
 
 /// Writes a value through a machine, or deletes the key if `value` is `None`.
 pub(super) async fn write(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     key: &str,
     value: Option<&str>,
@@ -63,7 +63,7 @@ pub(super) async fn write(
 }
 
 pub(super) async fn read(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     key: &str,
     level: Level,
@@ -75,14 +75,14 @@ pub(super) async fn read(
 }
 
 /// Returns the records that the running replicas of a key store, including tombstones.
-fn stored_records(cluster: &Cluster, key: &str) -> Vec<RowData> {
+fn stored_records(cluster: &SimCluster, key: &str) -> Vec<RowData> {
     let mut failures = Vec::new();
     let records = read_records_from_primaries(cluster, &Key::from(key), &mut failures);
     assert!(failures.is_empty(), "{failures:?}");
     records.into_iter().filter_map(|(_, record)| record).collect()
 }
 
-pub(super) fn count_replicas_with(cluster: &Cluster, key: &str, value: Option<&str>) -> usize {
+pub(super) fn count_replicas_with(cluster: &SimCluster, key: &str, value: Option<&str>) -> usize {
     let records = stored_records(cluster, key).into_iter();
     records.filter(|record| record.value.as_deref() == value.map(str::as_bytes)).count()
 }
@@ -179,7 +179,7 @@ fn write_crosses_to_each_remote_region_once() {
 }
 
 /// Returns the mean duration of a write and a read at `level`, through each node in turn.
-async fn mean_latency(cluster: &Cluster, level: Level) -> Duration {
+async fn mean_latency(cluster: &SimCluster, level: Level) -> Duration {
     const ROUNDS: u32 = 120;
     let started = cluster.scheduler.now();
     for round in 0..ROUNDS as usize {

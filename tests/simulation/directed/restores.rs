@@ -14,7 +14,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -29,7 +29,7 @@ const NEW: Bytes = Bytes::from_static(b"new");
 
 /// A cluster with a backup of its strong keyspace, in which every key has the value [`OLD`].
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     destination: BackupDestination,
 }
 
@@ -40,7 +40,7 @@ fn keys() -> impl Iterator<Item = Key> {
 impl Fixture {
     async fn new() -> Fixture {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let fixture = Fixture { cluster, destination: BackupDestination::new() };

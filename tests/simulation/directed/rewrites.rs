@@ -17,7 +17,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::failover::{append, count_appends, find_leader, options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::write_pacing::metric;
@@ -35,7 +35,7 @@ const VALUE_BYTES: usize = 256 << 10;
 /// whether the leader has rejected the transactions that exceed its budget.
 async fn burst_of_rewrites_is_limited() -> bool {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
     create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -88,7 +88,7 @@ fn excess_rewrites_are_rejected_without_effect_and_small_appends_are_served() {
 /// whether the leader has rejected the transactions that exceed its budget.
 async fn burst_of_reads_is_limited() -> bool {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
     create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -129,7 +129,7 @@ fn excess_reads_of_large_values_are_rejected_and_small_transactions_are_served()
 }
 
 /// Appends to `key` with a Redis command or with a transaction.
-async fn append_once(cluster: &Cluster, machine: usize, key: &Key, uses_redis: bool) -> bool {
+async fn append_once(cluster: &SimCluster, machine: usize, key: &Key, uses_redis: bool) -> bool {
     let node = cluster.session(machine).expect("node is running").node;
     if !uses_redis {
         return node.transact(vec![append(key)], options()).await.is_ok();
@@ -157,7 +157,7 @@ async fn append_once(cluster: &Cluster, machine: usize, key: &Key, uses_redis: b
 /// The small appends use another coordinator, so they have their own queue, as another user would.
 async fn sustained_rewrites_leave_capacity(uses_redis: bool) -> bool {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
     *cluster.max_memtable_bytes.lock() = 8 << 20;
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
@@ -221,7 +221,7 @@ fn sustained_redis_appends_to_large_values_do_not_stop_small_writes() {
 /// then served.
 async fn rewrite_is_served_under_pressure(uses_redis: bool) -> bool {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
     *cluster.max_memtable_bytes.lock() = 8 << 20;
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };

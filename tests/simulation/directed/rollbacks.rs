@@ -19,7 +19,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{Cluster, ClusterSpec, DiskImage, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, DiskImage, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
@@ -43,7 +43,7 @@ const LATE_KEYSPACE: &str = "late";
 
 /// A cluster with a strong keyspace. Each key is written to that keyspace and to the default one.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
 }
 
 fn keys() -> impl Iterator<Item = Key> {
@@ -63,7 +63,7 @@ fn backup_spec(factor: u32) -> ClusterSpec {
 impl Fixture {
     async fn start(spec: ClusterSpec, seed: u64) -> Fixture {
         let rng = SimRng::new(seed);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
         cluster.multi_driver.store(seed.is_multiple_of(2), SeqCst);
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < spec.machines {

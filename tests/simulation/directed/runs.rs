@@ -12,7 +12,7 @@ use coterie_node::service::listing::{KeyBounds, ListRequest};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
@@ -44,13 +44,13 @@ fn options(level: Level) -> RequestOptions {
 
 /// A cluster in which machine 0 coordinates all requests.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
 }
 
 impl Fixture {
     /// Starts a cluster, and deletes the first `deleted` keys on all replicas.
     async fn start(deleted: u32) -> Fixture {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let fixture = Fixture { cluster };
         for number in 0..deleted {

@@ -14,7 +14,7 @@ use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_records_from_primaries;
 use crate::geography::Geography;
 use crate::requests::{NodeClient, RequestOptions};
@@ -80,7 +80,7 @@ fn form_lose_a_zone_and_rebalance(nodes: u64) {
     });
 }
 
-fn new_cluster(machines: usize) -> Arc<Cluster> {
+fn new_cluster(machines: usize) -> Arc<SimCluster> {
     let spec = ClusterSpec {
         machines,
         // At least four replicas per node.
@@ -89,7 +89,7 @@ fn new_cluster(machines: usize) -> Arc<Cluster> {
         geography: Geography { zones: ZONES, ..Geography::NONE },
         ..crate::directed::SPEC
     };
-    let cluster = Cluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
     cluster.production_settings.store(true, SeqCst);
     cluster.batch_events();
     cluster
@@ -100,7 +100,7 @@ fn value_of(key: &Key) -> Bytes {
 }
 
 /// Writes keys at QUORUM concurrently, through all running nodes.
-async fn write_keys(cluster: &Cluster, prefix: &str) -> Vec<Key> {
+async fn write_keys(cluster: &SimCluster, prefix: &str) -> Vec<Key> {
     let keys: Vec<Key> = (0..KEYS).map(|number| Key::from(format!("{prefix} {number}"))).collect();
     let nodes = cluster.running_nodes();
     let mut writes = tokio::task::JoinSet::new();
@@ -115,7 +115,7 @@ async fn write_keys(cluster: &Cluster, prefix: &str) -> Vec<Key> {
 }
 
 /// Starts nodes, and adds them to the ring once they are members.
-async fn add_nodes(cluster: &Cluster, machines: Range<usize>) {
+async fn add_nodes(cluster: &SimCluster, machines: Range<usize>) {
     for machine in machines.clone() {
         cluster.set_manual_join(machine);
         cluster.start_node(machine);
@@ -130,7 +130,7 @@ async fn add_nodes(cluster: &Cluster, machines: Range<usize>) {
 }
 
 /// Removes the nodes of destroyed machines without `force`, once the cluster considers them down.
-async fn remove_nodes(cluster: &Cluster, machines: &[usize]) {
+async fn remove_nodes(cluster: &SimCluster, machines: &[usize]) {
     let node = &cluster.running_nodes()[0];
     let are_down = || {
         let members = node.reports().status().members;
@@ -145,10 +145,10 @@ async fn remove_nodes(cluster: &Cluster, machines: &[usize]) {
 
 /// Waits until the running nodes are the members and no partition moves. Then checks that each
 /// partition spans all remaining zones, and that each node is within one partition of the mean.
-async fn wait_until_balanced(cluster: &Cluster, phase: &str) {
+async fn wait_until_balanced(cluster: &SimCluster, phase: &str) {
     let nodes = cluster.running_nodes();
     let has_settled = || {
-        // `Cluster::is_settled` builds every node's report, so first check what is cheap.
+        // `SimCluster::is_settled` builds every node's report, so first check what is cheap.
         let mut states = nodes.iter().map(|node| node.cluster().system_state());
         let is_placed = states.all(|state| {
             state.is_some_and(|state| {

@@ -13,7 +13,7 @@ use coterie_node::config::GroupOptions;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::read_stored_rows_of_group;
 use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -31,13 +31,13 @@ const SHORT_TIMEOUT: SessionPolicy =
     SessionPolicy { idle_timeout: Duration::from_secs(2), ..SessionPolicy::DEFAULT };
 
 /// Starts three nodes with Raft logs so short that a lagging replica soon needs a snapshot.
-pub(super) async fn start_cluster(sessions: SessionPolicy) -> Arc<Cluster> {
+pub(super) async fn start_cluster(sessions: SessionPolicy) -> Arc<SimCluster> {
     let base = crate::directed::SPEC;
     let groups =
         GroupOptions { sessions, max_log_entries: 8, retained_log_entries: 2, ..base.groups };
     let spec = ClusterSpec { machines: 3, partitions: 4, groups, ..base };
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     cluster
@@ -48,7 +48,7 @@ fn first_command(client: u64, started_ms: u64) -> Option<SessionTag> {
     Some(SessionTag { client, started_ms, sequence: 1, acknowledged: 0, request: None })
 }
 
-async fn append(cluster: &Cluster, session: Option<SessionTag>) -> Result<(), RequestError> {
+async fn append(cluster: &SimCluster, session: Option<SessionTag>) -> Result<(), RequestError> {
     let node = cluster.session(0).expect("node is running").node;
     let operations = vec![(Key::from(KEY), Action::Append(Bytes::from_static(b"x")))];
     let timeout = Some(Duration::from_secs(10));
@@ -58,7 +58,7 @@ async fn append(cluster: &Cluster, session: Option<SessionTag>) -> Result<(), Re
 
 /// Returns the session rows, including tombstones, that the running nodes store for [`KEY`]'s
 /// shard.
-fn stored_session_rows(cluster: &Cluster) -> Vec<Row> {
+fn stored_session_rows(cluster: &SimCluster) -> Vec<Row> {
     let group = group_of(cluster, &Key::from(KEY));
     let nodes = cluster.running_nodes();
     let rows = nodes

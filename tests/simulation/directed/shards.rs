@@ -14,7 +14,7 @@ use coterie_node::raft::report::GroupStatus;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{SPEC, retry, system_group_voter_machines};
@@ -32,8 +32,8 @@ const THREE_NODES: ClusterSpec = ClusterSpec { machines: 3, ..SPEC };
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster and waits until all nodes are voters of the system group.
-async fn start_cluster(spec: ClusterSpec) -> Arc<Cluster> {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+async fn start_cluster(spec: ClusterSpec) -> Arc<SimCluster> {
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     while system_group_voter_machines(&cluster).await.len() < spec.machines {
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -45,7 +45,7 @@ fn keyspace_spec(shards: u32, factor: u32) -> KeyspaceSpec {
     KeyspaceSpec { name: KEYSPACE, shards: Some(shards), factor: Some(factor) }
 }
 
-async fn create_keyspace(cluster: &Cluster, shards: u32, factor: u32) {
+async fn create_keyspace(cluster: &SimCluster, shards: u32, factor: u32) {
     create_keyspaces(cluster, &[keyspace_spec(shards, factor)], &mut SimRng::new(1)).await;
 }
 
@@ -54,7 +54,7 @@ fn keys() -> impl Iterator<Item = Key> {
 }
 
 /// Writes every key through `machine`, and returns whether all writes succeeded.
-async fn write_all(cluster: &Cluster, machine: usize, value: &str) -> bool {
+async fn write_all(cluster: &SimCluster, machine: usize, value: &str) -> bool {
     let node = cluster.session(machine).expect("node is running").node;
     for key in keys() {
         let put = || node.put(key.clone(), Bytes::from(value.to_owned()), strong_options());
@@ -65,7 +65,7 @@ async fn write_all(cluster: &Cluster, machine: usize, value: &str) -> bool {
     true
 }
 
-async fn assert_all_keys_have(cluster: &Cluster, machine: usize, value: Option<&str>) {
+async fn assert_all_keys_have(cluster: &SimCluster, machine: usize, value: Option<&str>) {
     let node = cluster.session(machine).expect("node is running").node;
     for key in keys() {
         let read = retry(cluster, || node.get(key.clone(), strong_options())).await;
@@ -75,13 +75,13 @@ async fn assert_all_keys_have(cluster: &Cluster, machine: usize, value: Option<&
 }
 
 /// Waits until every group has the voters of its placement, and no node has removed replicas.
-async fn assert_converges(cluster: &Cluster) {
+async fn assert_converges(cluster: &SimCluster) {
     assert_eq!(wait_until_groups_healthy(cluster).await, Vec::<String>::new());
     assert_eq!(wait_until_removed(cluster).await, Vec::<String>::new());
 }
 
 /// Returns the machines on which `group` is placed, according to the node on machine 0.
-fn machines_of(cluster: &Cluster, group: GroupId) -> BTreeSet<usize> {
+fn machines_of(cluster: &SimCluster, group: GroupId) -> BTreeSet<usize> {
     let node = cluster.session(0).expect("node is running").node;
     let state = node.cluster().system_state().expect("node has the system state");
     let nodes = state.groups()[&group].nodes();
@@ -262,7 +262,11 @@ fn crash_during_replica_removal_leaves_no_stale_rows() {
     });
 }
 
-async fn replica_status(cluster: &Cluster, group: GroupId, machine: usize) -> Option<GroupStatus> {
+async fn replica_status(
+    cluster: &SimCluster,
+    group: GroupId,
+    machine: usize,
+) -> Option<GroupStatus> {
     let statuses = node_group_statuses(cluster.session(machine)?).await;
     statuses.into_iter().find(|status| status.group == group)
 }

@@ -12,7 +12,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::machine::Machine;
@@ -34,9 +34,9 @@ const KEYS: usize = 48;
 
 /// Starts a cluster with balanced leaders, and a client that keeps all disks busy with quorum
 /// writes.
-async fn start_busy_cluster() -> Arc<Cluster> {
+async fn start_busy_cluster() -> Arc<SimCluster> {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
     cluster.multi_driver.store(true, SeqCst);
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
@@ -54,7 +54,7 @@ async fn start_busy_cluster() -> Arc<Cluster> {
     cluster
 }
 
-fn node_on(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node_on(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("node is running").node
 }
 
@@ -62,12 +62,12 @@ fn keys() -> impl Iterator<Item = Key> {
     (0..KEYS).map(|number| Key::from(format!("k{number}")))
 }
 
-async fn led_groups(cluster: &Cluster, machine: usize) -> Vec<GroupId> {
+async fn led_groups(cluster: &SimCluster, machine: usize) -> Vec<GroupId> {
     let groups = node_group_statuses(cluster.session(machine).expect("node is running")).await;
     groups.iter().filter(|group| group.role == Role::Leader).map(|group| group.group).collect()
 }
 
-async fn system_leader(cluster: &Cluster) -> usize {
+async fn system_leader(cluster: &SimCluster) -> usize {
     for machine in 0..SPEC.machines {
         if led_groups(cluster, machine).await.contains(&GroupId::SYSTEM) {
             return machine;

@@ -12,7 +12,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::SPEC;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
@@ -29,14 +29,14 @@ fn key() -> Key {
     Key::from("k")
 }
 
-async fn start_cluster(machines: usize) -> Arc<Cluster> {
+async fn start_cluster(machines: usize) -> Arc<SimCluster> {
     let spec = ClusterSpec { machines, ..SPEC };
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     cluster
 }
 
-fn node_on(cluster: &Cluster, machine: usize) -> Arc<Node> {
+fn node_on(cluster: &SimCluster, machine: usize) -> Arc<Node> {
     cluster.session(machine).expect("node is running").node
 }
 
@@ -112,7 +112,7 @@ fn delayed_delete_does_not_undo_a_later_put() {
 
 /// Sends 2,000 writes of one key from eight concurrent clients, each of which also reads the key.
 /// Returns the number of writes with an unknown outcome.
-async fn count_unknown_hot_key_writes(cluster: &Cluster) -> usize {
+async fn count_unknown_hot_key_writes(cluster: &SimCluster) -> usize {
     let client = async |number: usize| {
         let node = node_on(cluster, number % 2);
         let mut unknown = 0;

@@ -28,7 +28,7 @@ use coterie_test_support::trace::Trace;
 
 use crate::backups::{BackupDestination, run_backup_request};
 use crate::batches::write_batch;
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::regions::{TIMEOUT, TWO_REGIONS};
 use crate::disk::UnsyncedDataSurvival;
@@ -107,7 +107,7 @@ impl Model {
     }
 
     /// Returns whether no owner stores a tombstone for an even key. Those keys never get a TTL.
-    fn is_reaped(&self, cluster: &Cluster) -> bool {
+    fn is_reaped(&self, cluster: &SimCluster) -> bool {
         TAGS.into_iter().all(|tag| {
             let owners = cluster.primary_machines_in(&self.name, &Key::from(key(tag, 0)));
             if owners.is_empty() {
@@ -126,7 +126,7 @@ impl Model {
 
 /// The only client of the cluster, which is also its operator.
 struct Client {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     rng: SimRng,
     /// What the scenario is doing, for failure messages.
     phase: &'static str,
@@ -460,7 +460,7 @@ impl Client {
 fn run_seed(seed: u64) -> Checked {
     run_in_virtual_time(async {
         let rng = SimRng::new(seed);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         // The default memtable of the simulation is too small for these batches.
         *cluster.max_memtable_bytes.lock() = 256 << 10;
         start_initial_nodes(&cluster).await;

@@ -17,7 +17,7 @@ use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{SPEC, retry};
 use crate::disk::UnsyncedDataSurvival;
@@ -37,7 +37,7 @@ fn level_all_options(keyspace: Option<&str>, timeout: Duration) -> RequestOption
 }
 
 /// Blocks the Raft messages to one node, and creates the keyspace `late`. Returns that node's index.
-async fn create_keyspace_without_one_node(cluster: &Cluster) -> usize {
+async fn create_keyspace_without_one_node(cluster: &SimCluster) -> usize {
     let nodes = cluster.running_nodes();
     let leader = nodes.iter().position(|node| {
         let status = node.reports().status();
@@ -69,7 +69,7 @@ fn keyspace_lookup_waits_for_a_slow_coordinator() {
     const TIMEOUT: Duration = Duration::from_secs(20);
     const LAG: Duration = Duration::from_millis(1200);
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let lagging = create_keyspace_without_one_node(&cluster).await;
         let nodes = cluster.running_nodes();
@@ -93,7 +93,7 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(2);
     const LAG: Duration = Duration::from_millis(300);
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let lagging = create_keyspace_without_one_node(&cluster).await;
         let nodes = cluster.running_nodes();
@@ -126,7 +126,7 @@ async fn leave_waits_for_long_request() -> bool {
     const LEAVER: usize = 4;
     const TIMEOUT: Duration = Duration::from_secs(45);
     const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let node = cluster.session(0).expect("node is running").node;
     cluster.plant_bug(Some(NetworkPlanted::LostWrites));
@@ -159,7 +159,7 @@ fn node_leaves_only_after_older_requests_finish() {
 fn shutdown_does_not_wait_for_a_leader() {
     const SOON: Duration = Duration::from_secs(2);
     run_in_virtual_time(async {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
         let node = cluster.session(0).expect("node is running").node;
         (1..SPEC.machines)
@@ -186,7 +186,8 @@ fn node_can_be_stopped_at_any_point_during_startup() {
     for delay_ms in 0..100 {
         run_in_virtual_time(async move {
             let spec = ClusterSpec { machines: 1, ..SPEC };
-            let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(delay_ms));
+            let cluster =
+                SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(delay_ms));
             cluster.start_node(0);
             cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
             let node = cluster.session(0).expect("node is running").node;

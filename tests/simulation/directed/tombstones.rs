@@ -20,7 +20,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tempfile::TempDir;
 
-use crate::cluster::{BACKUP_TOMBSTONE_RETENTION, Cluster, ClusterSpec};
+use crate::cluster::{BACKUP_TOMBSTONE_RETENTION, ClusterSpec, SimCluster};
 use crate::convergence::{read_applied_state, read_stored_rows_of_group};
 use crate::directed::corruption::{make_leader, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -62,14 +62,14 @@ fn key(number: usize) -> Key {
 
 /// A cluster with a strong keyspace of one shard, which has the keys `0..KEYS`.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     group: GroupId,
 }
 
 impl Fixture {
     async fn new(seed: u64) -> Fixture {
         let rng = SimRng::new(seed);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
             cluster.scheduler.sleep(Duration::from_secs(1)).await;

@@ -20,7 +20,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
 use crate::faults::{FAULT_KINDS_WITH_RAFT, Fault, PlannedFault, inject_faults, plan_faults};
@@ -60,12 +60,12 @@ fn parse_numbers<T: std::str::FromStr>(value: Option<&Bytes>) -> Vec<T> {
     text.split(',').filter_map(|number| number.parse().ok()).collect()
 }
 
-async fn start_cluster(rng: &SimRng) -> Arc<Cluster> {
+async fn start_cluster(rng: &SimRng) -> Arc<SimCluster> {
     let mut spec = ClusterSpec { machines: 4, ..crate::directed::SPEC };
     // A short log makes lagging replicas receive their prepared transactions in snapshots.
     spec.groups.max_log_entries = 30;
     spec.groups.retained_log_entries = 5;
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, rng);
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, rng);
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(4), factor: Some(3) };
     create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
@@ -87,7 +87,7 @@ fn transaction(operations: Vec<(Key, Action)>, session: Option<SessionTag>) -> R
 }
 
 /// Sends a request to random nodes until it succeeds.
-async fn send(cluster: &Cluster, request: Request, rng: &mut SimRng) -> Option<Reply> {
+async fn send(cluster: &SimCluster, request: Request, rng: &mut SimRng) -> Option<Reply> {
     for _ in 0..MAX_ATTEMPTS {
         if let Some(mut session) = cluster.session(rng.random_index(cluster.spec.machines)) {
             let node = session.node.clone();
@@ -105,7 +105,7 @@ async fn send(cluster: &Cluster, request: Request, rng: &mut SimRng) -> Option<R
 
 /// Sends requests for the duration of `phase`, and waits up to `max_pause_ms` before each transfer.
 async fn run_client(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     client: u64,
     phase: Duration,
     max_pause_ms: u64,
@@ -176,7 +176,7 @@ async fn run_client(
 }
 
 /// Reads all accounts in one transaction. Returns the sum of the balances, and the ledgers.
-async fn read_bank(cluster: &Cluster, rng: &mut SimRng) -> Result<(i64, Vec<Vec<u64>>), String> {
+async fn read_bank(cluster: &SimCluster, rng: &mut SimRng) -> Result<(i64, Vec<Vec<u64>>), String> {
     let keys = (0..ACCOUNTS).map(balance_key).chain((0..ACCOUNTS).map(ledger_key));
     let read = transaction(keys.map(|key| (key, Action::Read)).collect(), None);
     let reply = send(cluster, read, rng).await.ok_or("the accounts are still locked")?;

@@ -9,7 +9,7 @@ use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
@@ -24,7 +24,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 /// Checks that every node accepts ordinary writes, and that it accepts the write that requires the
 /// next protocol version only if `is_active` is set.
-async fn check_next_version(cluster: &Cluster, is_active: bool) {
+async fn check_next_version(cluster: &SimCluster, is_active: bool) {
     cluster.scheduler.sleep(SETTLE_TIME).await;
     for machine in 0..SPEC.machines {
         let node = cluster.session(machine).expect("node is running").node;
@@ -45,7 +45,7 @@ async fn check_next_version(cluster: &Cluster, is_active: bool) {
 fn next_protocol_version_activates_only_after_last_node_upgrades() {
     run_in_virtual_time(async {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         for machine in 0..SPEC.machines {
             cluster.set_max_protocol_version(machine, ProtocolVersion::OLDEST);
         }

@@ -18,7 +18,7 @@ use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec, RepairMode};
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
@@ -55,7 +55,7 @@ fn key(number: usize) -> Key {
 
 /// A cluster with a strong keyspace of one shard.
 struct Fixture {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     group: GroupId,
     /// The machines that have a replica.
     hosts: Vec<usize>,
@@ -69,7 +69,7 @@ impl Fixture {
 
     async fn start_with(spec: ClusterSpec, factor: u32) -> Fixture {
         let rng = SimRng::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
         start_initial_nodes(&cluster).await;
         let spec = KeyspaceSpec { name: strong::KEYSPACE, shards: Some(1), factor: Some(factor) };
         create_keyspaces(&cluster, &[spec], &mut rng.fork("keyspace")).await;

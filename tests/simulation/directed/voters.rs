@@ -16,7 +16,7 @@ use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
@@ -39,7 +39,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// must not become voters of the system group. Returns `true` if the group can still commit after
 /// one of the three original voters crashes.
 async fn unresponsive_nodes_are_not_promoted() -> bool {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     while system_group_voter_machines(&cluster).await.len() < INITIAL_NODES {
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -64,7 +64,7 @@ async fn unresponsive_nodes_are_not_promoted() -> bool {
 }
 
 /// Returns whether the system group commits a command proposed through `node`.
-async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
+async fn system_group_can_commit(cluster: &SimCluster, node: &Node) -> bool {
     let command = SystemCommand::CreateKeyspace {
         name: "late".to_owned(),
         mode: Mode::Quorum,
@@ -83,7 +83,7 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
 /// node, the new nodes become a majority of the system group's voters. All three new nodes are then
 /// asked to leave. Returns `true` if they leave and the remaining nodes can still commit.
 async fn leaving_voters_are_demoted_first() -> bool {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SIX_NODE_SPEC, &SimRng::new(1));
+    let cluster = SimCluster::new(Arc::new(Trace::new(false)), SIX_NODE_SPEC, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let node = cluster.session(0).expect("node is running").node;
     let wait_for_voters = async |machines: &[usize]| {

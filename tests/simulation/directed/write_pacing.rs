@@ -14,7 +14,7 @@ use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::strong_options;
 use crate::requests::{NodeClient, RequestError, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes};
@@ -40,9 +40,9 @@ struct LoadResult {
     errors: Vec<RequestError>,
 }
 
-async fn start_cluster(shards: u32) -> Arc<Cluster> {
+async fn start_cluster(shards: u32) -> Arc<SimCluster> {
     let rng = SimRng::new(1);
-    let cluster = Cluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
+    let cluster = SimCluster::new(Arc::new(Trace::counts_only()), SPEC, &rng);
     *cluster.max_memtable_bytes.lock() = 4 << 20;
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(shards), factor: Some(3) };
@@ -56,7 +56,7 @@ async fn start_cluster(shards: u32) -> Arc<Cluster> {
 }
 
 /// Writes new keys through all nodes, as fast as the cluster allows.
-async fn write_for(cluster: &Cluster, seconds: u64, options: &RequestOptions) -> LoadResult {
+async fn write_for(cluster: &SimCluster, seconds: u64, options: &RequestOptions) -> LoadResult {
     let started = cluster.scheduler.now();
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
@@ -87,7 +87,7 @@ async fn write_for(cluster: &Cluster, seconds: u64, options: &RequestOptions) ->
     result
 }
 
-pub(super) fn metric(cluster: &Cluster, machine: usize, name: &str) -> f64 {
+pub(super) fn metric(cluster: &SimCluster, machine: usize, name: &str) -> f64 {
     let text = cluster.session(machine).expect("node is running").node.reports().metrics_text();
     text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect(name)
 }
@@ -160,7 +160,7 @@ fn slow_engine_does_not_delay_writes_that_other_replicas_acknowledge() {
 }
 
 /// Writes through all nodes until the node on `machine` has delayed many writes.
-async fn write_until_delayed(cluster: &Cluster, machine: usize) {
+async fn write_until_delayed(cluster: &SimCluster, machine: usize) {
     for _ in 0..20 {
         write_for(cluster, 1, &RequestOptions::default()).await;
         if metric(cluster, machine, "coterie_writes_delayed_total ") > WRITERS as f64 {
@@ -206,7 +206,11 @@ impl BatchEncoder for OutcomeEncoder {
     }
 }
 
-async fn write_batch(cluster: &Cluster, machine: usize, round: usize) -> Vec<Result<(), Outcome>> {
+async fn write_batch(
+    cluster: &SimCluster,
+    machine: usize,
+    round: usize,
+) -> Vec<Result<(), Outcome>> {
     let node = cluster.session(machine).expect("node is running").node;
     let item = |index: usize| BatchItem {
         key: Key::from(format!("{round}-{machine}-{index}")),

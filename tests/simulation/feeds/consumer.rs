@@ -14,7 +14,7 @@ use coterie_node::service::watch::{
 };
 use parking_lot::Mutex;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::requests::RequestOptions;
 
 /// The number of lines of a consumer's history that a failure message shows.
@@ -31,7 +31,7 @@ pub(crate) struct Checkpoint {
 
 /// A consumer of all keys of a keyspace.
 pub(crate) struct Consumer {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     pub(crate) keyspace: String,
     pub(crate) state: Mutex<Checkpoint>,
     /// Why watches were lost, in order, each with a description of the history until then.
@@ -41,7 +41,7 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub(crate) fn new(cluster: &Arc<Cluster>, keyspace: &str) -> Consumer {
+    pub(crate) fn new(cluster: &Arc<SimCluster>, keyspace: &str) -> Consumer {
         Consumer {
             cluster: Arc::clone(cluster),
             keyspace: keyspace.to_owned(),

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use self::consumer::{Checkpoint, Consumer};
 use self::replicas::{Owners, agreed_row, keyspace_id, owners_known_to, stored_keys};
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::invariants::Violation;
 use crate::invariants::feed_consumers_converge::{self, FeedFacts};
 use crate::run::{HEAL_TIMEOUT, has_panicked, wait_until};
@@ -41,7 +41,7 @@ const MAX_CHECKPOINTS: usize = 16;
 
 /// Enables the change feed of a quorum keyspace in a cluster without faults, and waits until all
 /// nodes know that.
-pub(crate) async fn enable_feed(cluster: &Cluster, name: &str, feed: FeedOptions) {
+pub(crate) async fn enable_feed(cluster: &SimCluster, name: &str, feed: FeedOptions) {
     let nodes = cluster.running_nodes();
     alter_feed(cluster, name, feed).await;
     let has_feed = |node: &Arc<Node>| {
@@ -53,7 +53,7 @@ pub(crate) async fn enable_feed(cluster: &Cluster, name: &str, feed: FeedOptions
 }
 
 /// Changes the settings of a change feed through the first running node.
-pub(crate) async fn alter_feed(cluster: &Cluster, name: &str, feed: FeedOptions) {
+pub(crate) async fn alter_feed(cluster: &SimCluster, name: &str, feed: FeedOptions) {
     let alter = SystemCommand::AlterKeyspace {
         name: name.to_owned(),
         replication: ReplicationOptions::default(),
@@ -77,7 +77,7 @@ impl Feeds {
     /// Enables the change feeds of all quorum keyspaces, and starts their consumers.
     /// `rewrites_history` is whether the operator restores backups or rolls back disks.
     pub(crate) async fn start(
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<SimCluster>,
         rewrites_history: bool,
         rng: &SimRng,
     ) -> Feeds {
@@ -129,7 +129,7 @@ impl Feeds {
 
 /// The consumer of one keyspace, and what has happened to that keyspace.
 struct Feed {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     id: KeyspaceId,
     consumer: Consumer,
     facts: Mutex<FeedFacts>,

@@ -6,7 +6,7 @@ use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId, RowData};
 use coterie_node::service::Node;
 use futures_util::FutureExt;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::convergence::read_local_record;
 use crate::requests::RequestOptions;
 
@@ -25,7 +25,7 @@ pub(crate) fn keyspace_id(node: &Node, name: &str) -> Option<KeyspaceId> {
 }
 
 /// Returns the primaries of all partitions according to `node`, or `None` if they are unknown.
-pub(super) fn owners_known_to(cluster: &Cluster, node: &Node, keyspace: &str) -> Option<Owners> {
+pub(super) fn owners_known_to(cluster: &SimCluster, node: &Node, keyspace: &str) -> Option<Owners> {
     let options = RequestOptions { keyspace: Some(keyspace.into()), ..Default::default() };
     let mut owners = Owners::new();
     for number in 0..MAX_PROBE_KEYS {
@@ -42,7 +42,7 @@ pub(super) fn owners_known_to(cluster: &Cluster, node: &Node, keyspace: &str) ->
 }
 
 /// Returns the keys that any running node stores.
-pub(crate) fn stored_keys(cluster: &Cluster, keyspace: KeyspaceId) -> BTreeSet<Key> {
+pub(crate) fn stored_keys(cluster: &SimCluster, keyspace: KeyspaceId) -> BTreeSet<Key> {
     let partitions = u16::try_from(cluster.spec.partitions).expect("rings are small");
     let mut keys = BTreeSet::new();
     for node in cluster.running_nodes() {
@@ -56,7 +56,11 @@ pub(crate) fn stored_keys(cluster: &Cluster, keyspace: KeyspaceId) -> BTreeSet<K
 }
 
 /// Returns what all primaries store for `key`, or `None` if they differ or one cannot be read.
-pub(crate) fn agreed_row(cluster: &Cluster, keyspace: &str, key: &Key) -> Option<Option<RowData>> {
+pub(crate) fn agreed_row(
+    cluster: &SimCluster,
+    keyspace: &str,
+    key: &Key,
+) -> Option<Option<RowData>> {
     let read = |machine: usize| {
         let node = cluster.session(machine)?.node;
         read_local_record(&node, Some(keyspace), key).ok()

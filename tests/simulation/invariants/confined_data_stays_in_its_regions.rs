@@ -6,7 +6,7 @@
 //! for the prefix of the keys of [`HOME_KEYSPACE`].
 
 use super::Violation;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::regions::HOME_KEYSPACE;
 
 pub(crate) const NAME: &str = "confined_data_stays_in_its_regions";
@@ -15,7 +15,7 @@ pub(crate) const NAME: &str = "confined_data_stays_in_its_regions";
 const KEY_PREFIX: &str = "home-";
 
 /// Starts to watch the disks in the regions that the keyspace does not use at any time of the run.
-pub(crate) fn watch_disks(cluster: &Cluster) {
+pub(crate) fn watch_disks(cluster: &SimCluster) {
     let setup = cluster.regional.lock();
     let Some(keyspace) = setup.keyspace(Some(HOME_KEYSPACE)) else { return };
     for machine in 0..cluster.spec.machines {
@@ -27,7 +27,7 @@ pub(crate) fn watch_disks(cluster: &Cluster) {
 }
 
 /// Returns a violation for each watched disk to which a row of the keyspace was written.
-pub(crate) fn check(cluster: &Cluster) -> Vec<Violation> {
+pub(crate) fn check(cluster: &SimCluster) -> Vec<Violation> {
     let has_row = |machine: &usize| cluster.disk(*machine).has_written_watched_text();
     let to_violation = |machine| {
         let region = cluster.region_of(machine);

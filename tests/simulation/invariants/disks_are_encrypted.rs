@@ -7,7 +7,7 @@
 use coterie_node::service::Node;
 
 use super::Violation;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::run::{HEAL_TIMEOUT, wait_until};
 
 pub(crate) const NAME: &str = "disks_are_encrypted";
@@ -17,7 +17,7 @@ pub(crate) const NAME: &str = "disks_are_encrypted";
 pub(crate) const PLAINTEXT_MARKER: &str = " is a secret";
 
 /// Waits for re-encryption to finish, and then searches the disks for plaintext.
-pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
+pub(crate) async fn check(cluster: &SimCluster) -> Vec<Violation> {
     let progress = |node: &Node| {
         let activities = node.reports().status().activities;
         activities

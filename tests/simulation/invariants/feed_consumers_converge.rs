@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coterie_core::types::{Key, KeyspaceId, PartitionId, RowData, RowVersion};
 use coterie_node::service::watch::WatchLoss;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::feeds::consumer::Consumer;
 use crate::feeds::replicas::{agreed_row, stored_keys};
 
@@ -89,7 +89,7 @@ pub(crate) fn find_unexplained_loss(consumer: &Consumer, facts: &FeedFacts) -> O
 
 /// Describes each key in which the consumer differs from the replicas.
 pub(crate) fn find_differences(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     id: KeyspaceId,
     consumer: &Consumer,
     facts: &FeedFacts,

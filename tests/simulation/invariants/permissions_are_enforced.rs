@@ -16,7 +16,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 
 use super::Violation;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::requests::{Outcome, RequestError};
 
 pub(crate) const NAME: &str = "permissions_are_enforced";
@@ -103,7 +103,7 @@ fn record_violation(detail: String) {
 
 /// Creates the users, enables authentication, and then keeps revoking and restoring roles and
 /// tokens.
-pub(crate) async fn run_access_admin_workload(cluster: Arc<Cluster>, mut rng: SimRng) {
+pub(crate) async fn run_access_admin_workload(cluster: Arc<SimCluster>, mut rng: SimRng) {
     let role = || BTreeSet::from([ADMIN_ROLE.to_owned()]);
     let none = BTreeSet::new;
     for round in 0..60 {

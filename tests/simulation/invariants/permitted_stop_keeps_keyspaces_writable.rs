@@ -20,7 +20,7 @@ use coterie_proto::v1::{CheckStopRequest, KeyspaceOutage, OverviewRequest, StopC
 use futures_util::future::join_all;
 
 use super::Violation;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestError, RequestOptions};
 
@@ -45,7 +45,7 @@ pub(crate) struct StopProbe {
 
 /// Runs the stop check on a machine's own node, accepting unavoidable outages. Returns `None` if
 /// the node is not running or cannot run the check.
-pub(crate) async fn check_stop(cluster: &Cluster, machine: usize) -> Option<StopCheck> {
+pub(crate) async fn check_stop(cluster: &SimCluster, machine: usize) -> Option<StopCheck> {
     let mut session = cluster.session(machine)?;
     let node = Arc::clone(&session.node);
     let request = CheckStopRequest { node: String::new(), allow_unavoidable: true };
@@ -57,14 +57,14 @@ pub(crate) async fn check_stop(cluster: &Cluster, machine: usize) -> Option<Stop
 
 /// Crashes a machine's node if `status` or the stop check permits it, and then checks that the
 /// keyspaces are writable.
-pub(crate) async fn probe(cluster: &Cluster, machine: usize) -> StopProbe {
+pub(crate) async fn probe(cluster: &SimCluster, machine: usize) -> StopProbe {
     probe_despite_fault(cluster, machine, &[]).await
 }
 
 /// Like [`probe`], while a fault keeps the `impaired` machines from reaching some replicas. They
 /// coordinate writes only if no other node is left.
 pub(crate) async fn probe_despite_fault(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     impaired: &[usize],
 ) -> StopProbe {
@@ -83,7 +83,7 @@ pub(crate) async fn probe_despite_fault(
 
 /// Checks that all keyspaces that are not `exempt` are writable after the permitted stop of a node.
 pub(crate) async fn check_after_stop(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     exempt: &BTreeSet<String>,
     impaired: &[usize],
@@ -99,7 +99,7 @@ pub(crate) async fn check_after_stop(
     write_through(cluster, &nodes, exempt).await.into_iter().map(describe).collect()
 }
 
-fn ready_nodes(cluster: &Cluster, excluded: &[usize]) -> Vec<Arc<Node>> {
+fn ready_nodes(cluster: &SimCluster, excluded: &[usize]) -> Vec<Arc<Node>> {
     let machines = cluster.running_machines().into_iter().filter(|it| !excluded.contains(it));
     // A node that missed its own removal finds out through the removal check, which runs only in
     // real processes.
@@ -109,7 +109,7 @@ fn ready_nodes(cluster: &Cluster, excluded: &[usize]) -> Vec<Arc<Node>> {
 }
 
 /// Returns the keyspaces that `status` excludes from its claim, or `None` if it permits no stop.
-async fn exemptions_in_status(cluster: &Cluster, machine: usize) -> Option<BTreeSet<String>> {
+async fn exemptions_in_status(cluster: &SimCluster, machine: usize) -> Option<BTreeSet<String>> {
     let mut session = cluster.session(machine)?;
     let node = Arc::clone(&session.node);
     let request = OverviewRequest::default();
@@ -128,14 +128,14 @@ pub(crate) fn keyspace_names(outages: &[KeyspaceOutage]) -> BTreeSet<String> {
 /// Writes to the system group and to the partitions and shards of all keyspaces that are not
 /// `exempt`. Describes the writes that do not succeed within [`FAILOVER_TIME`].
 pub(crate) async fn find_unwritable_keyspaces(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     exempt: &BTreeSet<String>,
 ) -> Vec<String> {
     write_through(cluster, &ready_nodes(cluster, &[]), exempt).await
 }
 
 async fn write_through(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     nodes: &[Arc<Node>],
     exempt: &BTreeSet<String>,
 ) -> Vec<String> {
@@ -175,7 +175,7 @@ fn one_key_per_partition(node: &Node, keyspace: &Keyspace) -> impl Iterator<Item
 
 /// Deletes a key, because every kind of keyspace supports that, and it adds no key to listings.
 async fn write_until_failover_ends(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     node: &Node,
     keyspace: &str,
     key: &Key,

@@ -10,7 +10,7 @@ use coterie_core::raft::Role;
 use coterie_core::types::{GroupId, LogIndex};
 
 use super::Violation;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::strong::monitor::node_group_statuses;
 
 pub(crate) const NAME: &str = "readiness_is_accurate";
@@ -25,7 +25,7 @@ const MAX_UNREADY_TIME: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the commit index of each Raft group that has a leader.
-pub(crate) async fn commit_indexes(cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
+pub(crate) async fn commit_indexes(cluster: &SimCluster) -> BTreeMap<GroupId, LogIndex> {
     let mut indexes = BTreeMap::new();
     for session in cluster.running_machines().into_iter().filter_map(|it| cluster.session(it)) {
         let statuses = node_group_statuses(session).await;
@@ -38,7 +38,7 @@ pub(crate) async fn commit_indexes(cluster: &Cluster) -> BTreeMap<GroupId, LogIn
 /// Checks that a node that has just started becomes ready, and that its replicas then have the
 /// entries that were `committed` at least [`MAX_LAG`] before its start.
 pub(crate) async fn check_start(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     machine: usize,
     committed: &BTreeMap<GroupId, LogIndex>,
 ) -> Option<Violation> {

@@ -16,7 +16,7 @@ use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use futures_util::future::join_all;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::convergence::read_local_record;
 use crate::invariants::Violation;
 use crate::invariants::keys_survive_operations::{self, KeyHistory, Tick, Value};
@@ -47,7 +47,7 @@ pub(super) enum KeyRequest {
 /// The keyspaces that the operator manages. All requests for their keys go through this type, which
 /// records the writes and checks the reads.
 pub(super) struct Datasets {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     value_bytes: usize,
     rng: RefCell<SimRng>,
     clock: Cell<Tick>,
@@ -67,7 +67,7 @@ fn parse_value(bytes: Option<&Bytes>) -> Value {
 }
 
 impl Datasets {
-    pub(super) fn new(cluster: Arc<Cluster>, value_bytes: usize, rng: SimRng) -> Datasets {
+    pub(super) fn new(cluster: Arc<SimCluster>, value_bytes: usize, rng: SimRng) -> Datasets {
         Datasets {
             cluster,
             value_bytes,

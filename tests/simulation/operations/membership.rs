@@ -7,7 +7,7 @@ use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
 
 use super::Operator;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::disk::UnsyncedDataSurvival;
 use crate::invariants::shortage_requires_force;
 
@@ -27,7 +27,7 @@ pub(super) struct Machines {
 
 impl Machines {
     /// Makes the late joiners the spares, and keeps faults from starting them.
-    pub(super) fn new(cluster: &Cluster) -> Machines {
+    pub(super) fn new(cluster: &SimCluster) -> Machines {
         let initial_nodes = cluster.spec.machines - cluster.spec.late_joiners;
         let spares: BTreeSet<usize> = (initial_nodes..cluster.spec.machines).collect();
         spares.iter().for_each(|machine| cluster.set_held_down(*machine, true));
@@ -36,7 +36,7 @@ impl Machines {
 }
 
 /// Starts a node that the operator has kept down, as soon as its disk accepts writes.
-pub(super) async fn release_and_start(cluster: &Cluster, machine: usize) {
+pub(super) async fn release_and_start(cluster: &SimCluster, machine: usize) {
     while cluster.disk(machine).fails_writes() {
         cluster.scheduler.sleep(Duration::from_millis(100)).await;
     }

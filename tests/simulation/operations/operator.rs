@@ -20,7 +20,7 @@ use super::datasets::{Dataset, Datasets, KEYS, KeyRequest};
 use super::membership::{Machines, release_and_start};
 use super::rollbacks::Images;
 use super::scenario::{Action, OperatorScenario};
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::invariants::keys_survive_operations::KeyHistory;
 use crate::invariants::{Violation, operations_complete, removed_replicas_leave_nothing};
 use crate::run::{HEAL_TIMEOUT, RunConfig, has_panicked, wait_until};
@@ -41,7 +41,7 @@ const MAX_DOWNTIME: Duration = Duration::from_secs(12);
 ///
 /// Its methods retry until they succeed. [`Operator::run_step`] gives them a deadline.
 pub(crate) struct Operator {
-    pub(super) cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<SimCluster>,
     pub(super) scenario: OperatorScenario,
     pub(super) datasets: Datasets,
     pub(super) machines: RefCell<Machines>,
@@ -57,7 +57,7 @@ pub(crate) struct Operator {
 impl Operator {
     /// Prepares a cluster whose nodes have not started yet.
     pub(crate) fn new(
-        cluster: Arc<Cluster>,
+        cluster: Arc<SimCluster>,
         scenario: OperatorScenario,
         config: &RunConfig,
     ) -> Operator {

@@ -11,10 +11,10 @@ use coterie_test_support::rng::SimRng;
 
 use super::final_checks::{find_group_problem, replica_statuses};
 use super::monitor::node_group_statuses;
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 
 /// Makes the node on `machine` transfer the leadership of some of its groups.
-pub(crate) async fn transfer_leaders(cluster: Arc<Cluster>, machine: usize, seed: u64) {
+pub(crate) async fn transfer_leaders(cluster: Arc<SimCluster>, machine: usize, seed: u64) {
     let Some(session) = cluster.session(machine) else { return };
     let mut rng = SimRng::new(seed);
     for status in node_group_statuses(session.clone()).await {
@@ -43,7 +43,7 @@ pub(crate) async fn transfer_leaders(cluster: Arc<Cluster>, machine: usize, seed
 
 /// Moves the replicas of some randomly chosen Raft groups to random nodes, by proposing new
 /// placements through the node on `machine`.
-pub(crate) async fn move_replicas(cluster: Arc<Cluster>, machine: usize, seed: u64) {
+pub(crate) async fn move_replicas(cluster: Arc<SimCluster>, machine: usize, seed: u64) {
     let Some(mut session) = cluster.session(machine) else { return };
     let Some(state) = session.node.cluster().system_state() else { return };
     let mut rng = SimRng::new(seed);

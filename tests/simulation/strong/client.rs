@@ -18,7 +18,7 @@ use coterie_test_support::rng::SimRng;
 
 use super::history::{AttemptResult, CommandOutcome, StrongHistory, StrongRequest};
 use super::keys::{CommandTarget, KeyCounts, keyspace_of};
-use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
+use crate::cluster::{RESPONSE_TIMEOUT, Session, SimCluster};
 use crate::requests::{NodeClient, RequestOptions};
 
 /// Maximum number of attempts per command.
@@ -72,7 +72,7 @@ impl IdlePeriods {
 /// A simulated client of the strong keyspace.
 pub(crate) struct StrongClient {
     pub(crate) number: usize,
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<SimCluster>,
     pub(crate) history: Arc<StrongHistory>,
     pub(crate) rng: SimRng,
     pub(crate) workload: StrongWorkload,
@@ -356,7 +356,7 @@ impl StrongClient {
 /// Sends a command to the node on `machine` and records the result. Returns `None` if that node is
 /// not running.
 pub(crate) async fn send_command(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     history: &StrongHistory,
     command: usize,
     machine: usize,

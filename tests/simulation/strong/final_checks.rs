@@ -19,7 +19,7 @@ use super::keys::{KeyCounts, key_in};
 use super::keyspaces::{JOURNAL, group_of, keyspace};
 use super::monitor::node_group_statuses;
 use super::{KEYSPACE, ReplicaContents, StrongObservations, client};
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::convergence::read_local_rows_of_group;
 use crate::run::has_panicked;
 
@@ -46,12 +46,12 @@ pub(crate) const NO_GROUPS: &str = "no group has been placed";
 
 /// Waits for all Raft groups to become healthy. Returns a description of each problem that remains
 /// after `SETTLE_TIMEOUT`.
-pub(crate) async fn wait_until_groups_healthy(cluster: &Cluster) -> Vec<String> {
+pub(crate) async fn wait_until_groups_healthy(cluster: &SimCluster) -> Vec<String> {
     wait_for_groups(cluster, SETTLE_TIMEOUT).await
 }
 
 /// Like `wait_until_groups_healthy`, with an explicit timeout.
-pub(super) async fn wait_for_groups(cluster: &Cluster, timeout: Duration) -> Vec<String> {
+pub(super) async fn wait_for_groups(cluster: &SimCluster, timeout: Duration) -> Vec<String> {
     let deadline = cluster.scheduler.now() + timeout;
     loop {
         let problems = find_group_health_problems(cluster).await;
@@ -64,7 +64,7 @@ pub(super) async fn wait_for_groups(cluster: &Cluster, timeout: Duration) -> Vec
 
 /// Returns the status of every replica on every running node.
 pub(super) async fn replica_statuses(
-    cluster: &Cluster,
+    cluster: &SimCluster,
 ) -> BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> {
     let mut all: BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> = BTreeMap::new();
     for machine in 0..cluster.spec.machines {
@@ -81,7 +81,7 @@ pub(super) async fn replica_statuses(
 ///
 /// A healthy group has one leader, and it has exactly the replicas assigned to it by the system
 /// group, as many as its keyspace's N. Each of those replicas has applied every committed entry.
-pub(crate) async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
+pub(crate) async fn find_group_health_problems(cluster: &SimCluster) -> Vec<String> {
     cluster.stop_departed_nodes();
     let states: Vec<_> =
         cluster.running_nodes().iter().map(|node| node.cluster().system_state()).collect();
@@ -174,7 +174,7 @@ pub(super) fn find_group_problem(
 
 /// Writes to every shard, reads every key and captures the contents of every replica.
 pub(crate) async fn collect_final_state(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     history: &StrongHistory,
     keys: KeyCounts,
     rng: &mut SimRng,
@@ -224,7 +224,7 @@ pub(crate) async fn collect_final_state(
 
 /// Sends a request to random nodes until it succeeds.
 async fn retry_until_served(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     history: &StrongHistory,
     request: StrongRequest,
     rng: &mut SimRng,
@@ -248,7 +248,7 @@ async fn retry_until_served(
 }
 
 /// Returns one key in each shard of a keyspace. None of these keys is used by the clients.
-fn one_key_per_shard(cluster: &Cluster, name: &str) -> BTreeMap<GroupId, Key> {
+fn one_key_per_shard(cluster: &SimCluster, name: &str) -> BTreeMap<GroupId, Key> {
     const MAX_KEYS: usize = 10_000;
     let shards = keyspace(cluster, name).groups().count();
     let mut keys = BTreeMap::new();
@@ -272,7 +272,7 @@ fn replicas_agree(copies: &[ReplicaContents]) -> bool {
 }
 
 async fn read_replica_contents(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     failures: &mut Vec<String>,
 ) -> Vec<ReplicaContents> {
     let mut copies = Vec::new();

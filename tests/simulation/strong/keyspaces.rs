@@ -22,7 +22,7 @@ use coterie_test_support::rng::SimRng;
 
 use super::keys::keyspace_of;
 use super::{KEYSPACE, final_checks};
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::keyspaces::keyspace_is_on_all_nodes;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::wait_until;
@@ -93,7 +93,7 @@ impl KeyspaceLayout {
     }
 
     /// Creates the keyspaces and waits until all their Raft groups are healthy.
-    pub(crate) async fn create(self, cluster: &Cluster, rng: &mut SimRng) {
+    pub(crate) async fn create(self, cluster: &SimCluster, rng: &mut SimRng) {
         let specs: Vec<KeyspaceSpec> = self.permanent().chain(self.scratch).collect();
         create_keyspaces(cluster, &specs, rng).await;
         if self.scratch.is_some() {
@@ -118,13 +118,17 @@ fn replication_options(factor: u32) -> ReplicationOptions {
 }
 
 /// Creates [`KEYSPACE`] with the default settings and waits until its Raft groups are healthy.
-pub(crate) async fn create_strong_keyspace(cluster: &Cluster, rng: &mut SimRng) {
+pub(crate) async fn create_strong_keyspace(cluster: &SimCluster, rng: &mut SimRng) {
     let spec = KeyspaceSpec { name: KEYSPACE, shards: None, factor: None };
     create_keyspaces(cluster, &[spec], rng).await;
 }
 
 /// Creates strong keyspaces and waits until all Raft groups are healthy.
-pub(crate) async fn create_keyspaces(cluster: &Cluster, specs: &[KeyspaceSpec], rng: &mut SimRng) {
+pub(crate) async fn create_keyspaces(
+    cluster: &SimCluster,
+    specs: &[KeyspaceSpec],
+    rng: &mut SimRng,
+) {
     let machine = rng.random_index(cluster.running_nodes().len());
     let node = cluster.running_nodes()[machine].clone();
     for spec in specs {
@@ -139,7 +143,7 @@ pub(crate) async fn create_keyspaces(cluster: &Cluster, specs: &[KeyspaceSpec], 
 }
 
 /// Returns the newest keyspace with this name that any running node knows.
-pub(crate) fn keyspace(cluster: &Cluster, name: &str) -> Keyspace {
+pub(crate) fn keyspace(cluster: &SimCluster, name: &str) -> Keyspace {
     let nodes = cluster.running_nodes();
     let states = nodes.iter().filter_map(|node| node.cluster().system_state());
     let known = states.filter_map(|state| state.keyspace_named(name).cloned());
@@ -147,13 +151,17 @@ pub(crate) fn keyspace(cluster: &Cluster, name: &str) -> Keyspace {
 }
 
 /// Returns the Raft group that stores `key`, in the keyspace that [`keyspace_of`] selects.
-pub(crate) fn group_of(cluster: &Cluster, key: &Key) -> GroupId {
+pub(crate) fn group_of(cluster: &SimCluster, key: &Key) -> GroupId {
     keyspace(cluster, keyspace_of(key)).group_for_key(key).expect("the keyspace is strong")
 }
 
 /// Changes the replication factor of a strong keyspace. Retries, each time on the next node, and
 /// returns whether the change was acknowledged.
-pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, factor: u32) -> bool {
+pub(crate) async fn change_factor(
+    cluster: Arc<SimCluster>,
+    name: &'static str,
+    factor: u32,
+) -> bool {
     const MAX_ATTEMPTS: usize = 20;
     let _pending = cluster.pending_change_guard();
     let replication = replication_options(factor);
@@ -176,7 +184,7 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
 }
 
 /// Changes the feed settings of [`KEYSPACE`], and waits until all nodes know them.
-pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
+pub(crate) async fn alter_feed(cluster: &SimCluster, feed: FeedOptions) {
     let expected = feed.apply_to(keyspace(cluster, KEYSPACE).feed);
     let alter = SystemCommand::AlterKeyspace {
         name: KEYSPACE.to_owned(),
@@ -197,7 +205,7 @@ pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
 }
 
 /// Proposes a system command through `machine`, and returns whether it was acknowledged.
-async fn propose(cluster: &Cluster, machine: usize, command: SystemCommand) -> bool {
+async fn propose(cluster: &SimCluster, machine: usize, command: SystemCommand) -> bool {
     let Some(mut session) = cluster.session(machine) else { return false };
     let node = session.node.clone();
     let description = format!("{command:?}");
@@ -213,7 +221,7 @@ async fn propose(cluster: &Cluster, machine: usize, command: SystemCommand) -> b
 /// Writes to the scratch keyspace, drops it and creates it with other settings, repeatedly for
 /// `duration`. Any step may fail. The final checks look for remains of the dropped keyspaces.
 pub(crate) async fn run_scratch_client(
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     min_nodes: usize,
     duration: Duration,
     mut rng: SimRng,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coterie_core::types::GroupId;
 
 use super::monitor::node_group_statuses;
-use crate::cluster::{Cluster, Session};
+use crate::cluster::{Session, SimCluster};
 use crate::run::has_panicked;
 
 /// How long nodes may take to remove a replica once the Raft groups are healthy.
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until no node has leftovers. Returns a description of each one that remains after
 /// `REMOVAL_TIMEOUT`.
-pub(crate) async fn wait_until_removed(cluster: &Cluster) -> Vec<String> {
+pub(crate) async fn wait_until_removed(cluster: &SimCluster) -> Vec<String> {
     let deadline = cluster.scheduler.now() + REMOVAL_TIMEOUT;
     loop {
         let mut leftovers = Vec::new();
@@ -32,7 +32,7 @@ pub(crate) async fn wait_until_removed(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Checks one node for traces of every group that ever existed and is not placed on that node.
-async fn find_on_node(cluster: &Cluster, session: Session) -> Vec<String> {
+async fn find_on_node(cluster: &SimCluster, session: Session) -> Vec<String> {
     let running = node_group_statuses(session.clone()).await;
     let node = &session.node;
     let (Some(state), Ok(store)) = (node.cluster().system_state(), node.store()) else {

@@ -21,7 +21,7 @@ use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_test_support::rng::SimRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::invariants::permissions_are_enforced::CLIENT;
 use crate::scenario::StrongScenario;
 pub(crate) use admin_actions::{move_replicas, transfer_leaders};
@@ -105,7 +105,7 @@ impl StrongRecorders {
     }
 
     /// Enables the change feed of the watched keyspace in half of the runs that have a watch client.
-    pub(crate) async fn maybe_enable_feed(&self, cluster: &Cluster, rng: &SimRng) {
+    pub(crate) async fn maybe_enable_feed(&self, cluster: &SimCluster, rng: &SimRng) {
         if self.watch_log.is_some() && rng.fork("change feed").chance(500) {
             // The retention must exceed any jump of the clocks.
             let feed = FeedOptions { retention_ms: Some(u64::MAX), max_bytes: None };
@@ -117,7 +117,7 @@ impl StrongRecorders {
     /// running until the end of the run.
     pub(crate) fn start_watcher(
         &self,
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<SimCluster>,
         rng: &SimRng,
         tasks: &mut tokio::task::JoinSet<()>,
     ) {
@@ -132,7 +132,7 @@ impl StrongRecorders {
     /// Spawns the clients on `tasks`.
     pub(crate) fn start_clients(
         &self,
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<SimCluster>,
         workload: StrongWorkload,
         rng: &SimRng,
         tasks: &mut tokio::task::JoinSet<()>,

@@ -13,7 +13,7 @@ use coterie_core::types::{GroupId, LogIndex, Moment, NodeId, ReplicaId, Term};
 use coterie_node::raft::report::GroupStatus;
 use parking_lot::Mutex;
 
-use crate::cluster::{Cluster, Session};
+use crate::cluster::{Session, SimCluster};
 
 /// The state of a replica at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ struct MonitorState {
 
 impl RaftMonitor {
     /// Polls the group status of every node at `interval`, forever.
-    pub(crate) async fn run(self: Arc<Self>, cluster: Arc<Cluster>, interval: Duration) {
+    pub(crate) async fn run(self: Arc<Self>, cluster: Arc<SimCluster>, interval: Duration) {
         loop {
             self.sample_all_replicas(&cluster).await;
             cluster.scheduler.sleep(interval).await;
@@ -52,7 +52,7 @@ impl RaftMonitor {
     }
 
     /// Requests the group statuses from every running node, and discards the responses.
-    async fn sample_all_replicas(&self, cluster: &Cluster) {
+    async fn sample_all_replicas(&self, cluster: &SimCluster) {
         for machine in 0..cluster.spec.machines {
             let Some(session) = cluster.session(machine) else { continue };
             node_group_statuses(session).await;

@@ -15,7 +15,7 @@ use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
 use super::{KEYSPACE, keyspace};
-use crate::cluster::{Cluster, Session};
+use crate::cluster::{Session, SimCluster};
 use crate::requests::RequestOptions;
 use crate::run::has_panicked;
 
@@ -83,7 +83,7 @@ impl WatchLog {
     /// Waits until the watch client has received the changes of all Raft log entries applied so
     /// far. Returns a description of each shard on which it is still behind after
     /// `CATCH_UP_TIMEOUT`.
-    pub(crate) async fn wait_until_caught_up(&self, cluster: &Cluster) -> Vec<String> {
+    pub(crate) async fn wait_until_caught_up(&self, cluster: &SimCluster) -> Vec<String> {
         let applied = cluster.steps.applied_entries();
         let watched = keyspace(cluster, KEYSPACE).id;
         let deadline = cluster.scheduler.now() + CATCH_UP_TIMEOUT;
@@ -115,7 +115,7 @@ impl WatchLog {
 
 /// The watch client.
 pub(crate) struct Watcher {
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<SimCluster>,
     pub(crate) log: Arc<WatchLog>,
     pub(crate) rng: SimRng,
     /// The token to resume from, or `None` to start at the current position.

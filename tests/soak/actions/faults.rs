@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use coterie_test_support::rng::SimRng;
 
 use crate::access::REGIONS;
-use crate::cluster::Cluster;
+use crate::cluster::SoakCluster;
 use crate::machine::Machine;
 
 /// A node exits once its engine has stalled for a minute, so faults are shorter.
@@ -22,7 +22,7 @@ pub(crate) type Fault = fn(&mut Incident) -> Result<()>;
 
 /// One occurrence of a fault.
 pub(crate) struct Incident<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a SoakCluster,
     victim: &'a Machine,
     rng: SimRng,
     /// False if a procedure runs concurrently, which may take the victim out of the cluster.
@@ -31,7 +31,7 @@ pub(crate) struct Incident<'a> {
 
 /// Runs `fault` on a random node, which may be one that is joining or leaving.
 pub(crate) fn inject(
-    cluster: &Cluster,
+    cluster: &SoakCluster,
     fault: Fault,
     mut rng: SimRng,
     is_alone: bool,

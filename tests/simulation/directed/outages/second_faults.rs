@@ -13,7 +13,7 @@ use super::{
     SPARE, SPEC, confine_to_eu, cut_off_us, heal, keys, node, set_replicas, start_spare_node,
     wait_for_transfers, write_keys,
 };
-use crate::cluster::{Cluster, ClusterSpec, DiskImage, REAP_AFTER, RepairMode};
+use crate::cluster::{ClusterSpec, DiskImage, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::regions::{EU, TIMEOUT, read, start_cluster, write};
@@ -27,22 +27,22 @@ const REAPING: ClusterSpec = ClusterSpec { repair_mode: RepairMode::Reaping, ..S
 /// The node in `eu` that is lost.
 const DEAD: usize = 2;
 
-async fn start(spec: ClusterSpec, replicas: &str) -> Arc<Cluster> {
+async fn start(spec: ClusterSpec, replicas: &str) -> Arc<SimCluster> {
     let cluster = start_cluster(spec, replicas).await;
     write_keys(&cluster, EU, "before", Level::All).await;
     cluster
 }
 
-fn take_images_of_us(cluster: &Cluster) -> Vec<(usize, DiskImage)> {
+fn take_images_of_us(cluster: &SimCluster) -> Vec<(usize, DiskImage)> {
     cluster.machines_in("us").into_iter().map(|it| (it, cluster.copy_disks(it))).collect()
 }
 
-fn roll_back_us(cluster: &Cluster, images: &[(usize, DiskImage)]) {
+fn roll_back_us(cluster: &SimCluster, images: &[(usize, DiskImage)]) {
     cluster.crash_region("us", UnsyncedDataSurvival::Everything);
     images.iter().for_each(|(machine, image)| cluster.restore_disks(*machine, image));
 }
 
-async fn declare_rollback_of_us_and_heal(cluster: &Cluster) {
+async fn declare_rollback_of_us_and_heal(cluster: &SimCluster) {
     cluster.crash_region("us", UnsyncedDataSurvival::Everything);
     cluster.machines_in("us").into_iter().for_each(|machine| cluster.declare_rollback(machine));
     cluster.start_region("us");
@@ -50,7 +50,7 @@ async fn declare_rollback_of_us_and_heal(cluster: &Cluster) {
 }
 
 /// Gives the keyspace `replicas` while `us` is cut off.
-async fn take_us_out_with_force(cluster: &Cluster, replicas: &str) {
+async fn take_us_out_with_force(cluster: &SimCluster, replicas: &str) {
     let admin = node(cluster, EU);
     let bypass = admin.ring().bypass_for_keyspace_change(&set_replicas(replicas), true);
     let bypass = bypass.expect("it is forced").expect("us must be bypassed");
@@ -60,7 +60,7 @@ async fn take_us_out_with_force(cluster: &Cluster, replicas: &str) {
 }
 
 /// Destroys [`DEAD`] and replaces it while `us` is cut off.
-async fn replace_dead_node_with_force(cluster: &Cluster) {
+async fn replace_dead_node_with_force(cluster: &SimCluster) {
     cluster.set_manual_join(SPARE);
     start_spare_node(cluster).await;
     cluster.destroy_machine(DEAD);

@@ -32,7 +32,7 @@ use self::requests::{Client, ENTRY_PREFIX, Request, STREAM};
 use super::model::{Event, Response, order_events};
 use super::{ID_DIGITS, JOURNAL, PHASE, RedisCall, read_journal};
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{ClusterSpec, SimCluster};
 use crate::convergence::{read_applied_state, read_stored_rows_of_group};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
@@ -103,7 +103,7 @@ struct Backup {
 }
 
 struct StreamRun {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     group: GroupId,
     destination: BackupDestination,
     /// Chooses the node for each request.
@@ -124,7 +124,7 @@ impl StreamRun {
         spec.groups.max_log_entries = 30;
         spec.groups.retained_log_entries = 5;
         spec.groups.snapshot_chunk_bytes = 64 << 10;
-        let cluster = Cluster::new(Arc::new(Trace::counts_only()), spec, rng);
+        let cluster = SimCluster::new(Arc::new(Trace::counts_only()), spec, rng);
         *cluster.max_memtable_bytes.lock() = 1 << 20;
         start_initial_nodes(&cluster).await;
         let one_shard = KeyspaceSpec { name: KEYSPACE, shards: Some(1), factor: Some(3) };
