@@ -52,6 +52,8 @@ mod relay;
 pub mod server;
 mod write_batch;
 
+#[cfg(feature = "testing")]
+pub use self::http::http_routes;
 pub use self::http::openapi_document;
 
 #[cfg(feature = "testing")]

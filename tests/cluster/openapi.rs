@@ -4,15 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use coterie_api::http_routes;
 use coterie_test_support::harness::Cluster;
 use serde_json::Value;
-
-/// Returns the route patterns of the HTTP router. An axum router cannot list its routes, so they
-/// are extracted from its source code.
-pub(crate) fn http_routes() -> impl Iterator<Item = &'static str> {
-    let calls = include_str!("../../src/api/http/mod.rs").split(".route(").skip(1);
-    calls.map(|call| call.split('"').nth(1).expect("a route has a literal path"))
-}
 
 /// Returns the path that documents a route, or `None` if the route only responds to gRPC calls.
 fn documented_path(route: &str) -> Option<String> {

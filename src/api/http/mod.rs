@@ -5,7 +5,7 @@
 //! whether the request took effect. Parsing is strict: unknown parameters and malformed
 //! percent-escapes are rejected.
 //!
-//! To add a route, add it to [`router`], give its handler a `#[utoipa::path]` attribute, and list
+//! To add a route, add it to [`routes`], give its handler a `#[utoipa::path]` attribute, and list
 //! the handler in [`Annotations`]. The `openapi` module builds the API's document from these.
 
 mod admin;
@@ -31,7 +31,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get};
+use axum::routing::{MethodRouter, any, get};
 use axum::{Json, Router};
 use coterie_core::cluster::access::{Permission, RequiredAccess};
 use coterie_core::kv::RequestOptions;
@@ -99,35 +99,49 @@ pub fn openapi_document() -> Value {
     openapi::build_document(&Annotations::openapi())
 }
 
+/// Returns each path pattern with its handlers.
+fn routes() -> Vec<(&'static str, MethodRouter<Arc<Node>>)> {
+    vec![
+        ("/kv", any(kv::handle_key_request)),
+        ("/kv/", any(kv::handle_key_request)),
+        ("/kv/{*key}", any(kv::handle_key_request)),
+        ("/v1/{keyspace}", any(keyspace::handle_keyspace_request)),
+        ("/v1/{keyspace}/", any(kv::handle_key_request)),
+        ("/v1/{keyspace}/{*key}", any(kv::handle_key_request)),
+        ("/", get(serve_api_summary)),
+        ("/openapi.json", get(serve_openapi_document)),
+        ("/healthz", get(handle_liveness_probe)),
+        ("/readyz", get(handle_readiness_probe)),
+        ("/status", get(handle_node_status)),
+        ("/overview", get(handle_cluster_overview)),
+        ("/stop-check", get(handle_stop_check)),
+        ("/ui", get(page::serve_index)),
+        ("/ui/", get(page::serve_index)),
+        ("/ui/{file}", get(page::serve_file)),
+        ("/events", get(admin::list_events)),
+        ("/keyspaces", get(admin::list_keyspaces)),
+        ("/backups", get(admin::list_backups)),
+        ("/backup-schedules", get(admin::list_backup_schedules)),
+        ("/whoami", get(admin::who_am_i)),
+        ("/ring", get(handle_ring_request)),
+        ("/inspect", get(handle_inspect_request)),
+        ("/transfers", get(handle_transfers_request)),
+        ("/metrics", get(handle_metrics_scrape)),
+        ("/coterie.cluster.v1.Peer/{*method}", any(reject_peer_rpc)),
+    ]
+}
+
+/// Returns the path patterns of all HTTP routes, which an axum router cannot list.
+#[cfg(feature = "testing")]
+pub fn http_routes() -> impl Iterator<Item = &'static str> {
+    routes().into_iter().map(|(path, _)| path)
+}
+
 /// Builds the router for the HTTP data API and the monitoring endpoints.
 pub(crate) fn router(node: Arc<Node>) -> Router {
-    Router::new()
-        .route("/kv", any(kv::handle_key_request))
-        .route("/kv/", any(kv::handle_key_request))
-        .route("/kv/{*key}", any(kv::handle_key_request))
-        .route("/v1/{keyspace}", any(keyspace::handle_keyspace_request))
-        .route("/v1/{keyspace}/", any(kv::handle_key_request))
-        .route("/v1/{keyspace}/{*key}", any(kv::handle_key_request))
-        .route("/", get(serve_api_summary))
-        .route("/openapi.json", get(serve_openapi_document))
-        .route("/healthz", get(handle_liveness_probe))
-        .route("/readyz", get(handle_readiness_probe))
-        .route("/status", get(handle_node_status))
-        .route("/overview", get(handle_cluster_overview))
-        .route("/stop-check", get(handle_stop_check))
-        .route("/ui", get(page::serve_index))
-        .route("/ui/", get(page::serve_index))
-        .route("/ui/{file}", get(page::serve_file))
-        .route("/events", get(admin::list_events))
-        .route("/keyspaces", get(admin::list_keyspaces))
-        .route("/backups", get(admin::list_backups))
-        .route("/backup-schedules", get(admin::list_backup_schedules))
-        .route("/whoami", get(admin::who_am_i))
-        .route("/ring", get(handle_ring_request))
-        .route("/inspect", get(handle_inspect_request))
-        .route("/transfers", get(handle_transfers_request))
-        .route("/metrics", get(handle_metrics_scrape))
-        .route("/coterie.cluster.v1.Peer/{*method}", any(reject_peer_rpc))
+    routes()
+        .into_iter()
+        .fold(Router::new(), |router, (path, handlers)| router.route(path, handlers))
         .method_not_allowed_fallback(reject_non_get_method)
         .fallback(reject_unknown_path)
         .with_state(node)

@@ -328,6 +328,6 @@ pub(super) fn served_routes() -> Vec<String> {
             served_routes.extend(service.method.iter().map(method));
         }
     }
-    served_routes.extend(crate::openapi::http_routes().map(str::to_owned));
+    served_routes.extend(coterie_api::http_routes().map(str::to_owned));
     served_routes
 }
