@@ -153,8 +153,8 @@ impl BatchEncoder for BatchPutEncoder {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::collection::ValueKind;
     use coterie_core::kv::RequestError;
-    use coterie_core::shard::stored::ValueKind;
     use coterie_core::version::fields::{FieldValue, Fields, encode_fields};
 
     use super::*;

@@ -12,16 +12,17 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use coterie_core::cluster::access::Caller;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
 use coterie_core::raft::Role;
-use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::shard::integer::{Comparison, IntegerBounds};
 use coterie_core::shard::reply::TxnOpResult;
-use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::time::ttl::{MAX_TTL, Ttl};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;

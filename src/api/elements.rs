@@ -2,12 +2,12 @@
 //! and from protobuf.
 
 use bytes::Bytes;
+use coterie_core::collection::elements::Element;
+use coterie_core::collection::entries::{EntryRange, NewEntry};
+use coterie_core::collection::header::CollectionType;
+use coterie_core::collection::stream::entry::{EntryId, StreamEntry};
 use coterie_core::kv::Guarantee;
-use coterie_core::shard::collection::elements::Element;
-use coterie_core::shard::collection::entries::{EntryRange, NewEntry};
-use coterie_core::shard::collection::header::CollectionType;
-use coterie_core::shard::collection::requests::{CollectionPage, ElementBatch};
-use coterie_core::shard::collection::stream::entry::{EntryId, StreamEntry};
+use coterie_core::shard::procedure::elements::{CollectionPage, ElementBatch};
 use coterie_core::types::Expiry;
 use coterie_node::service::Node;
 use coterie_proto::v1;

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::summary::ReportedValue;
 use coterie_core::kv::{Guarantee, Operation, Reply, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
-use coterie_core::shard::collection::summary::ReportedValue;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::watch::{KeySelection, WatchEvent};
 use coterie_core::types::{Expiry, Key, RowVersion, Version};
 use coterie_node::frontend::admission::check_item_count;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use coterie_client::{ClientError, Element, ElementPage, Keyspace, Row};
-use coterie_core::shard::collection::entries::FIELD_OVERHEAD_BYTES;
+use coterie_core::collection::entries::FIELD_OVERHEAD_BYTES;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 

@@ -13,7 +13,7 @@ use std::mem;
 use std::time::Duration;
 
 use coterie_client::{ClientError, Element, Keyspace, Level, Outcome, StatusCode, Ttl};
-use coterie_core::shard::collection::requests::MAX_PAGE_ELEMENTS;
+use coterie_core::shard::procedure::elements::MAX_PAGE_ELEMENTS;
 use coterie_core::time::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};

@@ -26,7 +26,8 @@
 //! | [`load`] | Admission control, rate limits and pacing |
 //! | [`raft`] | The consensus algorithm, without any knowledge of keys |
 //! | [`cluster`] | The system group's state, membership and access control |
-//! | [`shard`] | Strong keyspaces: the state machine, collections, procedures and watches |
+//! | [`collection`] | Hashes, lists, sets, sorted sets and streams, over an ordered row store |
+//! | [`shard`] | Strong keyspaces: the state machine, procedures and watches |
 //! | [`message`] | Messages between nodes |
 //! | [`kv`] | Client requests, replies and errors |
 //! | [`quorum`] | Quorum keyspaces: reads, writes, hints and anti-entropy |
@@ -69,6 +70,7 @@ macro_rules! names {
 
 pub mod cluster;
 pub mod codec;
+pub mod collection;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod kv;

@@ -203,7 +203,7 @@ impl KeyspaceId {
     pub const FEED: KeyspaceId = KeyspaceId(u32::MAX - 2);
 
     /// Internal keyspace that holds the elements of each Raft group's
-    /// [collections](crate::shard::collection), and their garbage markers.
+    /// [collections](crate::collection), and their garbage markers.
     pub const ELEMENTS: KeyspaceId = KeyspaceId(u32::MAX - 4);
 
     /// Returns whether this is one of the internal keyspaces, which hold no user keys.

@@ -3,7 +3,7 @@
 //! Both are encoded with [`encode`](Batch::encode) and `decode` methods, because they travel between
 //! nodes, and the output is cached in the client's session.
 
-use coterie_core::shard::procedure::transaction::KeyLookups;
+use coterie_core::collection::store::transaction::KeyLookups;
 use coterie_core::types::{Key, Revision};
 use smallvec::SmallVec;
 

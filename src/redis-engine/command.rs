@@ -3,9 +3,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use coterie_core::collection::header::CollectionError;
+use coterie_core::collection::store::transaction::{
+    KeyLookups, ShardTransaction, TransactionError,
+};
 use coterie_core::load::quota::QuotaSpace;
-use coterie_core::shard::collection::header::CollectionError;
-use coterie_core::shard::procedure::transaction::{KeyLookups, ShardTransaction, TransactionError};
 use coterie_core::shard::procedure::waits::WaitKey;
 use coterie_core::types::Key;
 

@@ -1,7 +1,7 @@
 //! The count arguments of the commands that pop or sample elements.
 
-use coterie_core::shard::collection::map::{Map, MapEntry};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
+use coterie_core::collection::map::{Map, MapEntry};
+use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, to_key};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie_core::load::quota::QuotaSpace;
-use coterie_core::shard::procedure::rows::Modified;
-use coterie_core::shard::procedure::transaction::{
+use coterie_core::collection::store::rows::Modified;
+use coterie_core::collection::store::transaction::{
     CallLimits, KeyLookups, ShardTransaction, TransactionError,
 };
+use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput};
 use coterie_core::types::Key;
 

@@ -1,6 +1,6 @@
 //! Glob patterns, as `KEYS`, the scan commands and `PSUBSCRIBE` use them.
 
-use coterie_core::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::collection::store::transaction::{ShardTransaction, TransactionError};
 
 use crate::command::CommandError;
 

@@ -4,9 +4,9 @@
 //! error. The reports are part of the batch's reply, so a deduplicated retry receives them too.
 //! Commands and transactions with nothing to report are omitted.
 
+use coterie_core::collection::store::accesses::{KeyAccesses, shorten_for_audit};
+use coterie_core::collection::store::transaction::TransactionError;
 use coterie_core::kv::error::{CONDITION_FAILED, INVALID_ARGUMENT, TOO_LARGE};
-use coterie_core::shard::procedure::accesses::{KeyAccesses, shorten_for_audit};
-use coterie_core::shard::procedure::transaction::TransactionError;
 use coterie_core::types::Key;
 
 use crate::command::{Argument, Command, CommandError, CommandResult, Context};

@@ -1,6 +1,6 @@
 //! The cursor, the options and the reply that `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` have in common.
 
-use coterie_core::shard::procedure::transaction::ShardTransaction;
+use coterie_core::collection::store::transaction::ShardTransaction;
 
 use crate::arguments::{parse_integer, to_upper};
 use crate::command::{Argument, CommandError};

@@ -1,7 +1,7 @@
 //! An in-memory Redis database, for testing commands without a node.
 
+use coterie_core::collection::store::memory::MemoryShard;
 use coterie_core::shard::procedure::Procedure;
-use coterie_core::shard::procedure::memory::MemoryShard;
 
 use crate::batch::{Batch, BatchReply, CommandArguments, Unit};
 use crate::command::{Argument, ScriptLimits};

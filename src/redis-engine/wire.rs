@@ -137,7 +137,7 @@ codec_enum! { RespValue {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::shard::procedure::transaction::KeyLookups;
+    use coterie_core::collection::store::transaction::KeyLookups;
     use coterie_core::types::tampering::any_tampered_copy;
     use coterie_core::types::{Key, Revision};
     use proptest::prelude::*;

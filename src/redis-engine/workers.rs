@@ -3,7 +3,7 @@
 //! A worker registers itself before its first pop, and records a job on another connection than the
 //! one that popped it, possibly after a failover. Each request is therefore judged by its own writes.
 
-use coterie_core::shard::procedure::rows::{Table, WriteSet};
+use coterie_core::collection::store::rows::{Table, WriteSet};
 use coterie_core::types::{Key, SmallBytes};
 
 use crate::reply::RespValue;

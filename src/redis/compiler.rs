@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
+use coterie_core::collection::store::working_memory::{MemorySource, WorkingMemory};
 use coterie_core::kv::RequestError;
-use coterie_core::shard::procedure::working_memory::{MemorySource, WorkingMemory};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Config;
 use coterie_node::context::env::run_blocking;

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::store::transaction::KeyLookups;
 use coterie_core::kv::{Operation, Reply, Request, RequestError};
 use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::shard::cross_shard::{MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS};
-use coterie_core::shard::procedure::transaction::KeyLookups;
 use coterie_core::shard::reply::TxnOpResult;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, PartitionId, Revision};
 use coterie_net::budget::ByteReservation;
 use coterie_primitives::backoff::Backoff;

@@ -14,12 +14,12 @@ use std::slice::Chunks;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::store::transaction::KeyLookups;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{IntegerBounds, Operation, Reply, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::command::SetUpdate;
-use coterie_core::shard::procedure::transaction::KeyLookups;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::value::decode_set_elements;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Expiry, MergeStrategy};

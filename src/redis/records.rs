@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coterie_core::cluster::access::Caller;
-use coterie_core::shard::procedure::transaction::KeyLookups;
+use coterie_core::collection::store::transaction::KeyLookups;
 use coterie_node::context::audit::{
     OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL, OUTCOME_UNKNOWN,
 };

@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::collection::ValueKind;
 use coterie_core::kv::RequestError;
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::ring::partition_ids;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use coterie_node::service::range_delete::DeleteRangeRequest;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use coterie_core::shard::collection::header::CollectionType;
+use coterie_core::collection::header::CollectionType;
 use coterie_core::types::MergeStrategy;
 use coterie_redis_engine::table::FAMILIES;
 use coterie_test_support::harness::{

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
 use coterie_core::kv::{IntegerBounds, Operation};
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, decode_fields};

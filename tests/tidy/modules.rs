@@ -16,8 +16,20 @@ pub(crate) const MODULE_ORDERS: [ModuleOrder; 2] = [
     ModuleOrder {
         dir: "src/core/",
         modules: &[
-            "codec", "types", "time", "listing", "ring", "version", "load", "raft", "cluster",
-            "shard", "message", "kv", "quorum",
+            "codec",
+            "types",
+            "time",
+            "listing",
+            "ring",
+            "version",
+            "load",
+            "raft",
+            "cluster",
+            "collection",
+            "shard",
+            "message",
+            "kv",
+            "quorum",
         ],
     },
     ModuleOrder {

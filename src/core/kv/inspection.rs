@@ -4,7 +4,7 @@
 //! their copies appear to differ.
 
 use crate::cluster::system::keyspace::Mode;
-use crate::shard::collection::summary::{CollectionSummary, ReportedValue};
+use crate::collection::summary::{CollectionSummary, ReportedValue};
 use crate::shard::stored::StoredValue;
 use crate::types::{MergeStrategy, RowData, Version};
 use crate::version::content::CrdtContent;

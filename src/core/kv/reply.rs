@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
-use crate::shard::collection::summary::ReportedValue;
+use crate::collection::ValueKind;
+use crate::collection::summary::ReportedValue;
 use crate::shard::reply::TxnOpResult;
-use crate::shard::stored::ValueKind;
 use crate::shard::value::decode_set_elements;
 use crate::types::level::Level;
 use crate::types::{Expiry, NodeId, ReplicaList, Revision, Version};

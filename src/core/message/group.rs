@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::collection::ValueKind;
+use crate::collection::header::CollectionId;
 use crate::listing::ListRange;
 use crate::load::shares::UserId;
 use crate::message::ListPage;
@@ -17,10 +19,8 @@ use crate::message::replica::{PeerReply, RequestId};
 use crate::raft;
 use crate::raft::entry::LogStart;
 use crate::shard::ForwardRejection;
-use crate::shard::collection::header::CollectionId;
 use crate::shard::cross_shard::{Priority, Reservation};
 use crate::shard::procedure::call::{Call, CallResponse};
-use crate::shard::stored::ValueKind;
 use crate::shard::verification::ReplicaReport;
 use crate::shard::watch::{WatchPage, WatchPoll};
 use crate::types::consistency::Consistency;

@@ -22,12 +22,12 @@ use crate::codec::{
     Codec, DecodeError, Format, Reader, Writer, codec_discriminants, codec_enum, codec_structs,
     encode_to_vec,
 };
+use crate::collection::store::rows::WriteSet;
 use crate::listing::KeyRange;
 use crate::load::disk_space::DiskSpace;
 use crate::load::shares::UserId;
 use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::integer::{Comparison, IntegerBounds};
-use crate::shard::procedure::rows::WriteSet;
 use crate::time::clock_skew::ConfirmedTime;
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
@@ -281,7 +281,7 @@ pub struct SetUpdate {
     /// writer has observed. If the request has no causal context, the observed additions come from
     /// a quorum read just before the update.
     pub remove: BTreeSet<Bytes>,
-    /// The hash key of the set's [map](crate::shard::collection::map). Used only if the update
+    /// The hash key of the set's [map](crate::collection::map). Used only if the update
     /// creates the set in a strong keyspace. The state machine has no source of randomness, so the
     /// coordinator chooses the seed in [`Command::set_seeds`].
     pub seed: u128,

@@ -18,8 +18,9 @@ use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
 use crate::codec::codec_structs;
-use crate::shard::collection::header::CollectionId;
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::collection::ValueKind;
+use crate::collection::header::CollectionId;
+use crate::shard::stored::StoredValue;
 use crate::types::digest::murmur3_64;
 use crate::types::{Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision, RowData};
 

@@ -5,7 +5,7 @@
 //! key, followed by the remaining bytes.
 
 use crate::codec::{Codec, DecodeError, Reader, Writer, codec_structs};
-use crate::shard::procedure::rows::{Table, Value, WriteSet};
+use crate::collection::store::rows::{Table, Value, WriteSet};
 use crate::types::Key;
 
 const TABLES: [Table; 2] = [Table::Keys, Table::Elements];

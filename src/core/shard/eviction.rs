@@ -12,11 +12,11 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 
 use crate::codec::{Format, Reader, codec_structs};
+use crate::collection::header::CollectionId;
+use crate::collection::store::transaction::{ShardTransaction, TransactionError};
 use crate::listing::{Direction, KeyRange};
-use crate::shard::collection::garbage::ReclaimGarbage;
-use crate::shard::collection::header::CollectionId;
 use crate::shard::digest::row_usage_bytes;
-use crate::shard::procedure::transaction::{ShardTransaction, TransactionError};
+use crate::shard::procedure::garbage::ReclaimGarbage;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::Key;
 
@@ -239,9 +239,9 @@ fn measure_elements(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::collection::store::memory::MemoryShard;
+    use crate::collection::store::rows::{ShardRows, Table, Value};
     use crate::load::recent_reads::RecentReads;
-    use crate::shard::procedure::memory::MemoryShard;
-    use crate::shard::procedure::rows::{ShardRows, Table, Value};
     use crate::types::Expiry;
 
     /// The usage of each key in the tests.

@@ -156,7 +156,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::shard::stored::ValueKind;
+    use crate::collection::ValueKind;
     use crate::types::Expiry;
 
     fn user_row(key: &str, stored: &StoredValue) -> Row {

@@ -21,7 +21,7 @@
 //! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
 //! entry.
 //!
-//! An entry that removes the header of a [collection](crate::shard::collection) also writes a
+//! An entry that removes the header of a [collection](crate::collection) also writes a
 //! garbage marker, whichever command it holds. The leader reclaims the marked elements later.
 //!
 //! # Time
@@ -62,12 +62,13 @@ use smallvec::SmallVec;
 
 use self::effects::plan_writes;
 use self::two_phase::TwoPhaseStep;
+use crate::collection::ValueKind;
+use crate::collection::header::CollectionId;
 use crate::load::disk_space::DiskSpace;
 use crate::plant;
 use crate::raft::entry::{Entry, Payload};
 use crate::shard::applied_state::AppliedState;
 use crate::shard::apply_batch::EntryRows;
-use crate::shard::collection::header::CollectionId;
 use crate::shard::command::{
     Action, Command, Operation, Precondition, SessionTag, TxnOp, max_cached_call_reply_bytes,
 };
@@ -80,7 +81,7 @@ use crate::shard::row_source::RowSource;
 use crate::shard::session_expiry::SessionUsage;
 use crate::shard::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
 use crate::shard::set_update::{MemberRows, member_keys};
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::shard::stored::StoredValue;
 use crate::shard::value::{ActionOutcome, parse_integer_value, reject_collection};
 use crate::shard::verification::{DigestPage, DigestSample, Verification};
 use crate::time::clock_skew::ConfirmedTime;

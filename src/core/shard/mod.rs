@@ -1,7 +1,7 @@
 //! Strong keyspaces: the replicated key-value state machine that the Raft group of each shard runs.
 //!
-//! A [`procedure`] runs at a shard's leader, and can store a [`collection`] of elements under one
-//! key. A [`watch`] streams a shard's changes. The other modules make up the state machine:
+//! A [`procedure`] runs at a shard's leader, and a [`watch`] streams a shard's changes. The other
+//! modules make up the state machine:
 //!
 //! * [`command`]: the commands stored in the Raft log.
 //! * `effects`: the encoding of the rows that a procedure wrote.
@@ -32,7 +32,6 @@
 pub mod applied_state;
 pub mod apply_batch;
 mod cached_replies;
-pub mod collection;
 pub mod command;
 pub mod cross_shard;
 pub mod digest;

@@ -1,6 +1,6 @@
 //! What the state machine needs to know about a value that a write replaces.
 
-use crate::shard::collection::header::CollectionId;
+use crate::collection::header::CollectionId;
 use crate::shard::digest::StateDigest;
 use crate::shard::stored::StoredValue;
 use crate::types::{Key, KeyspaceId};

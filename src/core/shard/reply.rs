@@ -7,9 +7,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::codec::{Codec, DecodeError, Format, Reader, codec_enum, codec_structs, encoded_len};
+use crate::collection::ValueKind;
 use crate::shard::cross_shard::CrossShardReply;
 use crate::shard::rejection::WriteRejection;
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::shard::stored::StoredValue;
 use crate::types::{Expiry, Key, Revision};
 
 /// The result of a command.

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::collection::store::rows::Table;
 use crate::load::shares::UserId;
 use crate::raft::entry::{Entry, Payload};
 use crate::shard::command::{Command, Operation, TxnOp};
 use crate::shard::cross_shard::{CrossShardCommand, TransactionTable};
 use crate::shard::machine::{StateMachine, max_txn_write_bytes};
-use crate::shard::procedure::rows::Table;
 use crate::types::{Key, LogIndex};
 
 /// The cached replies of a session are charged only for their size above this limit. A session

@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 
 use bytes::Bytes;
 
-use crate::shard::collection::header::{CollectionHeader, CollectionId, CollectionType};
-use crate::shard::collection::map::{Map, MapEntry};
+use crate::collection::ValueKind;
+use crate::collection::header::{CollectionHeader, CollectionId, CollectionType};
+use crate::collection::map::{Map, MapEntry};
 use crate::shard::command::SetUpdate;
 use crate::shard::rejection::ValueError;
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::row_source::RowSource;
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::shard::stored::StoredValue;
 use crate::shard::value::ActionOutcome;
 use crate::types::{Key, KeyspaceId, Revision, Row};
 

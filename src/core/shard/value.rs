@@ -1,6 +1,6 @@
 //! The effect of each action on a value.
 //!
-//! A value is either a byte string or the header of a [collection](crate::shard::collection).
+//! A value is either a byte string or the header of a [collection](crate::collection).
 //! Integers are stored as decimal strings. Actions can overwrite a collection, delete it and change
 //! its expiry. Only a set update uses its content.
 
@@ -9,12 +9,13 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::Deserialize;
 
+use crate::collection::ValueKind;
+use crate::collection::header::{CollectionHeader, CollectionId, CollectionType};
 use crate::plant;
-use crate::shard::collection::header::{CollectionHeader, CollectionId, CollectionType};
 use crate::shard::command::{Action, SetUpdate};
 use crate::shard::integer::{BoundViolation, IntegerBounds};
 use crate::shard::rejection::ValueError;
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::shard::stored::StoredValue;
 use crate::types::Expiry;
 
 /// A key's content after an action, and the counts to report in the action's result.

@@ -29,10 +29,10 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::collection::store::rows::Table;
 use crate::plant;
 use crate::raft::membership::Membership;
 use crate::shard::digest::StateDigest;
-use crate::shard::procedure::rows::Table;
 use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId};
 
 /// Digests are sampled at multiples of the powers of two up to this exponent.

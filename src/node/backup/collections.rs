@@ -11,7 +11,7 @@
 //! 3. Replay the chunks of elements. Rows of other collections are skipped.
 //! 4. Publish the headers.
 //!
-//! The writes are the steps of [`coterie_core::shard::collection::staging`]. If one of them has an
+//! The writes are the steps of [`coterie_core::shard::procedure::staging`]. If one of them has an
 //! unknown outcome, the job fails. Its next attempt uses other IDs, so a delayed write cannot
 //! affect it.
 
@@ -23,15 +23,16 @@ use coterie_backup::catalog::BackupRepository;
 use coterie_backup::manifest::{BackupChunk, BackupPart};
 use coterie_core::cluster::access::KeyPermissions;
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::header::{CollectionHeader, CollectionId};
+use coterie_core::collection::store::rows::Value;
 use coterie_core::kv::Outcome;
 use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::ring::Partitioning;
-use coterie_core::shard::collection::header::{CollectionHeader, CollectionId};
-use coterie_core::shard::collection::staging::{StagingOutcome, StagingStep};
 use coterie_core::shard::procedure::ProcedureId;
-use coterie_core::shard::procedure::rows::Value;
-use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::procedure::staging::{StagingOutcome, StagingStep};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use futures_util::future::try_join_all;
 
@@ -346,7 +347,7 @@ async fn send_step(
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::shard::collection::header::CollectionType;
+    use coterie_core::collection::header::CollectionType;
     use proptest::prelude::*;
 
     use super::*;

@@ -6,6 +6,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
@@ -16,7 +17,6 @@ use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::shard::ValueError;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Version,
 };

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use coterie_core::collection::ValueKind;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::shard::StoredValueError;
 use coterie_core::shard::range_delete::RangeBatch;
 use coterie_core::shard::row_source::RowSource;
-use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Revision, Row, RowData};
 use coterie_storage::store::{Store, StoreError};
 

@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 
+use coterie_core::collection::header::CollectionId;
 use coterie_core::listing::ListRange;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::{Shares, UserId};
 use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::shard::ForwardRejection;
-use coterie_core::shard::collection::header::CollectionId;
 use coterie_core::shard::cross_shard::TransactionTable;
 use coterie_core::shard::procedure::call::CallResponse;
 use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};

@@ -6,14 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::header::CollectionId;
+use coterie_core::collection::map::{Map, MapEntry};
+use coterie_core::collection::set::{MAX_INLINE_BYTES, MAX_INLINE_MEMBERS, encode_inline_set};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
-use coterie_core::shard::collection::header::CollectionId;
-use coterie_core::shard::collection::map::{Map, MapEntry};
-use coterie_core::shard::collection::set::{
-    MAX_INLINE_BYTES, MAX_INLINE_MEMBERS, encode_inline_set,
-};
-use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, RowData};
 use coterie_storage::store::Store;
 

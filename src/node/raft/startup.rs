@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 
 use coterie_core::cluster::system::{SystemRejection, SystemState};
 use coterie_core::raft::RaftOptions;
-use coterie_core::shard::collection::garbage::ReclaimGarbage;
-use coterie_core::shard::collection::requests::ServeElements;
-use coterie_core::shard::collection::staging::StageCollections;
 use coterie_core::shard::eviction::EvictKeys;
 use coterie_core::shard::procedure::call::CancelCall;
+use coterie_core::shard::procedure::elements::ServeElements;
+use coterie_core::shard::procedure::garbage::ReclaimGarbage;
+use coterie_core::shard::procedure::staging::StageCollections;
 use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;

@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::store::rows::{
+    KeyCounts, Modified, ReadFailed, RowState, ShardRows, Table, Value,
+};
+use coterie_core::collection::store::transaction::CallLimits;
+use coterie_core::collection::store::working_memory::WorkingMemory;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
 use coterie_core::load::shares::UserId;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::procedure::ProcedureRegistry;
-use coterie_core::shard::procedure::rows::{
-    KeyCounts, Modified, ReadFailed, RowState, ShardRows, Table, Value,
-};
-use coterie_core::shard::procedure::transaction::CallLimits;
 use coterie_core::shard::procedure::turn::{
     CallOutcome, MAX_CALL_REPLY_BYTES, MAX_CALL_WRITE_BYTES, TurnCall, TurnContext, TurnOutput,
     TurnResources,
 };
-use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Moment, ReplicaId, Revision, RowData, Term};
 use coterie_storage::store::Store;

@@ -10,8 +10,8 @@
 
 use std::sync::Arc;
 
+use coterie_core::collection::store::working_memory::{GRANT_BYTES, MemorySource, WorkingMemory};
 use coterie_core::load::shares::UserId;
-use coterie_core::shard::procedure::working_memory::{GRANT_BYTES, MemorySource, WorkingMemory};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::collection::store::rows::Table;
 use coterie_core::message::GroupResponse;
 use coterie_core::plant;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation, TxnOps};
 use coterie_core::shard::digest::StateDigest;
-use coterie_core::shard::procedure::rows::Table;
 use coterie_core::shard::verification::{
     DigestPage, DigestSample, ReplicaReport, RowCondition, ScanMismatch,
 };

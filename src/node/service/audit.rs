@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coterie_core::collection::store::accesses::KeyAccesses;
 use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::shard::procedure::accesses::KeyAccesses;
 use coterie_core::types::Key;
 
 use crate::config::Config;

@@ -1,23 +1,23 @@
 //! Reads and loads the elements of collections, and appends to streams, for the gRPC and HTTP APIs.
 //!
 //! All operations run at the shard's leader as a built-in procedure (see
-//! [`coterie_core::shard::collection::requests`]), so a page always matches its header.
+//! [`coterie_core::shard::procedure::elements`]), so a page always matches its header.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::entries::{EntryRange, NewEntry};
+use coterie_core::collection::stream::entry::EntryId;
 use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
-use coterie_core::shard::collection::entries::{EntryRange, NewEntry};
-use coterie_core::shard::collection::requests::{
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::elements::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
     MAX_PAGE_ELEMENTS,
 };
-use coterie_core::shard::collection::stream::entry::EntryId;
-use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::types::Key;
 
 use crate::service::audit::DataAccess;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
     DEFAULT_LIST_ROWS, Direction, ListMode, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
-use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{
     Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, RowData, Version,
 };

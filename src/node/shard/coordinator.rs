@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::header::CollectionHeader;
+use coterie_core::collection::set::MAX_INLINE_MEMBERS;
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{
     BatchWrite, Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
@@ -15,8 +18,6 @@ use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
-use coterie_core::shard::collection::header::CollectionHeader;
-use coterie_core::shard::collection::set::MAX_INLINE_MEMBERS;
 use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
 use coterie_core::shard::command::{
     Action, Command, MAX_UPDATED_SET_ELEMENTS, SessionTag, TxnOp, TxnOps,
@@ -26,7 +27,7 @@ use coterie_core::shard::cross_shard::{
 };
 use coterie_core::shard::machine::{MAX_TXN_READ_BYTES, MAX_TXN_RESULT_BYTES};
 use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
-use coterie_core::shard::stored::{StoredValue, ValueKind};
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::value::find_bound_violation;
 use coterie_core::shard::{ValueError, WriteRejection};
 use coterie_core::time::ttl::{Ttl, ttl_to_ms};

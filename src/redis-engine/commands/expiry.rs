@@ -1,6 +1,6 @@
 //! The commands that read and change the TTL of a key.
 
-use coterie_core::shard::procedure::rows::Value;
+use coterie_core::collection::store::rows::Value;
 use coterie_core::types::Expiry;
 
 use crate::arguments::{to_key, to_upper};

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::collection::header::CollectionType;
-use coterie_core::shard::collection::map::{Map, MapEntry};
-use coterie_core::shard::collection::reader::ReadBudget;
+use coterie_core::collection::header::CollectionType;
+use coterie_core::collection::map::{Map, MapEntry};
+use coterie_core::collection::reader::ReadBudget;
 
 use crate::arguments::{add_decimals, parse_double, parse_integer, to_key};
 use crate::command::Effect::{Read, Write};

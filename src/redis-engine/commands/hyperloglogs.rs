@@ -1,7 +1,7 @@
 //! The commands for strings that hold a [HyperLogLog sketch](crate::hyperloglog).
 
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::procedure::rows::Value;
+use coterie_core::collection::store::rows::Value;
 
 use crate::arguments::to_key;
 use crate::command::Effect::{Read, Write};

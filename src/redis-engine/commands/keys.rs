@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use coterie_core::cluster::access::Permission;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::elements::{self, Element};
+use coterie_core::collection::header::CollectionHeader;
+use coterie_core::collection::store::rows::{Value, is_full_page};
+use coterie_core::collection::store::transaction::TransactionError;
 use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::shard::collection::elements::{self, Element};
-use coterie_core::shard::collection::header::CollectionHeader;
-use coterie_core::shard::procedure::rows::{Value, is_full_page};
-use coterie_core::shard::procedure::transaction::TransactionError;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Key, ROW_OVERHEAD_BYTES};
 
 use crate::arguments::{parse_integer, to_key, to_upper};

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
+use coterie_core::collection::list::{End, List};
+use coterie_core::collection::reader::ReadBudget;
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::list::{End, List};
-use coterie_core::shard::collection::reader::ReadBudget;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, parse_timeout_ms, to_key, to_upper};

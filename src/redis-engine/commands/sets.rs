@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::collection::header::{CollectionError, CollectionType};
-use coterie_core::shard::collection::map::Map;
-use coterie_core::shard::collection::reader::ReadBudget;
-use coterie_core::shard::collection::set::{Set, into_members, sort_small_integer_set};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
+use coterie_core::collection::header::{CollectionError, CollectionType};
+use coterie_core::collection::map::Map;
+use coterie_core::collection::reader::ReadBudget;
+use coterie_core::collection::set::{Set, into_members, sort_small_integer_set};
+use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{to_key, to_upper};

@@ -7,15 +7,15 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use coterie_core::collection::list::{End, List};
+use coterie_core::collection::map::Map;
+use coterie_core::collection::reader::ReadBudget;
+use coterie_core::collection::set::Set;
+use coterie_core::collection::sorted_set::SortedSet;
+use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::header::{CollectionError, CollectionHeader, CollectionType};
-use coterie_core::shard::collection::list::{End, List};
-use coterie_core::shard::collection::map::Map;
-use coterie_core::shard::collection::reader::ReadBudget;
-use coterie_core::shard::collection::set::Set;
-use coterie_core::shard::collection::sorted_set::SortedSet;
-use coterie_core::shard::procedure::transaction::ShardTransaction;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, parse_lenient_double, to_key, to_upper};

@@ -9,12 +9,12 @@ use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
+use coterie_core::collection::header::{CollectionError, CollectionHeader};
+use coterie_core::collection::reader::ReadBudget;
+use coterie_core::collection::set::Set;
+use coterie_core::collection::sorted_set::{ScoredMember, SortedSet};
+use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::listing::Direction::{self, Forward, Reverse};
-use coterie_core::shard::collection::header::{CollectionError, CollectionHeader};
-use coterie_core::shard::collection::reader::ReadBudget;
-use coterie_core::shard::collection::set::Set;
-use coterie_core::shard::collection::sorted_set::{ScoredMember, SortedSet};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{

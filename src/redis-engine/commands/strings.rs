@@ -1,8 +1,8 @@
 //! The commands for string values.
 
 use bytes::Bytes;
-use coterie_core::shard::procedure::rows::Value;
-use coterie_core::shard::stored::ValueKind;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::store::rows::Value;
 use coterie_core::types::Key;
 
 use crate::arguments::{add_decimals, parse_double, parse_integer, substring, to_key, to_value};

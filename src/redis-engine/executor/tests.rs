@@ -1,10 +1,10 @@
 //! Tests of batches and transactions.
 
+use coterie_core::collection::store::rows::{Modified, ShardRows, Table};
+use coterie_core::collection::store::working_memory::WorkingMemory;
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::quota::QuotaSpace;
 use coterie_core::shard::procedure::Procedure;
-use coterie_core::shard::procedure::rows::{Modified, ShardRows, Table};
-use coterie_core::shard::procedure::working_memory::WorkingMemory;
 use coterie_core::types::{Key, Revision};
 
 use super::RedisProcedure;

@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::procedure::transaction::{Savepoint, TransactionError};
+use coterie_core::collection::store::transaction::{Savepoint, TransactionError};
 
 use crate::arguments::to_key;
 use crate::batch::CommandArguments;

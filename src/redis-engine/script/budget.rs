@@ -11,8 +11,8 @@
 use std::cell::{OnceCell, RefCell};
 use std::ffi::{c_int, c_void};
 
-use coterie_core::shard::procedure::transaction::TransactionError;
-use coterie_core::shard::procedure::working_memory::{MemoryReservation, WorkingMemory};
+use coterie_core::collection::store::transaction::TransactionError;
+use coterie_core::collection::store::working_memory::{MemoryReservation, WorkingMemory};
 use mlua::{Error, Lua, LuaString, Result, lua_State};
 
 use crate::command::{CommandError, ScriptLimits};

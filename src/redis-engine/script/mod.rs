@@ -30,8 +30,8 @@ mod structs;
 #[cfg(test)]
 mod tests;
 
-use coterie_core::shard::procedure::transaction::TransactionError;
-use coterie_core::shard::procedure::working_memory::WorkingMemory;
+use coterie_core::collection::store::transaction::TransactionError;
+use coterie_core::collection::store::working_memory::WorkingMemory;
 
 use crate::arguments::parse_integer;
 use crate::command::{

@@ -4,7 +4,7 @@
 //! does not depend on the machine's load. A loop that never checks the limit hangs its test.
 
 use coterie_core::cluster::access::Permission;
-use coterie_core::shard::procedure::working_memory::WorkingMemory;
+use coterie_core::collection::store::working_memory::WorkingMemory;
 use mlua::{Lua, LuaOptions, StdLib};
 use proptest::prelude::*;
 

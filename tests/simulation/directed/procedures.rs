@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::collection::header::CollectionId;
 use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
-use coterie_core::shard::collection::header::CollectionId;
 use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;

@@ -118,7 +118,7 @@ mod tests {
     use std::ops::Range;
 
     use bytes::Bytes;
-    use coterie_core::shard::stored::ValueKind;
+    use coterie_core::collection::ValueKind;
 
     use super::*;
     use crate::history::OperationResult;

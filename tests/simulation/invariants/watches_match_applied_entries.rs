@@ -12,12 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::header::CollectionType;
+use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::raft::entry::Payload;
-use coterie_core::shard::collection::header::CollectionType;
-use coterie_core::shard::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
 use coterie_core::shard::reply::{CommandReply, TxnOpResult};
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{GroupId, Key, LogIndex, PartitionId, Revision};
 use coterie_node::context::observer::AppliedEntry;
 use coterie_node::service::watch::LogEntryChanges;

@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
 use axum::http::HeaderValue;
+use coterie_core::collection::ValueKind;
 use coterie_core::kv::QuorumSize;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::types::{Expiry, Incarnation, NodeId, Timestamp};
 use coterie_core::version::fields::{FieldValue, Fields, encode_fields};
 use coterie_node::config::Limits;

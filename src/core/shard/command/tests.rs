@@ -2,8 +2,8 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
-use crate::shard::procedure::rows::{Table, Value};
-use crate::shard::stored::ValueKind;
+use crate::collection::ValueKind;
+use crate::collection::store::rows::{Table, Value};
 
 fn any_bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..40).prop_map(Bytes::from)

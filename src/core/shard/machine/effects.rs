@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::collection::header::CollectionId;
+use crate::collection::store::rows::{Table, Value, WriteSet};
 use crate::plant;
-use crate::shard::collection::header::CollectionId;
-use crate::shard::procedure::rows::{Table, Value, WriteSet};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::row_source::RowSource;
 use crate::shard::stored::StoredValue;

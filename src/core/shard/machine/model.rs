@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use bytes::{Buf, Bytes};
 
 use super::*;
+use crate::collection::header::{CollectionHeader, CollectionType};
+use crate::collection::map::MapEntry;
 use crate::listing::KeyRange;
 use crate::shard::apply_batch::ApplyBatch;
-use crate::shard::collection::header::{CollectionHeader, CollectionType};
-use crate::shard::collection::map::MapEntry;
 use crate::shard::command::{SESSION_WINDOW, SessionTag, SetUpdate};
 use crate::shard::integer::Comparison;
 use crate::shard::range_delete::RangeBatch;

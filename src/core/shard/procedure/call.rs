@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::access::KeyPermissions;
+use crate::collection::store::transaction::ShardTransaction;
 use crate::load::shares::UserId;
 use crate::shard::SessionError;
 use crate::shard::command::SessionTag;
-use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::{Procedure, ProcedureId, ProcedureOutput};
 use crate::types::Key;
 

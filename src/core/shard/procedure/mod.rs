@@ -5,32 +5,23 @@
 //! writes go into the Raft log. It may therefore read any number of rows, use randomness and run a
 //! script. The Redis commands are one procedure. See decision 0078 in `docs/decisions`.
 //!
-//! * [`rows`] defines the rows that a procedure reads and writes.
-//! * [`transaction`] is the interface that a procedure uses. It checks permissions and limits, and
-//!   buffers the writes. [`accesses`] records the accessed keys for the audit log.
+//! * [`ShardTransaction`] is the interface through which a procedure reads and writes rows.
 //! * [`call`] defines the request to the leader. There, [`scheduler`] groups calls into turns and
 //!   parks those that wait for a key, and [`turn`] executes them. [`unapplied`] lets a turn run
 //!   while earlier ones are being replicated.
-//! * [`working_memory`] limits the memory that calls allocate.
 //! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
-//! * `memory` is an in-memory shard for tests.
+//! * [`elements`], [`garbage`] and [`staging`] are the built-in procedures for collections.
 
-pub mod accesses;
 pub mod call;
-mod growth;
-#[cfg(any(test, feature = "testing"))]
-pub mod memory;
-pub mod rows;
+pub mod elements;
+pub mod garbage;
 pub mod scheduler;
 mod session_tags;
-#[cfg(test)]
-mod tests;
+pub mod staging;
 pub mod tombstone_runs;
-pub mod transaction;
 pub mod turn;
 pub mod unapplied;
 pub mod waits;
-pub mod working_memory;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +29,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::shard::procedure::transaction::ShardTransaction;
+use crate::collection::store::transaction::ShardTransaction;
 use crate::shard::procedure::waits::WaitKey;
 
 /// Code that reads and writes the rows of one shard atomically.
@@ -91,14 +82,13 @@ pub struct ProcedureOutput {
 pub struct ProcedureId(pub u8);
 
 impl ProcedureId {
-    /// The built-in procedure that [removes unreachable
-    /// elements](crate::shard::collection::garbage).
+    /// The built-in procedure that [removes unreachable elements](garbage).
     pub const RECLAIM_GARBAGE: ProcedureId = ProcedureId(0);
     /// The Redis commands, which the binary registers.
     pub const REDIS: ProcedureId = ProcedureId(1);
-    /// The built-in procedure that [reads and loads elements](crate::shard::collection::requests).
+    /// The built-in procedure that [reads and loads elements](elements).
     pub const ELEMENTS: ProcedureId = ProcedureId(2);
-    /// The built-in procedure that [restores collections](crate::shard::collection::staging).
+    /// The built-in procedure that [restores collections](staging).
     pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
     /// The built-in procedure that [cancels a call](call::CancelCall).
     pub const CANCEL: ProcedureId = ProcedureId(4);

@@ -28,13 +28,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::collection::store::rows::Table;
 use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::ForwardRejection;
 use crate::shard::procedure::ProcedureRegistry;
 use crate::shard::procedure::call::{Call, CallResponse};
-use crate::shard::procedure::rows::Table;
 use crate::shard::procedure::session_tags::SessionTags;
 use crate::shard::procedure::turn::{CallOutcome, SlowCall, TurnCall, TurnOutput};
 use crate::shard::procedure::unapplied::{TurnEffects, UnappliedTurns};

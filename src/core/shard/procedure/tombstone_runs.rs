@@ -4,8 +4,8 @@
 //! tombstones of all earlier elements until they are removed. The cost of a pop would then grow with
 //! the number of pops. The runs are only a cache at the leader, and are not replicated.
 
+use crate::collection::store::rows::MAX_SCAN_BYTES;
 use crate::listing::{Direction, KeyRange, Page, Run, RunSet};
-use crate::shard::procedure::rows::MAX_SCAN_BYTES;
 use crate::types::Key;
 
 /// The number of consecutive tombstones from which a run is remembered.

@@ -12,6 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::cluster::access::Permission;
+use crate::collection::store::rows::{PendingRows, ShardRows, Table, WriteSet};
+use crate::collection::store::transaction::{
+    AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
+};
+use crate::collection::store::working_memory::WorkingMemory;
 use crate::load::disk_space::DiskSpace;
 use crate::load::quota::QuotaSpace;
 use crate::load::recent_reads::RecentReads;
@@ -21,14 +26,9 @@ use crate::ring::Partitioning;
 use crate::shard::ForwardRejection;
 use crate::shard::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
 use crate::shard::procedure::call::{Call, CallResponse};
-use crate::shard::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::shard::procedure::session_tags::SessionTags;
-use crate::shard::procedure::transaction::{
-    AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
-};
 use crate::shard::procedure::unapplied::{MAX_UNAPPLIED_BYTES, TurnEffects, UnappliedRows};
 use crate::shard::procedure::waits::{AwaitedKeys, WaitKey};
-use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{ProcedureId, ProcedureOutput, ProcedureRegistry};
 use crate::types::{Key, PartitionId, Timestamp};
 

@@ -10,13 +10,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::collection::store::rows::{
+    KeyCounts, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
+};
 use crate::listing::{Direction, KeyRange};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::shard::command::SessionTag;
-use crate::shard::procedure::rows::{
-    KeyCounts, PendingRows, ReadFailed, RowState, ShardRows, Table, Value, WriteSet,
-};
 use crate::shard::procedure::session_tags::SessionTags;
 use crate::types::{Key, LogIndex, Moment};
 
@@ -242,8 +242,8 @@ impl ShardRows for UnappliedRows<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::procedure::memory::MemoryShard;
-    use crate::shard::procedure::rows::Modified;
+    use crate::collection::store::memory::MemoryShard;
+    use crate::collection::store::rows::Modified;
 
     const START: Moment = Moment(0);
 

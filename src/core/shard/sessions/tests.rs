@@ -314,7 +314,7 @@ fn large_reply_is_truncated_in_cache() {
             value: value.map(Bytes::from),
             created,
             modified,
-            kind: crate::shard::stored::ValueKind::String,
+            kind: crate::collection::ValueKind::String,
             expires_at: None,
         });
         CommandReply::Rejected(WriteRejection::ConditionFailed { op_index: 0, current })

@@ -25,10 +25,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::collection::ValueKind;
+use crate::collection::summary::ReportedValue;
 use crate::load::shares::UserId;
 use crate::ring::{Partitioning, partition_ids};
-use crate::shard::collection::summary::ReportedValue;
-use crate::shard::stored::{StoredValue, ValueKind};
+use crate::shard::stored::StoredValue;
 use crate::types::{Key, KeyspaceId, LogIndex, PartitionId, Revision, Row};
 
 /// How long a replica holds a watch request open while waiting for a change, before it responds

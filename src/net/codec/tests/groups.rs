@@ -1,6 +1,7 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
 use coterie_core::cluster::access::KeyPermissions;
+use coterie_core::collection::ValueKind;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{
     Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, RelayMode, SnapshotChunk,
@@ -15,7 +16,6 @@ use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::cross_shard::{Priority, Reservation, ReservedKeys};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::verification::{DigestSample, ReplicaReport, RowCondition};
 use coterie_core::shard::{ForwardRejection, SessionError};
 use coterie_core::types::consistency::Consistency;
@@ -162,7 +162,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
     let read_set = (bytes_strategy(), any::<[u8; 16]>(), consistency_strategy(), user()).prop_map(
         |(key, id, consistency, user)| GroupRequest::ReadSet {
             key: Key::from(key),
-            id: Box::new(coterie_core::shard::collection::header::CollectionId(id)),
+            id: Box::new(coterie_core::collection::header::CollectionId(id)),
             consistency,
             user,
         },

@@ -4,13 +4,13 @@ use std::sync::mpsc;
 
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::replication::Replication;
+use coterie_core::collection::header::{CollectionHeader, CollectionType};
+use coterie_core::collection::store::rows::Value;
+use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::kv::{Guarantee, Operation, Request};
 use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::shard::collection::header::{CollectionHeader, CollectionType};
 use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::shard::integer::IntegerBounds;
-use coterie_core::shard::procedure::rows::Value;
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::shard::procedure::{Procedure, ProcedureOutput, ProcedureRegistry};
 use coterie_core::types::{ClientId, MergeStrategy};
 use coterie_test_support::ports::free_address;

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::collection::ValueKind;
+use coterie_core::collection::summary::ReportedValue;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
 use coterie_core::plant;
-use coterie_core::shard::collection::summary::ReportedValue;
-use coterie_core::shard::stored::ValueKind;
 use coterie_core::shard::watch::KeySelection;
 use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};

@@ -2,11 +2,11 @@
 
 use std::ops::RangeInclusive;
 
+use coterie_core::collection::header::CollectionError;
+use coterie_core::collection::store::transaction::ShardTransaction;
+use coterie_core::collection::stream::Stream;
+use coterie_core::collection::stream::entry::{EntryId, StreamEntry};
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::header::CollectionError;
-use coterie_core::shard::collection::stream::Stream;
-use coterie_core::shard::collection::stream::entry::{EntryId, StreamEntry};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 
 use crate::arguments::{parse_integer, to_key, to_upper, to_value};
 use crate::command::{Argument, CommandError, CommandResult, Context};

@@ -1,10 +1,10 @@
 //! `XGROUP`, and the lookup of groups and consumers for the other commands.
 
 use coterie_core::cluster::access::Permission;
+use coterie_core::collection::store::transaction::ShardTransaction;
+use coterie_core::collection::stream::Stream;
+use coterie_core::collection::stream::group::{Consumer, Group, GroupCursor};
 use coterie_core::load::disk_space::DiskSpace;
-use coterie_core::shard::collection::stream::Stream;
-use coterie_core::shard::collection::stream::group::{Consumer, Group, GroupCursor};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, to_key, to_upper};

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use coterie_core::shard::collection::stream::entry::EntryId;
+use coterie_core::collection::stream::entry::EntryId;
 
 use crate::command::CommandError;
 

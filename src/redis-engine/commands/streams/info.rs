@@ -1,9 +1,9 @@
 //! `XINFO`.
 
+use coterie_core::collection::stream::Stream;
+use coterie_core::collection::stream::entry::EntryId;
+use coterie_core::collection::stream::group::{ConsumerId, Group, PendingFilter};
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::stream::Stream;
-use coterie_core::shard::collection::stream::entry::EntryId;
-use coterie_core::shard::collection::stream::group::{ConsumerId, Group, PendingFilter};
 
 use crate::arguments::{parse_integer, to_key, to_upper};
 use crate::command::{Argument, CommandError, CommandResult, Context};

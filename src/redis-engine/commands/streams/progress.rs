@@ -3,11 +3,11 @@
 //! Both count entries in the order in which they were appended, including those that have since
 //! been removed. As in Redis, they are unknown if the stream's counters do not determine them.
 
+use coterie_core::collection::store::transaction::ShardTransaction;
+use coterie_core::collection::stream::entry::EntryId;
+use coterie_core::collection::stream::group::GroupCursor;
+use coterie_core::collection::stream::{Stream, StreamCounters};
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::stream::entry::EntryId;
-use coterie_core::shard::collection::stream::group::GroupCursor;
-use coterie_core::shard::collection::stream::{Stream, StreamCounters};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 
 use crate::command::CommandError;
 

@@ -2,11 +2,11 @@
 
 use std::ops::RangeInclusive;
 
+use coterie_core::collection::store::transaction::ShardTransaction;
+use coterie_core::collection::stream::Stream;
+use coterie_core::collection::stream::entry::EntryId;
+use coterie_core::collection::stream::group::{PendingEntry, PendingFilter};
 use coterie_core::listing::Direction;
-use coterie_core::shard::collection::stream::Stream;
-use coterie_core::shard::collection::stream::entry::EntryId;
-use coterie_core::shard::collection::stream::group::{PendingEntry, PendingFilter};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
 use coterie_core::shard::procedure::waits::WaitKey;
 
 use crate::arguments::{parse_integer, to_key, to_upper, to_value};

@@ -1,7 +1,7 @@
 //! The replies that contain stream entries, and the limits on their size.
 
-use coterie_core::shard::collection::stream::entry::{EntryId, StreamEntry};
-use coterie_core::shard::procedure::transaction::ShardTransaction;
+use coterie_core::collection::store::transaction::ShardTransaction;
+use coterie_core::collection::stream::entry::{EntryId, StreamEntry};
 
 use crate::command::{CommandError, CommandResult, Context};
 use crate::reply::RespValue;

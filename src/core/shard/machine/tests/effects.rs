@@ -6,12 +6,12 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::collection::header::{CollectionHeader, CollectionType};
+use crate::collection::store::rows::{Table, Value, WriteSet};
 use crate::listing::KeyRange;
-use crate::shard::collection::header::{CollectionHeader, CollectionType};
 use crate::shard::command::{RequestFingerprint, SetUpdate};
 use crate::shard::cross_shard::TransactionId;
 use crate::shard::machine::properties::scan_next_row;
-use crate::shard::procedure::rows::{Table, Value, WriteSet};
 use crate::shard::verification::RowCondition;
 use crate::types::{Expiry, PartitionId};
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::shard::collection::set::{Set, encode_inline_set};
+use crate::collection::set::{Set, encode_inline_set};
+use crate::collection::store::memory::MemoryShard;
+use crate::collection::store::rows::{Table, Value, WriteSet};
 use crate::shard::command::SetUpdate;
 use crate::shard::cross_shard::TransactionId;
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::machine::properties::scan_next_row;
-use crate::shard::procedure::memory::MemoryShard;
-use crate::shard::procedure::rows::{Table, Value, WriteSet};
 use crate::shard::verification::RowCondition;
 use crate::types::{Expiry, PartitionId};
 

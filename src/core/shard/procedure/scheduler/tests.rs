@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use super::*;
 use crate::cluster::access::KeyPermissions;
+use crate::collection::store::memory::MemoryShard;
+use crate::collection::store::rows::{Table, Value};
+use crate::collection::store::transaction::ShardTransaction;
+use crate::collection::store::working_memory::WorkingMemory;
 use crate::load::disk_space::DiskSpace;
 use crate::load::quota::QuotaSpace;
 use crate::ring::Partitioning;
 use crate::shard::command::{Command, Operation, SessionTag};
-use crate::shard::procedure::memory::MemoryShard;
-use crate::shard::procedure::rows::{Table, Value};
-use crate::shard::procedure::transaction::ShardTransaction;
 use crate::shard::procedure::turn::{TurnContext, TurnResources, TurnTime};
-use crate::shard::procedure::working_memory::WorkingMemory;
 use crate::shard::procedure::{Procedure, ProcedureId, ProcedureOutput, ProcedureRegistry};
 use crate::types::{Expiry, PartitionId};
 

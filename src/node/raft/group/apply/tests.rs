@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::collection::header::CollectionHeader;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
 use coterie_core::message::RequestId;
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
-use coterie_core::shard::collection::header::CollectionHeader;
 use coterie_core::shard::command::{
     Action, Command, Operation, Precondition, SessionTag, SetUpdate, TxnOp,
 };
